@@ -32,7 +32,7 @@ class Backlog:
         self._taken_back: set[bytes] = set()
 
     def expect(self) -> None:
-        """Stop refusing deliveries, now that the broker has back every message that was returned to it."""
+        """Accept the keys that :meth:`take_back` blocked.  Call this once their messages are back at the broker."""
         self._taken_back.clear()
 
     def refuses(self, held: Held) -> bool:

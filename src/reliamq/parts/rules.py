@@ -25,16 +25,16 @@ Things = Mapping[str, Mapping[str, object]]
 class Rule:
     """Says what the value of one setting must be, so that no messages are lost.
 
-    safe: a text that the value must equal, in upper or lower case; several texts, of which it must equal one; the least
-        number; or a function that returns whether a value is safe.
+    safe: the allowed text, or a tuple of allowed texts (case is ignored).  A number is the minimum.  A function
+        returns whether a value is safe.
     why: how messages get lost with any other value.
-    fix: a command or a sentence that says how to mend it.  Names in braces stand for the texts in ``Audit.words``, and
-        only for :meth:`Audit.check` also ``{name}`` for the server or queue, and ``{found}`` for the unsafe value.
+    fix: a command or a sentence that says how to mend it.  Names in braces are filled in from ``Audit.words``.
+        :meth:`Audit.check` also fills in ``{name}`` (the server or queue) and ``{found}`` (the unsafe value).
     severity: how bad an unsafe value is if a topic asks for the durability ``needed_for`` or a higher one.  Otherwise
         the finding is one step milder.
-    required: the safe value in words; if empty, it is made from ``safe``, which must then be no function.
-    passing: the value usually becomes safe by itself, for example when a server has caught up.  An application
-        waits for that when it starts.
+    required: the safe value in words.  If empty, it is made from ``safe``.  It must be given if ``safe`` is a function.
+    passing: True if an unsafe value is usually temporary, for example until a server has caught up.  An application
+        that starts waits for the value to become safe.
     """
 
     setting: str

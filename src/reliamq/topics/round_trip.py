@@ -53,9 +53,9 @@ def _is_risky(node: Mapping[str, Any]) -> bool:
 
 
 def _names_clash(named: object) -> bool:
-    """Return whether a field is written under a name that it is not read by, or two fields are read by one name.
+    """Return whether a field's name in the JSON cannot be read back, or two fields are read from the same name.
 
-    named: each field's schema, by the field's name.  For anything else the answer is False.
+    named: a dict from each field's name to its schema.  If it is not a dict, the answer is False.
     """
     seen: set[str] = set()
     for name, field in named.items() if isinstance(named, dict) else ():

@@ -79,9 +79,9 @@ class Groups:
         self._table = Table(admin, settings, GROUPS_TOPIC, LARGEST_ROW)
 
     async def create(self, *, may_have_fewer_copies: bool = True) -> bool:
-        """Create the table's topic if it does not exist, and return whether it exists now.  Raises NotPermitted.
+        """Create the topic that stores the declared groups if it is missing, and return whether it exists now.
 
-        may_have_fewer_copies: create it even if there are too few brokers for all its replicas.
+        may_have_fewer_copies: create it even if there are too few brokers for all its replicas.  Raises NotPermitted.
         """
         return await self._table.create(may_have_fewer_copies=may_have_fewer_copies)
 

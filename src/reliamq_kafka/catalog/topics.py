@@ -54,10 +54,10 @@ class KnownTopics:
     async def of(
         self, topic: str, *, group: str | None = None, since: float, deadline: float = inf
     ) -> TopicFacts | None:
-        """Return the facts about a topic for which there is a message, or None if the topic does not exist.
+        """Return the facts that are needed to publish a message to a topic, or None if the topic does not exist.
 
         group: the only group that the message is for; None: it is for all groups.
-        since: monotonic seconds.  If Kafka said before then that the topic or the group is missing, it is asked again.
+        since: a monotonic time.  If an older cached answer says that the topic or group is missing, ask Kafka again.
         Raises BrokerUnavailable, also when the deadline passes; KafkaError if the cluster refuses to answer.
         """
         facts, asked_at = self._known.get(topic, (None, -inf))

@@ -140,7 +140,7 @@ def policy_values(policy: Policy, queues: Iterable[tuple[Declared, Sequence[Poli
 
 
 def _with_overflow(limits: Values, *, drops: bool) -> Values:
-    """Return ``limits``, with a remark at each limit of a queue's length if a full queue ``drops`` messages."""
+    """Return a copy of ``limits``.  If ``drops``, each length limit gets a warning that a full queue drops messages."""
     return {name: f"{limit}, {DROPPING}" if drops and name in LENGTHS else limit for name, limit in limits.items()}
 
 
