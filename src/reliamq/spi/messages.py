@@ -59,7 +59,8 @@ class Message:
     def __post_init__(self) -> None:
         size = len(self.body) + len(self.key or b"")
         if self.headers:  # a header that is no text is refused later, with a reason
-            size += sum(len(str(name)) + len(str(value)) for name, value in self.headers.items())
+            for name, text in self.headers.items():
+                size += len(str(name)) + len(str(text))
         self.size = size  # type: ignore[misc]  # frozen for others
 
 

@@ -78,7 +78,7 @@ def headers_of(message: Message) -> Headers:
     if message.only_group is not None:
         headers.append(("ce_onlygroup", message.only_group.encode()))
     if message.headers:
-        headers.extend((_escaped(name), value.encode()) for name, value in message.headers.items())
+        headers += [(_escaped(name), value.encode()) for name, value in message.headers.items()]
     return headers
 
 

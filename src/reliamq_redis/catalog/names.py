@@ -8,6 +8,7 @@ braces.  So a Cluster keeps them on one node, and one script can change them in 
 from __future__ import annotations
 
 import json
+from functools import lru_cache
 from hashlib import blake2b
 
 from reliamq.spi import ProcessedId
@@ -56,6 +57,7 @@ class ShareKeys:
         self.waiting = f"{self.stream}:waiting:{group}"
 
 
+@lru_cache(maxsize=10_000)  # a publisher asks for every message
 def stream_of(topic: str, lane: int) -> str:
     """Return the Redis key of one stream of a topic.  lane: the number of the stream, from 0."""
     return _tagged(f"{topic}/{lane}")

@@ -250,7 +250,7 @@ class StreamShare:
             logger.error("%s: somebody removed entry %s before it was handled: it is lost", self._lease.label, name)
             window.pass_over(name)
             return
-        notes = own_fields(fields)
+        notes = own_fields(fields) if fields[-2].startswith(b"reliamq-") else {}  # they are written last
         message, ours = self._message(name, fields)
         if message.only_group not in (None, self._group) or notes.get("for", self._group) != self._group:
             window.pass_over(name)
