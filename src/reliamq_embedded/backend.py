@@ -12,11 +12,21 @@ from datetime import timedelta
 
 import anyio
 
-from reliamq.spi import Capabilities, ConfigurationError, DeadLetters, Durability, Publisher, Storage, Subscription
+from reliamq.spi import (
+    Capabilities,
+    ConfigurationError,
+    DeadLetters,
+    Durability,
+    Publisher,
+    StatusReader,
+    Storage,
+    Subscription,
+)
 from reliamq_embedded.database import database_at
 from reliamq_embedded.dead_letters import EmbeddedDeadLetters
 from reliamq_embedded.publisher import EmbeddedPublisher
 from reliamq_embedded.settings import locate
+from reliamq_embedded.status import EmbeddedStatus
 from reliamq_embedded.storage import EmbeddedStorage
 from reliamq_embedded.subscription import EmbeddedSubscription, join
 
@@ -88,3 +98,8 @@ class EmbeddedBackend:
         """Open the dead letters of all topics; see :meth:`reliamq.spi.Backend.dead_letters`."""
         async with self._database.opened():
             yield EmbeddedDeadLetters(self._database)
+
+    @asynccontextmanager
+    async def status(self) -> AsyncIterator[StatusReader]:
+        """Open a reader that tells how far groups are behind; see :meth:`reliamq.spi.TellsStatus.status`."""
+        yield EmbeddedStatus(self._database)

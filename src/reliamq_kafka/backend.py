@@ -12,6 +12,7 @@ from reliamq.spi import (
     DeadLetters,
     Durability,
     Publisher,
+    StatusReader,
     Storage,
     Subscription,
 )
@@ -20,6 +21,7 @@ from reliamq_kafka.consuming.subscription import open_subscription
 from reliamq_kafka.delays.delays import SharedDelays
 from reliamq_kafka.publisher import open_publisher
 from reliamq_kafka.settings import read_settings
+from reliamq_kafka.status import open_status
 from reliamq_kafka.storage.storage import open_storage
 
 __all__ = ["CAPABILITIES", "KafkaBackend"]
@@ -58,3 +60,7 @@ class KafkaBackend:
     def dead_letters(self) -> AbstractAsyncContextManager[DeadLetters]:
         """Open the dead letters of all topics; see :meth:`reliamq.spi.Backend.dead_letters`."""
         return open_dead_letters(self._settings)
+
+    def status(self) -> AbstractAsyncContextManager[StatusReader]:
+        """Open a reader that tells how far groups are behind; see :meth:`reliamq.spi.TellsStatus.status`."""
+        return open_status(self._settings)

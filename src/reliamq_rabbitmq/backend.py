@@ -6,11 +6,21 @@ from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager
 from datetime import timedelta
 
-from reliamq.spi import Capabilities, ConfigurationError, DeadLetters, Durability, Publisher, Storage, Subscription
+from reliamq.spi import (
+    Capabilities,
+    ConfigurationError,
+    DeadLetters,
+    Durability,
+    Publisher,
+    StatusReader,
+    Storage,
+    Subscription,
+)
 from reliamq_rabbitmq.catalog.dead_letters import open_dead_letters
 from reliamq_rabbitmq.consuming.subscription import open_subscription
 from reliamq_rabbitmq.publisher import open_publisher
 from reliamq_rabbitmq.settings import read_settings
+from reliamq_rabbitmq.status import open_status
 from reliamq_rabbitmq.storage import open_storage
 
 __all__ = ["CAPABILITIES", "RabbitmqBackend"]
@@ -51,3 +61,7 @@ class RabbitmqBackend:
     def dead_letters(self) -> AbstractAsyncContextManager[DeadLetters]:
         """Connect, to store and read dead letters of all topics; see :meth:`reliamq.spi.Backend.dead_letters`."""
         return open_dead_letters(self._settings)
+
+    def status(self) -> AbstractAsyncContextManager[StatusReader]:
+        """Open a reader that tells how far groups are behind; see :meth:`reliamq.spi.TellsStatus.status`."""
+        return open_status(self._settings)

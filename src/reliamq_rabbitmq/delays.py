@@ -46,20 +46,20 @@ class Postponement:
 
 
 class Ladder:
-    """Moves messages of one worker to queues where they wait for their retry."""
+    """Moves messages of one worker to queues where they wait for their retry.  is_declared: it has needed them."""
 
     def __init__(self, writer: Channel, settings: RabbitmqSettings) -> None:
         self._writer, self._settings = writer, settings
-        self._declared = False
+        self.is_declared = False
 
     async def postpone(self, postponements: Sequence[Postponement]) -> Sequence[bool]:
         """Store copies in the queues where messages wait, and return for each whether it will certainly come back."""
         if await self._writer.is_blocked():  # the broker would store the copies all the same when it has room again
             return [False] * len(postponements)
-        if not self._declared:
+        if not self.is_declared:
             async with open_topology(self._writer.connection, self._settings) as topology:
                 await topology.ladder()
-            self._declared = True
+            self.is_declared = True
         room = self._writer.header_room
         outgoing = [_outgoing(one, room) for one in postponements]
         fitting = [one for one in outgoing if len(one.headers) <= room]

@@ -12,6 +12,7 @@ from reliamq.spi import (
     DeadLetters,
     Durability,
     Publisher,
+    StatusReader,
     Storage,
     Subscription,
 )
@@ -19,6 +20,7 @@ from reliamq_redis.catalog.dead_letters import open_dead_letters
 from reliamq_redis.consuming.subscription import open_subscription
 from reliamq_redis.publisher import open_publisher
 from reliamq_redis.settings import read_settings
+from reliamq_redis.status import open_status
 from reliamq_redis.storage.storage import open_storage
 
 __all__ = ["CAPABILITIES", "RedisBackend"]
@@ -56,3 +58,7 @@ class RedisBackend:
     def dead_letters(self) -> AbstractAsyncContextManager[DeadLetters]:
         """Open the dead letters of all topics; see :meth:`reliamq.spi.Backend.dead_letters`."""
         return open_dead_letters(self._settings)
+
+    def status(self) -> AbstractAsyncContextManager[StatusReader]:
+        """Open a reader that tells how far groups are behind; see :meth:`reliamq.spi.TellsStatus.status`."""
+        return open_status(self._settings)

@@ -19,10 +19,11 @@ from pydantic import BaseModel
 from reliamq import Reliamq
 from reliamq.parts.attempts import Attempts
 from reliamq.settings import Settings
-from reliamq.spi import Confirmation, NotPermitted
+from reliamq.spi import Confirmation, GroupSpec, NotPermitted, TopicSpec
 from reliamq_kafka.catalog.own_topics import DEAD_LETTERS_TOPIC, DELAYS_TOPIC, GROUPS_TOPIC
 from reliamq_kafka.delays.delays import Postponement, open_delays
 from reliamq_kafka.settings import KafkaSettings, read_settings
+from reliamq_kafka.status import open_status
 from reliamq_kafka.storage.retention import trim_topic
 from reliamq_kafka.wire.admin import open_admin
 from reliamq_kafka.wire.records import headers_of
@@ -147,6 +148,9 @@ async def test_each_role_needs_its_documented_rights_and_nothing_more(
     for role, do in (("declares", declare), ("publishes", publish), ("works", work)):
         await permit(settings, ROLES[role], name)
         await do(url, name)
+    async with open_status(read_settings(url, {})) as reader:  # as a worker, who may not read reliamq's own topics
+        (status,) = await reader.read([TopicSpec(name, (GroupSpec("mail"),))])
+    assert (status.unfinished, status.dead_letters, "retrying" in status.estimates) == (0, None, True)
     await permit(settings, [*ROLES["works"], *ROLES["brings late retries back"]], name)
     await bring_back_a_late_retry(read_settings(url, {}), settings, name)
     await permit(settings, [*ROLES["works"], *ROLES["trims"]], name)

@@ -33,6 +33,7 @@ from reliamq_redis.consuming.subscription import open_subscription
 from reliamq_redis.leases.opening import RedisLeases
 from reliamq_redis.publisher import open_publisher
 from reliamq_redis.settings import RedisSettings, read_settings
+from reliamq_redis.status import open_status
 from reliamq_redis.storage.storage import open_storage
 from tests.cli import RELIAMQ
 from tests.cli.test_run import log_of, running_worker, wait_until
@@ -135,6 +136,12 @@ async def audit(settings: RedisSettings, topic: str) -> None:
         raise PermissionError("; ".join(unseen))
 
 
+async def tell_status(settings: RedisSettings, topic: str) -> None:
+    async with open_status(settings) as reader:
+        (status,) = await reader.read([TopicSpec(topic, (GroupSpec("g"),))])
+    assert (status.retrying > 0, status.unfinished > status.retrying) == (True, True)
+
+
 Task = Callable[[RedisSettings, str], Awaitable[None]]
 TASKS: Mapping[str, Task] = {
     "every one": start_again,
@@ -143,6 +150,7 @@ TASKS: Mapping[str, Task] = {
     "work": work,
     "keep leases and locks": keep_a_lock,
     "list, replay and drop dead letters": see_to_dead_letters,
+    "status, gauges": tell_status,
     "audit": audit,
 }
 
@@ -192,6 +200,7 @@ async def test_a_right_that_is_missing_for_a_task_is_named_at_once(
 ) -> None:
     said = {}
     tried = {*RIGHTS[task]} - {unused_wait(servers), "+eval"}  # which is needed for scripts that are new there
+    tried -= {"+xinfo|stream"} if task == "status, gauges" else set()  # needed where Redis does not know a group's lag
     async with filled(settings) as topic:
         for right in sorted(tried, reverse=True):  # without 'del' a dead letter is half removed
             with user(servers, [*{*RIGHTS["every one"], *RIGHTS[task]} - {right}]) as theirs:

@@ -31,6 +31,7 @@ class Presence(ABC):
     rejoin_seconds: the pause before the member joins again after a failure; it doubles each time, up to 15 s.
     changed: an event that wakes whoever waits for messages: some came, shares changed their owner, or something failed.
     stopping: the subscription sets it to True when worker and handlers have stopped.  Then the member leaves for good.
+    joined: the backend sets this to True when the member is in its group.  It is False again when :meth:`join` ends.
     had_share: the backend sets this to True when the member gets a share.  It is False again when the member rejoins.
     """
 
@@ -45,7 +46,7 @@ class Presence(ABC):
         self.label, self._logger, self._rejoin_seconds = label, logger, rejoin_seconds
         self._failures: tuple[type[Exception], ...] = (*failures, BrokerUnavailable, ConfigurationError)
         self.changed = asyncio.Event()
-        self.stopping = self.had_share = self._has_worked = False
+        self.stopping = self.joined = self.had_share = self._has_worked = False
         self._wanted = asyncio.Event()
         self._busy, self._asked_at = 0, time.monotonic()
         self._failure: BrokerUnavailable | ConfigurationError | None = None
@@ -143,4 +144,6 @@ class Presence(ABC):
             self.fail(f"the member of {self.label} failed", error)
         else:
             return True
+        finally:
+            self.joined = False
         return False

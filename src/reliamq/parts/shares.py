@@ -95,6 +95,11 @@ class ShareSubscription(ABC, Generic[S, Content]):
                 due = time.monotonic() + delay.total_seconds()
                 window.retry(entry, due=due, apart=not keep_order, counts=counts)
 
+    @property
+    def joined(self) -> bool:
+        """True while this member is in its group; see :class:`reliamq.spi.TellsJoined`."""
+        return self._presence.joined
+
     # --- receiving -------------------------------------------------------------------------------------------------
 
     async def receive(self, limit: int, *, max_bytes: int, wait: timedelta) -> Sequence[Delivery]:

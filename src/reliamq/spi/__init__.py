@@ -1,7 +1,7 @@
 """The contracts between reliamq and its backends, which each connect it to one kind of broker.
 
-Read the modules in this order: messages, outcomes, contracts, stores, durability, capabilities, errors, hooks.  Code
-that most backends need is in :mod:`reliamq.parts`.  Importing this package loads only pluggy and the standard library.
+Read the modules in this order: messages, outcomes, contracts, stores, durability, capabilities, errors, hooks, status.
+Code that most backends need is in :mod:`reliamq.parts`.  This package loads only pluggy and the standard library.
 """
 
 from reliamq.spi.capabilities import Capabilities as Capabilities
@@ -72,6 +72,13 @@ from reliamq.spi.outcomes import (
     Release as Release,
     Retry as Retry,
     Settlement as Settlement,
+)
+from reliamq.spi.status import (
+    GroupStatus as GroupStatus,
+    MemberStatus as MemberStatus,
+    StatusReader as StatusReader,
+    TellsJoined as TellsJoined,
+    TellsStatus as TellsStatus,
 )
 from reliamq.spi.stores import (
     CLAIM_BYTES as CLAIM_BYTES,

@@ -112,7 +112,7 @@ class Membership(Presence):
         listener = _Listener(self, consumer)
         try:
             await answered_in_time(self._settings, self._group, join_group(consumer, self._topic, listener))
-            self.commits.consumer = consumer
+            self.commits.consumer, self.joined = consumer, True
             note_heartbeats(consumer, self._hear)
             await self._fetch_until_idle(consumer)
         finally:

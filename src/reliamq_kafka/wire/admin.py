@@ -30,13 +30,14 @@ from aiokafka.protocol.commit import OffsetFetchRequest
 from aiokafka.protocol.metadata import MetadataRequest
 
 from reliamq.parts.closing import close_in_time, start_whole
-from reliamq.spi import BrokerUnavailable, ConfigurationError
+from reliamq.spi import BrokerUnavailable, ConfigurationError, MemberStatus
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.connecting import UNREACHABLE, unreachable
+from reliamq_kafka.wire.peeking import END, FIRST, Page, ask_for_offsets, ask_for_records, members_in, page_in
 from reliamq_kafka.wire.private import ask, client_of, close_whole
 from reliamq_kafka.wire.rights import EVERYTHING, AskGroup, AskTopics, Operations, Seen, operations_in, topics_in
 
-__all__ = ["HEARD_SECONDS", "Admin", "Broker", "Partition", "group_id", "open_admin"]
+__all__ = ["HEARD_SECONDS", "Admin", "Broker", "Log", "Partition", "group_id", "open_admin"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -63,6 +64,17 @@ class Partition:
     leader: int  # -1 if there is none
     replicas: tuple[int, ...]
     in_sync: tuple[int, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Log:
+    """The log of one partition, on the broker that leads it.  It has the offsets from ``first`` to before ``end``."""
+
+    topic: str
+    partition: int
+    leader: int
+    first: int
+    end: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,6 +192,34 @@ class Admin:
         wanted = {TopicPartition(topic, number): RecordsToDelete(offset) for number, offset in offsets.items()}
         return {part.partition: low for part, low in (await self._client.delete_records(wanted)).items()}
 
+    # --- logs ------------------------------------------------------------------------------------------------------
+
+    @_patiently
+    async def logs(self, topic: str) -> Sequence[Log]:
+        """Return the logs of those partitions of a topic that have a leader; none if there is no such topic."""
+        parts, logs = await self.partitions(topic) or (), list[Log]()
+        for leader in {part.leader for part in parts} - {-1}:
+            numbers = [part.number for part in parts if part.leader == leader]
+            first, end = [await self._offsets(leader, ask_for_offsets(topic, numbers, one)) for one in (FIRST, END)]
+            logs += [Log(topic, number, leader, first[number], end[number]) for number in numbers]
+        return logs
+
+    async def _offsets(self, leader: int, question: Any) -> dict[int, int]:
+        ((_, partitions),) = (await ask(self._client, question, leader)).topics
+        for _, code, *_ in partitions:
+            _check(code)
+        return {number: offset for number, *_, offset in partitions}
+
+    async def peek(self, log: Log, offset: int, most_bytes: int) -> Page:
+        """Return the records of a log from an offset on: whole batches of about ``most_bytes``, and at least one.
+
+        This asks only once, because another broker may lead the partition by now.
+        """
+        question = ask_for_records(log.topic, log.partition, offset, most_bytes)
+        ((_, ((_, code, *_, data),)),) = (await ask(self._client, question, log.leader)).topics
+        _check(code)
+        return page_in(data or b"", offset)
+
     # --- settings and brokers --------------------------------------------------------------------------------------
 
     async def topic_settings(self, topic: str, *, its_own: bool = False) -> dict[str, str]:
@@ -239,6 +279,14 @@ class Admin:
     async def groups(self) -> set[str]:
         """Return Kafka's names of the groups that have offsets or members and that this user may see."""
         return {group[0] for group in await self._client.list_consumer_groups()}
+
+    @_patiently
+    async def members(self, group: str, topic: str) -> Sequence[MemberStatus]:
+        """Return the members of a group (its :func:`group_id`), each with its partitions of the topic."""
+        answer = await ask(self._client, AskGroup(group), await self._client.find_coordinator(group))
+        code, *_, members, _ = answer.groups[0]
+        _check(code)
+        return sorted(members_in(members, topic), key=lambda member: member.name)
 
     @_patiently
     async def commits(self, group: str, topic: str, partitions: Sequence[int]) -> dict[int, tuple[int, str]]:

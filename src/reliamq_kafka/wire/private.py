@@ -32,6 +32,7 @@ from reliamq_kafka.wire.records import Headers
 __all__ = [
     "Batch",
     "ask",
+    "batches_in",
     "check_fetching",
     "client_of",
     "close_at_once",
@@ -247,6 +248,13 @@ def read_every_record(consumer: AIOKafkaConsumer) -> None:
     # an error each time it comes to such a record.  So the rest of the batch is read by aiokafka's slower classes in
     # Python, which can be told how to decode a name
     consumer._fetcher._proc_fetch_request = MethodType(_FETCH, consumer._fetcher)
+
+
+def batches_in(data: bytes) -> Iterator[Any]:
+    """Yield the batches of records in the answer to a fetch.  Their headers can be read, whatever their names are."""
+    batches = _Batches(data)
+    while batches.has_next():
+        yield batches.next_batch()
 
 
 class _Batches(_MemoryRecordsPy):  # type: ignore[misc]  # the client has no types

@@ -5,8 +5,10 @@ To find dead letters, a process reads the whole queue and leaves every message i
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from typing import NamedTuple
@@ -19,13 +21,13 @@ from reliamq_rabbitmq.catalog.names import DEAD_LETTERS
 from reliamq_rabbitmq.catalog.topology import open_topology
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Fate, Received
-from reliamq_rabbitmq.wire.connection import answered, reaching
+from reliamq_rabbitmq.wire.connection import answered, reaching, short_channel
 from reliamq_rabbitmq.wire.frames import Outgoing, media_type
 from reliamq_rabbitmq.wire.journal import Journal, open_journal
 from reliamq_rabbitmq.wire.link import Link, open_link
 from reliamq_rabbitmq.wire.records import OURS, headers_of, message_of, own_headers
 
-__all__ = ["RabbitmqDeadLetters", "headers_of_dead", "open_dead_letters"]
+__all__ = ["RabbitmqDeadLetters", "count_by_group", "headers_of_dead", "open_dead_letters"]
 
 logger = logging.getLogger("reliamq.rabbitmq")
 SHARE = 10
@@ -142,6 +144,25 @@ class RabbitmqDeadLetters:
                 if foreign:
                     logger.error("%s holds %d messages that reliamq did not write", DEAD_LETTERS, len(foreign))
                 yield journal
+
+
+async def count_by_group(connection: Connection, settings: RabbitmqSettings, number: int) -> Counter[tuple[str, str]]:
+    """Read the first ``number`` messages in the queue of dead letters, and count them by topic and group.
+
+    This writes nothing and leaves all in the queue.  It waits for ever if there are fewer, or another process reads.
+    """
+    found, all_came = list[_Name | None](), asyncio.Event()
+
+    def came(received: Received) -> None:
+        found.append(_name_in(received))
+        if len(found) >= number:
+            all_came.set()
+
+    async with short_channel(connection, settings) as channel:
+        reading = channel.consume(DEAD_LETTERS, prefetch=number, deliver=came, cancelled=all_came.set)
+        await answered(reading, settings.request_timeout_seconds)
+        await all_came.wait()
+    return Counter((name.topic, name.group) for name in {one.identity for one in found if one is not None})
 
 
 def headers_of_dead(record: DeadLetterRecord, room: int, more: Iterable[tuple[str, str]] = ()) -> bytes:

@@ -13,6 +13,7 @@ from reliamq.parts.closing import end_tasks
 from reliamq.parts.presence import REJOIN_SECONDS, Presence
 from reliamq.spi import BrokerUnavailable
 from reliamq_rabbitmq.catalog.topology import count_shares, open_topology
+from reliamq_rabbitmq.consuming.holdings import Holding
 from reliamq_rabbitmq.consuming.ledger import NotWritten
 from reliamq_rabbitmq.consuming.place import Place
 from reliamq_rabbitmq.consuming.roster import Roster, new_identity, open_roster
@@ -62,6 +63,12 @@ class Membership(Presence):
         """Return how many deliveries are not settled."""
         return sum(window.handed for share in self.shares.values() if (window := share.window) is not None)
 
+    def _holdings(self) -> tuple[list[Holding], bool]:
+        """Return what this member has of each share, and whether it has postponed a message, for the status."""
+        windows = {number: share.window for number, share in self.shares.items()}
+        holdings = [Holding.of(number, window.entries()) for number, window in windows.items() if window is not None]
+        return holdings, self.ladder is not None and self.ladder.is_declared
+
     def _note_change(self) -> None:
         """Wake whoever waits for messages, after one has come or a share was taken or lost."""
         self.had_share = self.had_share or any(share.window is not None for share in self.shares.values())
@@ -82,7 +89,8 @@ class Membership(Presence):
                 raise BrokerUnavailable(self._settings.url, f"{self.label} is not declared")
             place = Place(self._settings, self._topic, self._group, connection, writer)
             self.ladder = Ladder(writer, self._settings)
-            async with open_roster(self._me, place) as roster:
+            async with open_roster(self._me, place, self._holdings) as roster:
+                self.joined = True
                 await self._be_member(place, roster, count)
         self._me = new_identity()  # it has left
 

@@ -2,6 +2,8 @@
 
 If a member is wrong about its shares for a while, this only costs time, because the broker lets only one member at a
 time receive from a share (single active consumer).
+
+A process that asks for the status of the group sends its question the same way, and each member answers it.
 """
 
 from __future__ import annotations
@@ -9,14 +11,17 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import os
+import socket
 import sys
 import time
 import uuid
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
 from reliamq_rabbitmq.catalog.names import members_exchange
+from reliamq_rabbitmq.consuming.holdings import ANSWER_TO, Answer, Holding
 from reliamq_rabbitmq.consuming.place import Place
 from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost, Received
 from reliamq_rabbitmq.wire.connection import FAILURES, answered, short_channel
@@ -30,6 +35,8 @@ BEAT_SECONDS = 1.0
 MEMBERS_PER_BEAT = 10
 MISSED_BEATS = 4
 NO_HEADERS, JSON = header_table(()), media_type("application/json")
+Holdings = Callable[[], tuple[Sequence[Holding], bool]]
+"""Returns what a member has of each of its shares, and whether it has postponed a message for a late retry."""
 
 
 class Identity(NamedTuple):
@@ -51,8 +58,9 @@ class Roster:
     changed: an event that is set whenever the shares of this member may have changed.
     """
 
-    def __init__(self, me: Identity, place: Place, channel: Channel) -> None:
-        self._me, self._place, self._channel = me, place, channel
+    def __init__(self, me: Identity, place: Place, channel: Channel, holdings: Holdings) -> None:
+        self._me, self._place, self._channel, self._holdings = me, place, channel, holdings
+        self._askers: set[str] = set()  # the queues of processes that wait for an answer
         self._exchange = members_exchange(place.topic, place.group)
         self._heard: dict[Identity, float] = {me: float("inf")}
         self._answer = asyncio.Event()
@@ -69,6 +77,10 @@ class Roster:
             member, left = Identity(float(word["since"]), str(word["id"])), bool(word["left"])
         except (ValueError, KeyError, TypeError) as error:
             logger.warning("%s: a word that no member said: %r", self._exchange, error)
+            return
+        if ANSWER_TO in word:
+            self._askers.add(str(word[ANSWER_TO]))
+            self._answer.set()
             return
         if member == self._me:
             return
@@ -90,6 +102,7 @@ class Roster:
         while True:
             await self._say(left=False)
             self._answer.clear()
+            await self._tell_holdings()
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._beat):
                     await self._answer.wait()
@@ -111,6 +124,15 @@ class Roster:
         # If they miss it, they only wait longer for shares
         await self._place.writer.publish([outgoing], deadline=time.monotonic() + self._beat)
 
+    async def _tell_holdings(self) -> None:
+        """Answer the processes that have asked what this member holds."""
+        askers, self._askers = self._askers, set()
+        if askers:
+            name = f"{socket.gethostname()}-{os.getpid()}-{self._me.id[:8]}"
+            body = Answer(self._exchange, name, len(self._heard), *self._holdings()).encode()
+            outgoing = [Outgoing("", queue, JSON, NO_HEADERS, body) for queue in askers]
+            await self._place.writer.publish(outgoing, deadline=time.monotonic() + self._beat)
+
     async def join(self) -> None:
         """Begin to receive what the other members say."""
         seconds = self._place.settings.request_timeout_seconds
@@ -126,13 +148,13 @@ class Roster:
 
 
 @asynccontextmanager
-async def open_roster(me: Identity, place: Place) -> AsyncIterator[Roster]:
+async def open_roster(me: Identity, place: Place, holdings: Holdings) -> AsyncIterator[Roster]:
     """Let a member hear the others in its group for the ``with`` block, and tell them when it leaves the group.
 
     Only :meth:`Roster.run` tells them that it is there.  me: the member.  place: its topic, group and connections.
     """
     async with short_channel(place.connection, place.settings) as channel:
-        roster = Roster(me, place, channel)
+        roster = Roster(me, place, channel, holdings)
         await roster.join()
         try:
             yield roster

@@ -106,7 +106,7 @@ class Membership(Presence):
             began = time.monotonic()
             try:
                 members = await self._say(servers)
-                heard = began
+                heard, self.joined = began, True
             except (*FAILURES, BrokerUnavailable) as error:
                 if began - heard >= self._lease:
                     raise

@@ -17,5 +17,6 @@ from reliamq.testing.conformance.consuming import *  # noqa: F403  # the tests a
 from reliamq.testing.conformance.dead_letters import *  # noqa: F403  # as above
 from reliamq.testing.conformance.publishing import *  # noqa: F403  # as above
 from reliamq.testing.conformance.retrying import *  # noqa: F403  # as above
+from reliamq.testing.conformance.status import *  # noqa: F403  # as above
 from reliamq.testing.conformance.storage import *  # noqa: F403  # as above
 from reliamq.testing.plugin import anyio_backend as anyio_backend, backend_url as backend_url, stage as stage
