@@ -38,7 +38,10 @@ nav:
       - Handle a message: handlers.md
       - What ends a delivery: arrival.md
   - Test: testing.md
-  - Deploy: deploying.md
+  - Deploy:
+      - Processes: deploying.md
+      - Kubernetes: kubernetes.md
+  - Watch it run: watching.md
   - Look at what failed: failures.md
   - Choose a broker:
       - Which one: brokers.md

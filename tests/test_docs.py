@@ -17,8 +17,10 @@ from pathlib import Path
 from signal import SIGTERM
 from tempfile import mkdtemp
 
+import httpx
 import pytest
 import typer
+import yaml
 from pydantic import BaseModel, SecretStr, TypeAdapter
 from sqlalchemy import text
 
@@ -27,11 +29,14 @@ from reliamq.backends import open_backend
 from reliamq.cli.commands import command
 from reliamq.database import open_sync_engine
 from reliamq.settings import Settings, load_settings
+from reliamq.telemetry import Health
+from reliamq.telemetry.pages import health_pages
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_redis.settings import RedisSettings
 from tests.brokers.application import wait_until
 from tests.cli.forked import RunningCommand, run_forked
+from tests.servers.cluster import free_ports
 from tests.servers.installing import kafka_jars, program
 from tests.servers.kafka import KafkaCluster
 from tests.servers.rabbitmq import RabbitmqCluster
@@ -40,7 +45,7 @@ from tests.test_readme import quickstart
 
 ROOT = Path(__file__).parent.parent
 DOCS = ROOT / "docs"
-LONGEST_PROSE, MOST_LINES = 100, 1500
+LONGEST_PROSE, MOST_LINES = 100, 1750
 BLOCK = re.compile(
     r'^(?P<indent> *)```(?P<language>\w+)(?: title="(?P<title>.+?)")?\n(?P<text>.*?)^ *```$', re.M | re.S
 )
@@ -121,6 +126,7 @@ def reliamq(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
 def running(folder: Path, *arguments: str) -> Iterator[Path]:
     """``reliamq`` beside the test, until the end of the block.  Gives the file that it prints to."""
     log = folder / f"{arguments[0]}.log"
+    log.touch()
     command_line = RunningCommand(arguments, folder=folder, log=log)
     try:
         yield log
@@ -136,6 +142,38 @@ def test_the_quickstart_sends_its_first_message(folder: Path) -> None:
         wait_until(lambda: "ada pays 5" in printed.read_text())
 
     assert printed.read_text().count("ada pays 5") == 1
+
+
+def test_the_status_and_the_metrics_of_the_quickstart_are_had_as_their_page_says(folder: Path) -> None:
+    *statuses, run, relay = commands("watching.md", "reliamq")
+    ports = dict(zip(("9100", "9101"), map(str, free_ports(2, range(11_000, 12_000))), strict=True))
+
+    def page(port: str) -> str:
+        return httpx.get(f"http://127.0.0.1:{port}/metrics", trust_env=False).text
+
+    run, relay = ([ports.get(word, word) for word in words] for words in (run, relay))
+    run[run.index("--workers") + 1] = "1"
+    with running(folder, *run) as printed, running(folder, *relay) as relayed:
+        wait_until(lambda: "consuming" in printed.read_text() and "relaying" in relayed.read_text())
+        wait_until(lambda: all("reliamq_broker_up 1" in page(port) for port in ports.values()))
+        table, as_json = (reliamq(folder, *arguments) for arguments in statuses)
+
+    assert table.stdout.split()[:9] == untitled("watching.md", "text", "topic").split()[:9]
+    assert (as_json.returncode, json.loads(as_json.stdout)["groups"][0]["unfinished"]) == (0, 0)
+
+
+def test_the_container_for_kubernetes_runs_a_command_whose_probes_are_pages() -> None:
+    """Its arguments are read, and nothing is run: it would listen on every address."""
+    pod = yaml.safe_load(titled("kubernetes.md", "worker.yaml"))["spec"]["template"]["spec"]
+    (container,) = pod["containers"]
+    _, name, *arguments = container["command"] + container["args"]
+
+    given = typer.main.get_command(command(name)).make_context(name, arguments).params
+
+    assert given["health"] == given["metrics"] == f"0.0.0.0:{container['ports'][0]['containerPort']}"
+    paths = {probe["httpGet"]["path"] for kind, probe in container.items() if kind.endswith("Probe")}
+    assert paths == set(health_pages(Health))
+    assert pod["terminationGracePeriodSeconds"] == 2 * Settings().worker.stop_deadline.total_seconds() + 15
 
 
 def test_the_readme_and_the_quickstart_have_one_program() -> None:

@@ -112,6 +112,7 @@ async def test_with_the_documented_rights_an_application_publishes_relays_works_
         app = place.app(url)
         async with app, working(app):
             await eventually(lambda: sorted(place.handled) == [1, 2])
+            assert [status.dead_letters for status in (await app.status()).groups] == [0]
     with place.user(NOTHING) as url:
         assert await place.app(url).audit()
 

@@ -4,3 +4,4 @@ The packages that it uses make sure that no message is lost or applied twice.
 """
 
 from reliamq.app.application import Reliamq as Reliamq
+from reliamq.app.status import Status as Status

@@ -6,9 +6,9 @@ without the required durability is refused before it gets a message (S3).  Leavi
 
 from __future__ import annotations
 
-import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, asynccontextmanager
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from types import TracebackType
@@ -17,17 +17,20 @@ from typing import Any, ParamSpec, Self, TypeAlias, TypeVar
 import anyio
 from pydantic import BaseModel
 
-from reliamq.app.departure import open_publisher
+from reliamq.app.departure import open_publisher, relay_from
 from reliamq.app.findings import log_findings
-from reliamq.app.guards import check_effects, open_guards
+from reliamq.app.guards import check_effects
 from reliamq.app.leases import check_place, database_of, open_locks
 from reliamq.app.lifespan import check_lifespan, lifespan_of
 from reliamq.app.locks import DEFAULT_LEASE, check_lock
-from reliamq.app.registry import GroupKey, Registry
-from reliamq.app.waiting import once_open, once_there
+from reliamq.app.lookout import look_out
+from reliamq.app.registry import Registry
+from reliamq.app.status import Status, asking_all
+from reliamq.app.vitals import Vitals
+from reliamq.app.waiting import once_there
+from reliamq.app.working import Worker
 from reliamq.backends import open_backend
-from reliamq.consuming import DeadLetterDesk, GroupMember, Middleware, Pipeline
-from reliamq.consuming.suspects import Suspects
+from reliamq.consuming import DeadLetterDesk, Middleware
 from reliamq.handlers import Backoff, Effects, Handler
 from reliamq.publishing import ConfirmingPublisher
 from reliamq.settings import Settings, masked
@@ -35,11 +38,9 @@ from reliamq.spi import (
     Backend,
     ConfigurationError,
     Confirmation,
-    DeadLetters,
     DistributedLock,
     Durability,
     DurabilityError,
-    EffectGuard,
     FencingToken,
     Finding,
     GroupSpec,
@@ -51,6 +52,8 @@ from reliamq.spi import (
     TopicSpec,
 )
 from reliamq.spi.arguments import check_time, need
+from reliamq.telemetry import otel
+from reliamq.telemetry.health import Health, Pulse
 from reliamq.topics import DEFAULT_DEADLINE, DEFAULT_MAX_MESSAGE_BYTES, DEFAULT_RETENTION, Topic
 
 __all__ = ["Reliamq"]
@@ -62,7 +65,6 @@ T = TypeVar("T")
 Entered: TypeAlias = AbstractAsyncContextManager[T] | AbstractContextManager[T]
 Provided: TypeAlias = T | Entered[T] | Callable[[], T | Awaitable[T] | Entered[T]]
 
-logger = logging.getLogger("reliamq")
 DEFAULT_TIMEOUT = timedelta(seconds=60)
 
 
@@ -91,6 +93,7 @@ class Reliamq:
         self.settings = Settings() if settings is None else settings
         self._backend, self._lease_store, self._lifespan = backend, lease_store, lifespan
         self._registry = Registry()
+        self._vitals = Vitals(lambda pulse: look_out(self.backend, self.specs(), self.settings.database, pulse))
         self._publisher: ConfirmingPublisher | None = None
         self._locks: DistributedLock | None = None
         self._stack: AsyncExitStack | None = None
@@ -239,13 +242,15 @@ class Reliamq:
             if self._lifespan is not None:
                 await stack.enter_async_context(lifespan_of(self._lifespan, self))
             wait = partial(once_there, self.backend, patience=self.settings.start_deadline.total_seconds())
-            await wait(self._check_shelter)
-            if self.settings.database is not None:
-                await self.create_tables()
-            self._locks = await wait(lambda: stack.enter_async_context(open_locks(self.settings)))
-            self._publisher = await wait(
-                lambda: stack.enter_async_context(open_publisher(self.backend, self.settings.publisher))
-            )
+            otel.find_metrics()  # only now, because the lifespan may set up the SDK
+            with otel.quiet():
+                await wait(self._check_shelter)
+                if self.settings.database is not None:
+                    await self.create_tables()
+                self._locks = await wait(lambda: stack.enter_async_context(open_locks(self.settings)))
+                self._publisher = await wait(
+                    lambda: stack.enter_async_context(open_publisher(self.backend, self.settings.publisher))
+                )
             return stack.pop_all()
 
     async def __aexit__(
@@ -271,9 +276,7 @@ class Reliamq:
         losing = [one for one in findings if one.severity is Severity.LOSES]
         if losing and self.required_durability > Durability.DEVELOPMENT:
             raise DurabilityError(losing)
-        log_findings(list(findings))
-        if self.required_durability is Durability.DEVELOPMENT:
-            logger.warning("durability = development: messages on this broker can be lost")
+        log_findings(list(findings), self.required_durability)
 
     # --- the broker ------------------------------------------------------------------------------------------------
 
@@ -318,7 +321,8 @@ class Reliamq:
 
     async def publish(self, message: Message, *, deadline: timedelta = DEFAULT_DEADLINE) -> Confirmation:
         """Publish a message that :meth:`Topic.message` made.  :meth:`Topic.publish` explains deadline and errors."""
-        return await self._hand_over(message, deadline=deadline)
+        # A copy gets the trace, because the caller may publish the message again
+        return await self._hand_over(message if otel.spans is None else replace(message), deadline=deadline)
 
     def _hand_over(self, message: Message, *, deadline: timedelta) -> Awaitable[Confirmation]:
         # Not async, because topics call it for every message, and a coroutine that only waits for another costs time.
@@ -326,7 +330,12 @@ class Reliamq:
             check_time(f"topic '{message.topic}': deadline", deadline)
         if self._publisher is None:
             raise ConfigurationError("the application is not open; publish inside 'async with app:'")
-        return self._publisher.publish(message, deadline=deadline)
+        if (spans := otel.spans) is None:
+            return self._publisher.publish(message, deadline=deadline)
+        topic = self._registry.topics.get(message.topic)
+        span = spans.begin("send", message, self.backend.name, 0 if topic is None else topic.max_message_bytes)
+        sending = self._publisher.publish(message, deadline=deadline)
+        return sending if span is None else spans.end_after(span, sending)
 
     @asynccontextmanager
     async def outbox_store(self) -> AsyncIterator[OutboxStore]:
@@ -340,26 +349,17 @@ class Reliamq:
 
     async def run_relay(self, stop: anyio.Event, *, store: OutboxClaims | None = None) -> None:
         """Send the messages in the outbox until ``stop`` is set (O1–O8).  store: replaces the configured outbox."""
-        from reliamq.outbox import Relay
         from reliamq.outbox.listening import listening
 
+        pulse = Pulse("the relay")
         async with AsyncExitStack() as stack:
+            await stack.enter_async_context(self._vitals.running([pulse], stop))
+            stack.enter_context(otel.quiet())
             if store is None:
                 store = await stack.enter_async_context(self.outbox_store())
             if self.settings.relay.listen:
                 await stack.enter_async_context(listening(database_of(self.settings, "the outbox")))
-            sender = await stack.enter_async_context(once_open(self.backend, self.backend.publisher, stop=stop))
-            limits = self.settings.relay
-            relay = Relay(
-                store,
-                sender,
-                batch=limits.batch,
-                batch_bytes=limits.batch_bytes,
-                poll=limits.poll,
-                lease=limits.lease,
-                deadline=limits.deadline,
-            )
-            await relay.run(stop)
+            await relay_from(store, self.backend, self.settings, pulse, stop)
 
     # --- locks -----------------------------------------------------------------------------------------------------
 
@@ -389,57 +389,37 @@ class Reliamq:
         """
         if not self._registry.handlers:
             raise ConfigurationError("there is nothing to run: the application has no handlers")
-        async with AsyncExitStack() as stack:
-            providers = await stack.enter_async_context(self._registry.open_providers())
-            handlers = self._registry.all_handlers()
-            guarding = partial(open_guards, self.settings, handlers, self._lease_store)
-            guards = await stack.enter_async_context(once_open(self.backend, guarding, stop=stop))
-            dead_letters = await stack.enter_async_context(
-                once_open(self.backend, self.backend.dead_letters, stop=stop)
-            )
-            suspects = Suspects()
-            members = [
-                self._member(key, stop, guards, providers, dead_letters, suspects) for key in self._registry.handlers
-            ]
-            groups = ", ".join(f"'{topic}' for '{group}'" for topic, group in self._registry.handlers)
-            logger.info("consuming from %s: %s", self.backend.url, groups)
-            async with anyio.create_task_group() as working:
-                for member in members:
-                    working.start_soon(member.run, stop)
-
-    def _member(
-        self,
-        key: GroupKey,
-        stop: anyio.Event,
-        guards: Mapping[str, EffectGuard],
-        providers: Mapping[type, object],
-        dead_letters: DeadLetters,
-        suspects: Suspects,
-    ) -> GroupMember:
-        (topic, group), lease = key, self.settings.worker.lease
-        pipeline = Pipeline(
-            self.topics[topic],
-            group,
-            self._registry.handlers[key],
-            guards=guards,
-            providers=providers,
-            middleware=self._registry.middleware,
-        )
-        return GroupMember(
-            once_open(self.backend, lambda: self.backend.subscription(topic, group, lease=lease), stop=stop),
-            dead_letters,
-            pipeline,
-            concurrency=self._registry.concurrency(key),
-            settings=self.settings.worker,
-            suspects=suspects,
-            label=f"topic '{topic}', group '{group}'",
-        )
+        await Worker(self.settings, self.backend, self._registry, self._lease_store, stop).run(self._vitals)
 
     @asynccontextmanager
     async def dead_letters(self) -> AsyncIterator[DeadLetterDesk]:
         """Open the dead letters, to list, replay or drop them.  Replaying works only while the application is open."""
         async with self.backend.dead_letters() as dead_letters:
             yield DeadLetterDesk(dead_letters, self.publish)
+
+    # --- seeing it run ---------------------------------------------------------------------------------------------
+
+    async def status(self) -> Status:
+        """Ask the broker and the outbox what waits (S4).  The application need not be open, and nothing is changed.
+
+        Raises BrokerUnavailable, NotPermitted, and OSError or an error of SQLAlchemy if the database does not answer.
+        """
+        async with asking_all(self.backend, self.specs(), self.settings.database) as ask:
+            return await ask()
+
+    def health(self) -> Health:
+        """Return whether the worker and the relay in this process live and are ready.  Any thread may call this.
+
+        It asks nobody and returns at once.  From its first call on, worker and relay also do what :meth:`watch` does.
+        """
+        return self._vitals.health()
+
+    async def watch(self) -> None:
+        """Ask the broker and the outbox every ten seconds, for the gauges and for :meth:`health`, until cancelled.
+
+        Worker and relay do this by themselves when it is needed.  Call it in an open application that runs neither.
+        """
+        await self._vitals.watch()
 
 
 def _only_holds(group: BaseExceptionGroup[BaseException], error: BaseException) -> bool:

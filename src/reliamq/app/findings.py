@@ -3,17 +3,26 @@
 from __future__ import annotations
 
 import logging
+import os
 from collections import Counter
 from collections.abc import Sequence
 
-from reliamq.spi import Finding, Severity
+from reliamq.spi import WORKER_NUMBER, Durability, Finding, Severity
 
 __all__ = ["log_findings"]
 
 logger = logging.getLogger("reliamq")
 
 
-def log_findings(findings: Sequence[Finding]) -> None:
+def log_findings(findings: Sequence[Finding], durability: Durability) -> None:
+    """Log what the audit found, and warn if messages may be lost.  Of several workers only the first does that."""
+    if os.environ.get(WORKER_NUMBER, "0") == "0":
+        _sum_up(findings)
+        if durability is Durability.DEVELOPMENT:
+            logger.warning("durability = development: messages on this broker can be lost")
+
+
+def _sum_up(findings: Sequence[Finding]) -> None:
     """Log one line that says how many findings there are, and shows the first one that somebody must act on."""
     counts = Counter(str(finding.severity) for finding in findings)
     summary = ", ".join(f"{count} {severity}" for severity, count in counts.items())

@@ -15,6 +15,7 @@ from reliamq.handlers import Handler
 from reliamq.handlers.repeatable import RepeatableGuard
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, EffectGuard, IdempotencyStore
+from reliamq.telemetry import otel
 
 if TYPE_CHECKING:  # reliamq.idempotency loads SQLAlchemy, which an application without a store does not need
     from reliamq.idempotency import TransactionGuard
@@ -86,8 +87,8 @@ async def open_guards(
             marked.append(store)
         tasks = await stack.enter_async_context(anyio.create_task_group())
         stack.callback(tasks.cancel_scope.cancel)
-        # Removes processed ids that were kept long enough (I5)
-        tasks.start_soon(partial(run_cleaning, marked, every=CLEAN_EVERY, stop=anyio.Event()))
+        with otel.quiet():  # it removes processed ids that were kept long enough (I5)
+            tasks.start_soon(partial(run_cleaning, marked, every=CLEAN_EVERY, stop=anyio.Event()))
         yield guards
 
 

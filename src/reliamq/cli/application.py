@@ -17,10 +17,11 @@ from pathlib import Path
 from types import ModuleType
 
 from reliamq.app import Reliamq
-from reliamq.cli.arguments import LogLevel
-from reliamq.cli.terminal import TRACEBACK, refuse
+from reliamq.cli.arguments import LogFormat, LogLevel
+from reliamq.cli.terminal import TRACEBACK, refuse, say
 from reliamq.settings import masked
 from reliamq.spi import ReliamqError
+from reliamq.telemetry import JsonFormatter, MessageFilter, TextFormatter
 
 __all__ = ["check_topic", "load_app", "load_shared_app", "log_to_stderr"]
 
@@ -62,16 +63,25 @@ def check_topic(app: Reliamq, name: str) -> None:
         refuse(f"the application has no topic '{name}'; it has {', '.join(app.topics) or 'none'}")
 
 
-def log_to_stderr(target: str, level: LogLevel | None) -> None:
+def log_to_stderr(target: str, level: LogLevel | None, form: LogFormat | None) -> None:
     """Print on stderr what reliamq and the application log, and the warnings of other packages.
 
-    If the application has set up logging itself, only ``level`` is applied.  So it must be loaded already.
+    If the application has set up logging itself, its handlers stay.  So it must be loaded already.
     target: the application, as ``MODULE:APP``.  level: if None, it is info, or what the application has set.
+    form: if None, it is text, or what the application has set.
     """
-    if not logging.getLogger().handlers:  # it has not
-        # Clients of brokers log every heartbeat
-        logging.basicConfig(level=logging.WARNING, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
-        level = level or LogLevel.INFO
+    root = logging.getLogger()
+    if not root.handlers:  # it has not
+        logging.basicConfig(level=logging.WARNING)  # clients of brokers log every heartbeat
+        level, form = level or LogLevel.INFO, form or LogFormat.TEXT
+    for handler in root.handlers:
+        handler.addFilter(MessageFilter())
+        if form is not None and isinstance(handler, logging.StreamHandler):
+            handler.setFormatter(JsonFormatter() if form is LogFormat.JSON else TextFormatter())
+    if form is not None and not any(isinstance(handler, logging.StreamHandler) for handler in root.handlers):
+        say("--log-format has no effect, because the application's root logger has no StreamHandler")
+    if form is LogFormat.JSON:
+        logging.captureWarnings(True)
     if level is not None:
         for name in ("reliamq", target.partition(":")[0].partition(".")[0]):
             logging.getLogger(name).setLevel(level.upper())

@@ -7,7 +7,8 @@ from typing import Annotated
 
 import typer
 
-__all__ = ["App", "Ids", "Json", "Limit", "LogLevel", "LogLevelOption", "Target", "Yes", "command_group"]
+__all__ = ["App", "HealthFile", "HealthPort", "Ids", "Json", "Limit", "LogFormat", "LogFormatOption", "LogLevel"]
+__all__ += ["LogLevelOption", "MetricsPort", "Target", "Yes", "command_group"]
 
 
 class LogLevel(StrEnum):
@@ -19,6 +20,13 @@ class LogLevel(StrEnum):
     ERROR = "error"
 
 
+class LogFormat(StrEnum):
+    """How a line of the log is written."""
+
+    TEXT = "text"
+    JSON = "json"
+
+
 Target = Annotated[str, typer.Argument(metavar="MODULE:APP", help="Where the application is, such as orders:app.")]
 LogLevelOption = Annotated[
     LogLevel | None,
@@ -26,6 +34,18 @@ LogLevelOption = Annotated[
         "--log-level", case_sensitive=False, help="Of reliamq and the application.  Without it: info, or as it says."
     ),
 ]
+LogFormatOption = Annotated[
+    LogFormat | None,
+    typer.Option("--log-format", case_sensitive=False, help="Without it: text, or as the application says."),
+]
+MetricsPort = Annotated[
+    str | None,
+    typer.Option(metavar="[HOST:]PORT", help="Serve /metrics for Prometheus.  Without HOST: only on this machine."),
+]
+HealthPort = Annotated[
+    str | None, typer.Option(metavar="[HOST:]PORT", help="Serve /livez and /readyz.  It may be the port of --metrics.")
+]
+HealthFile = Annotated[str | None, typer.Option(metavar="FILE", help="Keep this file up to date for reliamq health.")]
 App = Annotated[str, typer.Option(metavar="MODULE:APP", help="The application.")]
 Ids = Annotated[list[str] | None, typer.Argument(metavar="[MESSAGE_ID]...", help="Which ones; all must be there.")]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]

@@ -16,6 +16,8 @@ COMMANDS = {
     "run": ("reliamq.cli.run:run", "Consume for every handler of the application."),
     "relay": ("reliamq.cli.relay:relay", "Send what the outbox holds, until a signal."),
     "publish": ("reliamq.cli.publish:publish", "Publish the lines of a file."),
+    "status": ("reliamq.cli.status:status", "Show what waits in each group and in the outbox."),
+    "health": ("reliamq.cli.health:health", "Say whether a worker or relay lives, for a probe."),
     "audit": ("reliamq.cli.audit:audit", "Read the live settings and say what loses messages."),
     "dead-letters": ("reliamq.cli.dead_letters:commands", "Messages that were given up: show, replay, drop them."),
     "outbox": ("reliamq.cli.outbox:commands", "The outbox table: what waits, what is parked, sending again."),

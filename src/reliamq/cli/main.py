@@ -21,6 +21,11 @@ def _run(name: str = "", *rest: str) -> None:
 
         sys.stdout.write(f"reliamq {version('reliamq')}\n")
         return
+    files = [one for one in rest if one != "--ready"]
+    if name == "health" and len(files) == 1 and not files[0].startswith("-"):
+        from reliamq.cli.probe import probe
+
+        sys.exit(probe(files[0], ready="--ready" in rest))
     from reliamq.cli.commands import COMMANDS, all_commands, command
 
     if name in COMMANDS:

@@ -4,30 +4,56 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from contextlib import nullcontext
+from dataclasses import replace
+from functools import partial
 
 import anyio
 
 from reliamq.app import Reliamq
 from reliamq.cli.application import load_shared_app, log_to_stderr
-from reliamq.cli.arguments import LogLevelOption, Target
+from reliamq.cli.arguments import HealthFile, HealthPort, LogFormatOption, LogLevelOption, MetricsPort, Target
 from reliamq.cli.failures import what_passes
+from reliamq.cli.monitoring import Monitoring
 from reliamq.cli.serving import reporting, run_async, serve
+from reliamq.parts.closing import running_beside
 from reliamq.settings import masked
 from reliamq.spi import OutboxClaims, OutboxRow, Rejection
+from reliamq.telemetry.health import Health
 
 __all__ = ["relay"]
 
 logger = logging.getLogger("reliamq.relay")
 
 
-def relay(target: Target, log_level: LogLevelOption = None) -> None:
+def relay(
+    target: Target,
+    log_level: LogLevelOption = None,
+    log_format: LogFormatOption = None,
+    metrics: MetricsPort = None,
+    health: HealthPort = None,
+    health_file: HealthFile = None,
+) -> None:
     """Send the messages of the configured outbox, until SIGTERM or Ctrl-C.  Several relays can run at the same time.
 
     If the broker or the database cannot be reached, the relay tries again after a pause.  The pauses grow.
     """
     app = load_shared_app(target)
-    log_to_stderr(target, log_level)
-    run_async(lambda: serve(app, lambda stop: _relay(app, stop), what_passes))
+    log_to_stderr(target, log_level, log_format)
+    monitoring = Monitoring(metrics, health, health_file)
+    monitoring.start(partial(_health, app))
+
+    async def serve_and_watch() -> None:
+        # Broker and outbox are watched also while the relay cannot start
+        async with running_beside(app.watch()) if monitoring else nullcontext():
+            await serve(app, partial(_relay, app), what_passes)
+
+    run_async(serve_and_watch)
+
+
+def _health(app: Reliamq) -> Health:
+    health = app.health()
+    return health if health.started else replace(health, not_ready=("the relay does not run", *health.not_ready))
 
 
 async def _relay(app: Reliamq, stop: anyio.Event) -> None:

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import typer
 
-from reliamq.cli.arguments import LogLevelOption, Target
+from reliamq.cli.arguments import HealthFile, HealthPort, LogFormatOption, LogLevelOption, MetricsPort, Target
 
 __all__ = ["run"]
 
@@ -15,6 +15,10 @@ def run(
     target: Target,
     workers: Annotated[int, typer.Option(min=1, help="Processes; one that dies is started again.")] = 1,
     log_level: LogLevelOption = None,
+    log_format: LogFormatOption = None,
+    metrics: MetricsPort = None,
+    health: HealthPort = None,
+    health_file: HealthFile = None,
 ) -> None:
     """Run the handlers of the application in worker processes.  A process that dies is started again.
 
@@ -25,8 +29,16 @@ def run(
     The first SIGTERM or Ctrl-C lets only running handlers finish, the second cancels them, the third kills the workers.
     """
     from reliamq.cli.application import load_shared_app, log_to_stderr  # here, because --help needs none of it
+    from reliamq.cli.monitoring import Monitoring, watching
+    from reliamq.cli.reports import Board
     from reliamq.cli.supervisor import Supervisor, worker_command
 
-    load_shared_app(target)  # so that its faults are told here, once, and not by every worker
-    log_to_stderr(target, log_level)
-    raise typer.Exit(Supervisor(worker_command(target, log_level), workers).run())
+    app = load_shared_app(target)  # so that its faults are told here, once, and not by every worker
+    log_to_stderr(target, log_level, log_format)
+    command = worker_command(target, log_level, log_format, counts=metrics is not None)
+    monitoring, board = Monitoring(metrics, health, health_file), Board(app.health)
+    if not monitoring:
+        raise typer.Exit(Supervisor(command, workers).run())
+    monitoring.start(board.health)
+    with watching(app):
+        raise typer.Exit(Supervisor(command, workers, board).run())

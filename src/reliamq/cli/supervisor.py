@@ -1,6 +1,6 @@
 """Keeps worker processes running: starts a dead one again after a pause, which grows, and passes signals on.
 
-Workers share no memory or connection with the supervisor.
+Workers share no memory or connection with the supervisor.  If it serves health or metrics, each has a pipe to it.
 """
 
 from __future__ import annotations
@@ -11,14 +11,18 @@ import signal
 import subprocess
 import sys
 import time
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from types import FrameType
 
-from reliamq.cli.arguments import LogLevel
+from reliamq.cli.arguments import LogFormat, LogLevel
+from reliamq.cli.reports import Board
 from reliamq.cli.serving import PAUSES, STEADY_SECONDS, TRY_AGAIN
 from reliamq.cli.terminal import REFUSED
 from reliamq.parts.pause import Pause
 from reliamq.spi import WORKER_NUMBER
+from reliamq.telemetry import names
+from reliamq.telemetry.tally import tally
 
 __all__ = ["Supervisor", "worker_command"]
 
@@ -28,10 +32,14 @@ ESCALATION = (signal.SIGTERM, signal.SIGINT)
 """The first signal lets handlers finish, the second cancels them.  After the third the supervisor kills the workers."""
 
 
-def worker_command(target: str, log_level: LogLevel | None) -> list[str]:
-    """Return the command that starts one worker process.  target: the application, as ``MODULE:APP``."""
+def worker_command(target: str, level: LogLevel | None, form: LogFormat | None, *, counts: bool) -> list[str]:
+    """Return the command that starts one worker process.
+
+    target: the application, as ``MODULE:APP``.  level, form: of its log.  counts: whether it keeps numbers for metrics.
+    """
+    options = [level and f"--log-level={level}", form and f"--log-format={form}", "--counts" * counts]
     command = [sys.executable, "-m", "reliamq.cli.worker_process", target, f"--supervisor={os.getpid()}"]
-    return command if log_level is None else [*command, f"--log-level={log_level}"]
+    return [*command, *filter(None, options)]
 
 
 @dataclass(slots=True)
@@ -50,6 +58,9 @@ class _Place:
     start_at: float = 0.0
     pause: Pause = field(default_factory=lambda: Pause(**PAUSES))
 
+    def __str__(self) -> str:
+        return f"worker {self.number + 1}"
+
     def rest(self) -> float:
         """Let the next process wait, longer each time, and return for how many seconds."""
         seconds = self.pause.longer()
@@ -58,10 +69,13 @@ class _Place:
 
 
 class Supervisor:
-    """Keeps worker processes running until a signal stops them.  command: starts one.  workers: how many there are."""
+    """Keeps worker processes running until a signal stops them.
 
-    def __init__(self, command: list[str], workers: int) -> None:
-        self._command = command
+    command: starts one.  workers: how many there are.  board: gets their reports; None: they send none.
+    """
+
+    def __init__(self, command: list[str], workers: int, board: Board | None = None) -> None:
+        self._command, self._board = command, board
         self._places = [_Place(number) for number in range(workers)]
         self._signals = 0
         self._refused = False
@@ -71,6 +85,7 @@ class Supervisor:
         """Keep the workers running until a signal or a wrong setting has ended them all.  Return the exit code."""
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, self._on_signal)
+        tally.count(names.RESTARTS, number=0)
         while True:
             for place in self._places:
                 self._look_at(place)
@@ -90,6 +105,8 @@ class Supervisor:
         if code is None:
             return
         pid, place.process = place.process.pid, None
+        if self._board is not None:
+            self._board.note_end(str(place))
         steady = time.monotonic() - place.started_at > STEADY_SECONDS
         self._ran_well |= steady and code not in (TRY_AGAIN, REFUSED)
         # A wrong configuration stops all workers.  If one ran well, it was changed just now, and the others go on
@@ -98,18 +115,25 @@ class Supervisor:
         elif not self._signals:
             if steady:
                 place.pause.reset()
+            tally.count(names.RESTARTS)
             logger.error("worker %d %s; starting again in %.1f s", pid, _how(code), place.rest())
 
     def _start(self, place: _Place) -> None:
-        # A process group of its own: a Ctrl-C in the terminal reaches the supervisor alone, which hands it on once.
-        environment = {**os.environ, WORKER_NUMBER: str(place.number)}
         try:
-            place.process = subprocess.Popen(self._command, env=environment, start_new_session=True)  # noqa: S603  # our own
+            place.process = self._spawn(place)
         except OSError as error:  # no memory, or too many processes
             logger.error("a worker cannot be started: %s; trying again in %.1f s", error, place.rest())
             return
         place.started_at, place.told = time.monotonic(), 0
         logger.info("worker %d started", place.process.pid)
+
+    def _spawn(self, place: _Place) -> subprocess.Popen[bytes]:
+        environment = {**os.environ, WORKER_NUMBER: str(place.number)}
+        with ExitStack() as stack:
+            pipes = [] if self._board is None else [stack.enter_context(self._board.pipe_for(str(place)))]
+            command = [*self._command, *(f"--reports={pipe}" for pipe in pipes)]
+            # A process group of its own: a Ctrl-C in the terminal reaches the supervisor alone, which hands it on once.
+            return subprocess.Popen(command, env=environment, start_new_session=True, pass_fds=pipes)  # noqa: S603  # our own
 
     def _on_signal(self, _number: int, _frame: FrameType | None) -> None:
         self._signals += 1  # ``run`` passes it on, so that a worker that is just starting gets it too

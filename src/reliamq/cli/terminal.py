@@ -77,12 +77,15 @@ def print_records(columns: Sequence[str], records: Sequence[Mapping[str, object]
 
 def whole_message(message: Message) -> dict[str, object]:
     """Return the fields of a message for JSON, without its id and topic, which the callers add."""
+    from reliamq.telemetry.traceparent import trace_id_of  # here, because few commands need it
+
     return {
         "type": message.type,
         "source": message.source,
         "time": message.time.isoformat(),
         "key": None if message.key is None else message.key.decode(errors="backslashreplace"),
         "sequence": message.sequence,
+        "trace_id": trace_id_of(message),
         "headers": dict(message.headers),
         "body": message.body.decode(errors="backslashreplace"),
     }

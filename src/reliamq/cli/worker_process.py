@@ -14,15 +14,17 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 
 import anyio
 import typer
 
 from reliamq.cli.application import load_shared_app, log_to_stderr
-from reliamq.cli.arguments import LogLevelOption
+from reliamq.cli.arguments import LogFormatOption, LogLevelOption
+from reliamq.cli.reports import reporting_to
 from reliamq.cli.serving import STEADY_SECONDS, TRY_AGAIN, run_async, serve
 from reliamq.cli.terminal import REFUSED
+from reliamq.telemetry.tally import tally
 
 PR_SET_PDEATHSIG = 1
 THREAD_SECONDS = 1.0
@@ -30,10 +32,18 @@ THREAD_SECONDS = 1.0
 logger = logging.getLogger("reliamq.cli")
 
 
-def main(target: str, supervisor: int = 0, log_level: LogLevelOption = None) -> None:
+def main(
+    target: str,
+    supervisor: int = 0,
+    log_level: LogLevelOption = None,
+    log_format: LogFormatOption = None,
+    reports: int | None = None,
+    counts: bool = False,
+) -> None:
     """Run the handlers until a signal stops them.  Exit code 75: broker or database cannot be reached yet; try again.
 
     supervisor: its process id; on Linux the worker stops when that process is killed.  0: there is no supervisor.
+    reports: the descriptor of the pipe for reports to the supervisor.  counts: whether they have numbers for metrics.
     """
     if sys.platform == "linux":  # which then stops the worker when its supervisor is killed
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
@@ -42,8 +52,11 @@ def main(target: str, supervisor: int = 0, log_level: LogLevelOption = None) -> 
         _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
         with suppress(ValueError, OSError):  # each group on a topic has some five connections
             resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+    if reports is not None:
+        os.set_inheritable(reports, False)
     app = load_shared_app(target)
-    log_to_stderr(target, log_level)
+    log_to_stderr(target, log_level, log_format)
+    tally.wanted |= counts
     code, began = 0, math.inf
 
     async def work(stop: anyio.Event) -> None:
@@ -53,7 +66,8 @@ def main(target: str, supervisor: int = 0, log_level: LogLevelOption = None) -> 
         await app.run_worker(stop)
 
     try:
-        run_async(lambda: serve(app, work), unavailable=TRY_AGAIN)
+        with nullcontext() if reports is None else reporting_to(reports, app.health):
+            run_async(lambda: serve(app, work), unavailable=TRY_AGAIN)
     except typer.Exit as refused:
         ran_well = time.monotonic() - began > STEADY_SECONDS  # then the configuration was right when it started
         code = 1 if ran_well and refused.exit_code == REFUSED else refused.exit_code

@@ -24,10 +24,10 @@ class Attempts:
     def __init__(self, subscription: Subscription, pipeline: Pipeline, suspects: Suspects) -> None:
         self._subscription, self._pipeline, self._suspects = subscription, pipeline, suspects
 
-    async def run(self, held: Held) -> Conclusion:
+    async def run(self, held: Held, limit: TimeLimit) -> Conclusion:
         """Handle a message, if this member may still do so, and return what happens to the message next."""
         conclusion: Conclusion | None = None
-        limit = held.limit = TimeLimit()
+        held.limit = limit
         try:
             async with limit.timeout:
                 conclusion = await self._start(held, limit)

@@ -43,6 +43,9 @@ class Holdings:
         """The number of messages, and the number of bytes, that the member may still receive (C10)."""
         return self.settings.prefetch - len(self._held), self.settings.prefetch_bytes - self._size
 
+    def __bool__(self) -> bool:
+        return bool(self._held)
+
     def add(self, delivery: Delivery) -> Held:
         """Count a delivery that the member has received, and return it as a :class:`Held`."""
         held = self._held[delivery.receipt] = Held(delivery)

@@ -9,10 +9,12 @@ from collections.abc import Iterable
 from reliamq.consuming.attempts import Attempts
 from reliamq.consuming.backlog import Backlog
 from reliamq.consuming.held import Held
+from reliamq.consuming.observing import Observer
 from reliamq.consuming.retry import Conclusion
 from reliamq.consuming.settlement import Settler, goes_back
-from reliamq.consuming.time_limit import is_stopped, take_back_cancellations
+from reliamq.consuming.time_limit import TimeLimit, is_stopped, take_back_cancellations
 from reliamq.spi import Release
+from reliamq.telemetry.logs import handling
 
 __all__ = ["Lanes"]
 
@@ -20,8 +22,8 @@ __all__ = ["Lanes"]
 class Lanes:
     """Hands the deliveries of one group member to its lanes, which are the tasks that run handlers."""
 
-    def __init__(self, attempts: Attempts, settler: Settler) -> None:
-        self._attempts, self._settler = attempts, settler
+    def __init__(self, attempts: Attempts, settler: Settler, observer: Observer) -> None:
+        self._attempts, self._settler, self._observer = attempts, settler, observer
         self._backlog = Backlog()
         self._resting: list[asyncio.Event] = []
         self._closed = False
@@ -59,28 +61,37 @@ class Lanes:
         """Run one lane: handle one delivery after another until :meth:`close`."""
         waker = asyncio.Event()
         while True:
-            held = self._backlog.take(time.monotonic())
+            held = self._backlog.take(now := time.monotonic())
             if held is not None:
-                await self._handle(held)  # a cancellation releases the message, and the attempt does not count (C8)
+                await self._handle(held, now)
             elif self._closed:
                 return
             else:
                 await self._rest(waker)
 
-    async def _handle(self, held: Held) -> None:
+    async def _handle(self, held: Held, began: float) -> None:
+        """Run one attempt.  A cancellation releases the message, and the attempt does not count (C8)."""
         conclusion: Conclusion | None = None
+        delivery, limit, observer = held.delivery, TimeLimit(), self._observer
+        handling.set(delivery)
+        traced = observer.enter_trace(delivery) if observer.traces else None
         try:
-            conclusion = await self._attempts.run(held)
+            conclusion = await self._attempts.run(held, limit)
         finally:
-            conclusion = conclusion or Release(held.delivery)
+            conclusion = conclusion or Release(delivery)
             self._settler.add(conclusion)
-            key = held.delivery.message.key
+            key = delivery.message.key
             if goes_back(conclusion):
                 self._release(self._backlog.take_back(key))
             self._backlog.finish(key)
+            if observer.counts:
+                observer.count(delivery.message, limit, conclusion, began)
+            if traced is not None:
+                observer.leave_trace(traced, limit, conclusion)
 
     async def _rest(self, waker: asyncio.Event) -> None:
         """Wait until :meth:`add` or :meth:`close` wakes this lane."""
+        handling.set(None)  # so that the last message does not stay in memory
         waker.clear()
         self._resting.append(waker)
         try:

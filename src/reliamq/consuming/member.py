@@ -18,12 +18,14 @@ import anyio
 from reliamq.consuming.attempts import Attempts
 from reliamq.consuming.held import Holdings
 from reliamq.consuming.lanes import Lanes
+from reliamq.consuming.observing import Observer
 from reliamq.consuming.pipeline import Pipeline
 from reliamq.consuming.settlement import Settler
 from reliamq.consuming.suspects import Suspects
 from reliamq.parts.pause import until_reached
 from reliamq.settings import WorkerSettings
-from reliamq.spi import DeadLetters, Subscription
+from reliamq.spi import DeadLetters, Subscription, TellsJoined
+from reliamq.telemetry.health import BEAT_SECONDS, Pulse
 
 __all__ = ["GroupMember"]
 
@@ -35,7 +37,7 @@ FEW_SECONDS = 0.1
 
 
 class GroupMember:
-    """Consumes one topic as one member of a group.  label: the member's name in the log."""
+    """Consumes one topic as one member of a group."""
 
     def __init__(
         self,
@@ -46,28 +48,44 @@ class GroupMember:
         concurrency: int,
         settings: WorkerSettings,
         suspects: Suspects,
-        label: str,
+        observer: Observer,
     ) -> None:
         self._opening, self._dead_letters, self._pipeline = subscription, dead_letters, pipeline
-        self._concurrency, self._settings, self._suspects, self._label = concurrency, settings, suspects, label
+        self._concurrency, self._settings, self._suspects = concurrency, settings, suspects
+        self._observer, self._label = observer, observer.pulse.label
 
     async def run(self, stop: anyio.Event) -> None:
         """Consume until ``stop`` is set.  Let handlers finish within ``stop_deadline``, and release the rest (C8)."""
         # When the subscription closes, after a cancellation too, unsettled messages go to other members
         async with self._opening as subscription:
             holdings = Holdings(subscription, self._settings, self._label)
-            settler = Settler(subscription, self._dead_letters, holdings)
-            lanes = Lanes(Attempts(subscription, self._pipeline, self._suspects), settler)
+            settler = Settler(subscription, self._dead_letters, holdings, self._observer)
+            lanes = Lanes(Attempts(subscription, self._pipeline, self._suspects), settler, self._observer)
             async with anyio.create_task_group() as tasks:
                 for work in (settler.run, holdings.renew_leases, holdings.watch_attempts):
                     tasks.start_soon(work)
-                await self._consume(Receiver(subscription, holdings, settler, lanes), lanes, stop)
+                tasks.start_soon(self._report, subscription, holdings)
+                receiver = Receiver(subscription, holdings, settler, lanes, self._observer.pulse)
+                await self._consume(receiver, lanes, stop)
                 patient_for = max(LEAST_SETTLING_SECONDS, self._settings.stop_deadline.total_seconds())
                 with anyio.move_on_after(patient_for) as patience:
                     await holdings.wait_until_settled()
                 if patience.cancelled_caught:
                     logger.error("%s: the broker took no settlements in time; they come again", self._label)
                 tasks.cancel_scope.cancel()
+
+    async def _report(self, subscription: Subscription, holdings: Holdings) -> None:
+        """Until cancelled, tell the metrics and the health every second how this member is doing."""
+        pulse, member = self._observer.pulse, subscription if isinstance(subscription, TellsJoined) else None
+        try:
+            while True:
+                pulse.trouble = None if member is None or member.joined else "it is not in its group"
+                if holdings:
+                    pulse.has_work()
+                await anyio.sleep(BEAT_SECONDS)
+                self._observer.flush()
+        finally:
+            self._observer.flush()
 
     async def _consume(self, receiver: Receiver, lanes: Lanes, stop: anyio.Event) -> None:
         async with anyio.create_task_group() as working:
@@ -88,8 +106,11 @@ class GroupMember:
 class Receiver:
     """Receives messages and hands them to the lanes, but never more than the member may hold (C10)."""
 
-    def __init__(self, subscription: Subscription, holdings: Holdings, settler: Settler, lanes: Lanes) -> None:
+    def __init__(
+        self, subscription: Subscription, holdings: Holdings, settler: Settler, lanes: Lanes, pulse: Pulse
+    ) -> None:
         self._subscription, self._holdings, self._settler, self._lanes = subscription, holdings, settler, lanes
+        self._pulse = pulse
         self._released_at = self._asked_for_few_at = -inf
 
     async def run(self) -> None:
@@ -128,6 +149,8 @@ class Receiver:
             f"{self._holdings.label}: nothing can be received",
             logger,
         )
+        if deliveries:
+            self._pulse.has_work()
         for delivery in deliveries:
             self._lanes.add(self._holdings.add(delivery))
         if self._subscription.withholds:

@@ -8,20 +8,19 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
-from types import TracebackType
 from typing import Any
 
 from pydantic import BaseModel
 
-from reliamq.consuming.retry import Conclusion, GivenUp, after_crashes, after_failure, describe
+from reliamq.consuming.failure_log import FailureLog
+from reliamq.consuming.retry import Conclusion, after_crashes, after_failure, describe
 from reliamq.consuming.time_limit import HANDLER, MIDDLEWARE, TimeLimit
-from reliamq.handlers import Backoff, DeadLetter, Handler, RetryAfter
+from reliamq.handlers import Backoff, Handler
 from reliamq.handlers.plan import Arguments
-from reliamq.spi import Ack, Delivery, EffectBusy, EffectGuard, ProcessedId, ReliamqError, Retry, Undecodable
+from reliamq.spi import Ack, Delivery, EffectGuard, Message, ProcessedId, ReliamqError, Retry, Undecodable
 from reliamq.spi.messages import why_unreadable
 from reliamq.topics import Topic
 
@@ -33,8 +32,6 @@ Middleware = Callable[[Delivery, Callable[[], Awaitable[None]]], Awaitable[None]
 logger = logging.getLogger("reliamq.consuming")
 UNHANDLED = Backoff()
 OUTAGE_PAUSE = timedelta(seconds=2)
-QUIET_SECONDS = 60.0
-ExcInfo = tuple[type[BaseException], BaseException, TracebackType]
 
 
 class _Station:
@@ -52,6 +49,7 @@ class Pipeline:
 
     guards: for each value of ``effects=``, the object that keeps an effect from happening twice.
     providers: objects that handlers can ask for, by their types.
+    note_error: is called with each error that ends an attempt, and with its message.
     """
 
     def __init__(
@@ -63,9 +61,10 @@ class Pipeline:
         guards: Mapping[str, EffectGuard],
         providers: Mapping[type, object],
         middleware: Sequence[Middleware] = (),
+        note_error: Callable[[Message, Exception], None] = lambda message, error: None,
     ) -> None:
         self._topic, self._group, self._middleware = topic, group, tuple(middleware)
-        self._quiet_until: dict[object, float] = {}  # by the line that raised the error
+        self._log, self._note_error = FailureLog(), note_error
         self._stations = {
             handler.message_type: _Station(handler, guards[handler.effects], handler.arguments(providers))
             for handler in handlers
@@ -111,35 +110,9 @@ class Pipeline:
         except Exception as fault:  # for example a subclass of RetryAfter without a delay
             fault.__cause__ = error
             conclusion = after_failure(delivery, fault, policy, handler=name)
-        logger.warning(
-            "message %s (%s), topic %s, group %s, attempt %d: %s; next: %s",
-            delivery.message.id,
-            delivery.message.type,
-            delivery.message.topic,
-            self._group,
-            delivery.attempt,
-            describe(error),
-            _in_words(conclusion),
-            exc_info=self._new_traceback(error),
-        )
+        self._log.write(delivery, error, conclusion)
+        self._note_error(delivery.message, error)
         return conclusion
-
-    def _new_traceback(self, error: Exception) -> ExcInfo | None:
-        """Return the part of an error's traceback that starts in the handler, or None if the log needs no traceback."""
-        trace = last = error.__traceback__
-        while last is not None:
-            if last.tb_frame.f_globals.get("__name__") == __name__:
-                trace = last.tb_next
-            last = last.tb_next
-        # No code of the user raised the error, or it did so on purpose
-        if trace is None or isinstance(error, DeadLetter | RetryAfter | EffectBusy | Undecodable):
-            return None
-        place, now = (type(error), trace.tb_frame.f_code, trace.tb_lineno), time.monotonic()
-        # The same line has raised it in the last minute
-        if now < self._quiet_until.get(place, 0) and not logger.isEnabledFor(logging.DEBUG):
-            return None
-        self._quiet_until[place] = now + QUIET_SECONDS
-        return type(error), error, trace
 
     def _policy_of(self, delivery: Delivery) -> tuple[Backoff, str]:
         """Return the retry policy and the name of the handler for this message."""
@@ -153,6 +126,7 @@ class Pipeline:
 
             async def effect(resource: Any) -> None:
                 limit.enter(HANDLER, station.seconds)
+                limit.handler_ran = True
                 try:
                     await function(**station.arguments(model, delivery, resource))
                 finally:
@@ -163,6 +137,7 @@ class Pipeline:
 
             def plain_effect(resource: Any) -> None:
                 limit.enter(HANDLER, station.seconds)
+                limit.handler_ran = True
                 try:
                     _refuse_unfinished(function(**station.arguments(model, delivery, resource)))
                 finally:
@@ -211,13 +186,3 @@ def _refuse_unfinished(result: object) -> None:
         if inspect.iscoroutine(result):
             result.close()
         raise TypeError(f"the handler returned a {type(result).__name__} instead of doing its work; make it async def")
-
-
-def _in_words(conclusion: Conclusion) -> str:
-    match conclusion:
-        case GivenUp():
-            return "dead letter"
-        case Retry(delay=delay):
-            return f"again in {delay.total_seconds():.1f} s"
-        case _:
-            return type(conclusion).__name__.lower()

@@ -9,13 +9,14 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from dataclasses import replace
 from typing import Generic, TypeVar
 
 import anyio
 
 from reliamq.consuming.held import Holdings
+from reliamq.consuming.observing import Observer
 from reliamq.consuming.retry import Conclusion, GivenUp
 from reliamq.parts.pause import Pause, until_reached
 from reliamq.spi import (
@@ -48,7 +49,11 @@ def goes_back(conclusion: Conclusion) -> bool:
 class Settler:
     """Collects the decisions about deliveries, and tells them to the broker in batches."""
 
-    def __init__(self, subscription: Subscription, dead_letters: DeadLetters, holdings: Holdings) -> None:
+    def __init__(
+        self, subscription: Subscription, dead_letters: DeadLetters, holdings: Holdings, observer: Observer
+    ) -> None:
+        self._observer = observer
+        self._buried: set[Hashable] = set()  # receipts in the next batch that are acknowledged as dead letters
         self._subscription, self._dead_letters, self._holdings = subscription, dead_letters, holdings
         self._settlements, self._given_up = Gathered[Settlement](), Gathered[GivenUp]()
         self._pause = Pause(first=0.2, ceiling=5.0)
@@ -71,11 +76,14 @@ class Settler:
                 await self._settle(await self._settlements.take())
 
     async def _settle(self, settlements: list[Settlement]) -> None:
-        what = f"{len(settlements)} settlements wait"
+        what, buried, self._buried = f"{len(settlements)} settlements wait", self._buried, set()
         late = await until_reached(lambda: self._subscription.settle(settlements), what, logger)
         acknowledged_late = [one.delivery.message.id for one in late if isinstance(one, Ack)]
         if acknowledged_late:
             logger.warning("lease lost before the acknowledgement, delivered again: %s", ", ".join(acknowledged_late))
+            self._observer.lost_leases(len(acknowledged_late))
+        elif any(isinstance(one, Ack) and one.delivery.receipt not in buried for one in settlements):
+            self._observer.made_progress()
         self.returning -= sum(map(_returns, settlements))
         self._holdings.remove(settlements)
 
@@ -97,6 +105,7 @@ class Settler:
         again: list[GivenUp] = []
         for one, outcome in zip(given_up, outcomes, strict=True):
             if isinstance(outcome, Confirmation):
+                self._buried.add(one.delivery.receipt)
                 self.add(Ack(one.delivery))
             else:
                 refused = isinstance(outcome, Rejection) and outcome.reason.judges_message

@@ -22,12 +22,13 @@ HANDLER, MIDDLEWARE = "the handler", "a middleware"
 class TimeLimit:
     """Stops an attempt when its handler, its middleware, or a wait, for example for a connection, takes too long."""
 
-    __slots__ = ("_deadline", "phase", "seconds", "timeout")
+    __slots__ = ("_deadline", "handler_ran", "phase", "seconds", "timeout")
 
     def __init__(self) -> None:
         # After the attempt was stopped, ``phase`` and its limit, ``seconds``, still say what took too long
         self.phase, self.seconds, self._deadline = "", inf, inf
         self.timeout = asyncio.timeout(None)  # the attempt runs inside it
+        self.handler_ran = False  # stays False for a message that was applied before, or is for another group
 
     def enter(self, phase: str = "", seconds: float | None = None) -> None:
         """Start a new time limit.  seconds: its length; None: 90 seconds.

@@ -20,6 +20,7 @@ from reliamq.outbox.table import OutboxMessage, columns_of
 from reliamq.outbox.waking import wake_relays
 from reliamq.spi import Message
 from reliamq.spi.messages import NO_HEADERS
+from reliamq.telemetry.otel import with_trace
 from reliamq.topics import Topic
 
 __all__ = ["add", "add_all"]
@@ -78,7 +79,7 @@ def add(
     Raises InvalidMessage and TooLarge as :meth:`reliamq.topics.Topic.message` does, and TransactionRequired on a
     session that commits each statement by itself.  If only its connection does so, the flush raises the error.
     """
-    message = topic.message(model, id=id, headers=headers)
+    message = with_trace(topic.message(model, id=id, headers=headers), topic.max_message_bytes)
     _add(session, [message])
     return message.id
 
@@ -95,7 +96,7 @@ def add_all(
     If one of the models cannot be sent, no message is added.  headers: every message gets these headers.
     """
     messages = [topic.message(model, headers=headers) for model in models]
-    _add(session, messages)
+    _add(session, [with_trace(message, topic.max_message_bytes) for message in messages])
     return [message.id for message in messages]
 
 

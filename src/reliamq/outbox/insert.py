@@ -22,6 +22,7 @@ from reliamq.outbox.table import OutboxMessage, columns_of
 from reliamq.outbox.waking import wake_relays
 from reliamq.spi import ConfigurationError, Message, TransactionRequired
 from reliamq.spi.messages import NO_HEADERS
+from reliamq.telemetry.otel import with_trace
 from reliamq.topics import Topic
 
 __all__ = ["insert", "insert_async"]
@@ -57,7 +58,7 @@ def insert(
             "AsyncSession"
         )
     need_transaction(driver_connection)
-    message = topic.message(model, id=id, headers=headers)
+    message = with_trace(topic.message(model, id=id, headers=headers), topic.max_message_bytes)
     cursor = driver_connection.cursor()
     try:
         for text, parameters, locks in _statements(message, dialect):
@@ -89,7 +90,7 @@ async def insert_async(
     if drivers & {"aiosqlite"}:
         raise ConfigurationError("outbox.insert_async does not know aiosqlite; use outbox.add with an AsyncSession")
     need_transaction(connection)
-    message = topic.message(model, id=id, headers=headers)
+    message = with_trace(topic.message(model, id=id, headers=headers), topic.max_message_bytes)
     for text, parameters, locks in _statements(message, dialect):
         if "asyncpg" in drivers:
             rows = await connection.fetch(text, *parameters)

@@ -38,6 +38,9 @@ from reliamq.spi import (
     RejectionReason,
 )
 from reliamq.spi.arguments import check_time, check_whole_number, need
+from reliamq.telemetry import names
+from reliamq.telemetry.health import Pulse
+from reliamq.telemetry.tally import tally
 
 __all__ = ["Relay"]
 
@@ -61,6 +64,7 @@ class Relay:
     deadline: how long claiming and sending a batch may take together, or half of ``lease`` if that is shorter.
     clean_every: how often the relay removes sent rows that were kept long enough (O7).
     name: must differ from the names of all other relays; None: a new name.
+    pulse: is told whether the relay gets its work done, for the health of an application.
     Raises ConfigurationError that names the wrong argument.
     """
 
@@ -76,13 +80,14 @@ class Relay:
         deadline: timedelta = timedelta(seconds=30),
         clean_every: timedelta = timedelta(seconds=10),
         name: str | None = None,
+        pulse: Pulse | None = None,
     ) -> None:
         for what, number in (("batch", batch), ("batch_bytes", batch_bytes)):
             check_whole_number(f"relay: {what}", number, least=1)
         for what, length in (("poll", poll), ("lease", lease), ("deadline", deadline), ("clean_every", clean_every)):
             check_time(f"relay: {what}", length)
         need(len(name or "") <= LONGEST_NAME, "relay: name", f"at most {LONGEST_NAME} characters", name)
-        self._store, self._publisher = store, publisher
+        self._store, self._publisher, self._pulse = store, publisher, pulse or Pulse("the relay")
         self._batch, self._batch_bytes = batch, batch_bytes
         self._poll, self._lease = poll.total_seconds(), lease
         # Half of the lease is left to store the answers while the rows still belong to this relay
@@ -97,6 +102,7 @@ class Relay:
         While the broker or the database is away, this waits.  Raises errors that need people, such as NotPermitted.
         Cancelled, or out of time: messages of the batch may be sent again, with the same ids.
         """
+        tally.count(names.CLAIMS_LOST, number=0)
         with ringing() as bell:
             loops = [asyncio.ensure_future(one) for one in (self._lead(stop, bell), self._help(stop))]
             try:
@@ -160,20 +166,33 @@ class Relay:
 
     async def _turn(self, owner: str) -> int | None:
         """Claim rows as ``owner``, send them, and return how many were claimed; None if database or broker was away."""
+        # The time counts from before the claim: a relay that was paused after it must not send rows that belong to
+        # another one by then
+        began = time.monotonic()
         try:
-            # The time counts from before the claim: a relay that was paused after it must not send rows that belong to
-            # another one by then
-            deadline = time.monotonic() + self._patience
             rows = await self._claim(owner)
-            if rows and time.monotonic() >= deadline:
-                logger.warning(SLOW_CLAIM, len(rows), self._patience)
-            await self._relay(owner, rows, deadline)
-            if self._is_full(rows):
-                self._backlog.set()
-            return len(rows)
+            if rows:
+                await self._relay_in_time(owner, rows, began)
         except (SQLAlchemyError, BrokerUnavailable, OSError) as error:  # asyncpg's connect raises OSError
             logger.warning("the relay waits: %s", error)
+            self._pulse.trouble = "it waits for the database or the broker"
             return None
+        if self._is_full(rows):
+            self._backlog.set()
+        self._pulse.trouble = None
+        return len(rows)
+
+    async def _relay_in_time(self, owner: str, rows: Sequence[OutboxRow], began: float) -> None:
+        """Send claimed rows, and tell if that took too long.  began: when the claim did, in monotonic seconds."""
+        if time.monotonic() >= began + self._patience:
+            logger.warning(SLOW_CLAIM, len(rows), self._patience)
+        self._pulse.has_work()
+        try:
+            await self._relay(owner, rows, began + self._patience)
+        finally:
+            self._pulse.has_work()
+            if time.monotonic() - began > self._lease.total_seconds():
+                tally.count(names.CLAIMS_LOST)  # another relay may have sent the rows too
 
     async def _claim(self, owner: str) -> Sequence[OutboxRow]:
         """Claim rows under the name ``owner``, but none of topics that the broker refuses for now."""
@@ -221,8 +240,6 @@ class Relay:
 
         deadline: when it is too late to send them, in monotonic seconds.
         """
-        if not rows:
-            return
         confirmed: list[OutboxRow] = []
         rejected: list[tuple[OutboxRow, Rejection]] = []
         left: list[Rejection | InDoubt] = []
@@ -238,6 +255,9 @@ class Relay:
         finally:
             # This ends the claim at once, also when sending failed
             await self._answered(self._store.settle(owner, confirmed=confirmed, rejected=rejected))
+        if confirmed:
+            self._pulse.made_progress()
+            tally.raise_to(names.RELAY_PROGRESS, (), time.time())
         if left:
             logger.warning("%d of %d rows still wait; the first because: %s", len(left), len(rows), left[0].detail)
         # A topic works, too, if the broker has rejected a message for a fault of its own.  But if messages that nobody

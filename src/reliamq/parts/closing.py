@@ -4,12 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Coroutine
+from collections.abc import AsyncIterator, Callable, Collection, Coroutine
+from contextlib import asynccontextmanager
 from typing import Any
 
 import anyio
 
-__all__ = ["CLOSE_SECONDS", "close_in_time", "end_tasks", "keep_until_it_ends", "start_whole", "to_its_end"]
+__all__ = [
+    "CLOSE_SECONDS",
+    "close_in_time",
+    "end_tasks",
+    "keep_until_it_ends",
+    "running_beside",
+    "start_whole",
+    "to_its_end",
+]
 
 logger = logging.getLogger("reliamq.backends")
 CLOSE_SECONDS = 5.0
@@ -69,6 +78,27 @@ async def end_tasks(tasks: Collection[asyncio.Task[Any]]) -> None:
         for task in left:
             task.cancel()
         _, left = await asyncio.wait(left, timeout=INSIST_SECONDS)
+
+
+@asynccontextmanager
+async def running_beside(*work: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
+    """Run coroutines as tasks during the ``with`` block, and then end them.
+
+    Unlike a task group, this leaves the errors of the block as they are, and only logs those of the tasks.
+    """
+    tasks = [asyncio.ensure_future(one) for one in work]
+    for task in tasks:
+        task.add_done_callback(_note_end)
+    try:
+        yield
+    finally:
+        with anyio.CancelScope(shield=True):
+            await end_tasks(tasks)
+
+
+def _note_end(task: asyncio.Task[None]) -> None:
+    if not task.cancelled() and (error := task.exception()) is not None:
+        logger.error("a task beside the work has failed", exc_info=error)
 
 
 async def close_in_time(closing: Coroutine[Any, Any, None], what: str) -> None:

@@ -6,7 +6,7 @@ import os
 import re
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, Any, Literal, cast
 from urllib.parse import unquote
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationInfo, field_validator, model_validator
@@ -116,6 +116,7 @@ class Settings(BaseSettings):
         otherwise the best that the broker has.
     start_deadline: how long a start waits for a networked broker that is away, or that is catching up.
     source: who publishes the messages, as their CloudEvents attribute ``source``.
+    traces: whether the spans of relays and handlers ``link`` to the trace of their message, or ``continue`` it.
     backends: the settings of each backend, by the backend's name.  The backend checks them.
     Raises ConfigurationError that names each wrong setting, its source, and what it must be.
     """
@@ -139,6 +140,7 @@ class Settings(BaseSettings):
     durability: Durability | None = None
     start_deadline: Duration = Field(default=timedelta(seconds=30), ge=timedelta(0), le=DAY)
     source: str = "reliamq"
+    traces: Literal["link", "continue"] = "link"
     worker: WorkerSettings = WorkerSettings()
     publisher: PublisherSettings = PublisherSettings()
     outbox: OutboxSettings = OutboxSettings()

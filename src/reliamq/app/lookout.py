@@ -1,0 +1,117 @@
+"""Asks the broker and the outbox for their backlog every ten seconds, and sets the gauges.
+
+While either of the two does not answer, its gauges are removed, because an old value would hide a growing backlog.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager
+from functools import partial
+from typing import TypeVar
+
+import anyio
+
+from reliamq.app.status import asking_broker, asking_outbox
+from reliamq.spi import Backend, GroupStatus, NotPermitted, OutboxStatus, TopicSpec
+from reliamq.telemetry import names
+from reliamq.telemetry.health import Pulse
+from reliamq.telemetry.tally import Labels, tally
+
+__all__ = ["look_out"]
+
+logger = logging.getLogger("reliamq.status")
+T = TypeVar("T")
+Gauge = tuple[names.Metric, Labels, float]
+EVERY_SECONDS, AGAIN_SECONDS, LONGEST_SECONDS = 10.0, 2.0, 300.0
+REFUSED_SECONDS = 60.0
+OUTBOX_FACTOR = 20
+"""To spare a slow database, the pause after counting the outbox lasts at least this many times as long as the count."""
+OF_BROKER = (names.BROKER_UP, names.UNFINISHED, names.GROUP_AGE, names.RETRYING, names.MEMBERS, names.DEAD_LETTERS)
+OF_OUTBOX = (names.OUTBOX_UP, names.WAITING, names.OUTBOX_AGE, names.PARKED)
+
+
+async def look_out(backend: Backend, specs: Sequence[TopicSpec], database: str | None, pulse: Pulse) -> None:
+    """Keep the gauges up to date until cancelled, and log errors.  Note in ``pulse`` whether the broker answers."""
+    try:
+        async with anyio.create_task_group() as tasks:
+            asking = partial(asking_broker, backend, specs)
+            tasks.start_soon(_keep_asking, "the broker", asking, _Broker(pulse).take, 0)
+            if database is not None and tally.wanted:
+                tasks.start_soon(
+                    _keep_asking, "the outbox", partial(asking_outbox, database), _take_outbox, OUTBOX_FACTOR
+                )
+    finally:
+        tally.replace((*OF_BROKER, *OF_OUTBOX), ())
+
+
+async def _keep_asking(
+    whom: str,
+    connect: Callable[[], AbstractAsyncContextManager[Callable[[], Awaitable[T]]]],
+    take: Callable[[T | Exception], None],
+    factor: float,
+) -> None:
+    """Ask until cancelled, connect again after an error, and pass each answer or error to ``take``.
+
+    factor: the pause after a question lasts at least this many times as long as the question took, up to five minutes.
+    """
+    failed_with = None
+
+    async def pause(least: float) -> None:
+        await anyio.sleep(min(max(least, factor * (time.monotonic() - began)), LONGEST_SECONDS))
+
+    while True:
+        began = time.monotonic()
+        try:
+            async with connect() as ask:
+                while True:
+                    take(await ask())
+                    failed_with = None
+                    await pause(EVERY_SECONDS)
+                    began = time.monotonic()
+        except Exception as error:  # no error in monitoring may stop the worker or the relay
+            take(error)
+            if type(error) is not failed_with:
+                logger.warning("%s does not tell what waits, trying again: %s", whom, str(error).partition("\n")[0])
+            failed_with = type(error)
+            await pause(REFUSED_SECONDS if isinstance(error, NotPermitted) else AGAIN_SECONDS)
+
+
+class _Broker:
+    """Sets the gauges of the groups, and notes in a pulse whether the broker answers."""
+
+    def __init__(self, pulse: Pulse) -> None:
+        self._pulse, self._failures = pulse, 0
+
+    def take(self, answer: Sequence[GroupStatus] | Exception | None) -> None:
+        is_silent = isinstance(answer, Exception) and not isinstance(answer, NotPermitted)  # a refusal is an answer
+        self._failures = self._failures + 1 if is_silent else 0
+        if self._failures != 1:  # a single failure may be a leader change, which would make all processes unready
+            self._pulse.trouble = "it does not answer" if is_silent else None
+        if isinstance(answer, Exception):
+            tally.replace(OF_BROKER, [(names.BROKER_UP, (), 0)])
+        elif answer is not None:
+            tally.replace(OF_BROKER, [(names.BROKER_UP, (), 1), *(one for group in answer for one in _gauges(group))])
+
+
+def _gauges(status: GroupStatus) -> Iterator[Gauge]:
+    """Yield each gauge of a group whose value is known."""
+    labels = (names.TOPIC, status.topic), (names.GROUP, status.group)
+    values = {
+        names.UNFINISHED: status.unfinished,
+        names.GROUP_AGE: status.oldest_seconds if "oldest_seconds" in status.estimates else status.oldest_seconds or 0,
+        names.RETRYING: status.retrying,
+        names.MEMBERS: len(status.members),
+        names.DEAD_LETTERS: status.dead_letters,
+    }
+    return ((metric, labels, value) for metric, value in values.items() if value is not None)
+
+
+def _take_outbox(answer: OutboxStatus | Exception) -> None:
+    values: dict[names.Metric, float] = {names.OUTBOX_UP: 0}
+    if not isinstance(answer, Exception):
+        values = {names.OUTBOX_UP: 1, names.OUTBOX_AGE: answer.oldest_seconds or 0}
+        values |= {names.WAITING: answer.waiting, names.PARKED: answer.parked}
+    tally.replace(OF_OUTBOX, [(metric, (), value) for metric, value in values.items()])

@@ -1,0 +1,85 @@
+"""Adds the current message's id, topic and other fields to every line that a handler logs."""
+
+from __future__ import annotations
+
+import json
+import logging
+from contextvars import ContextVar
+from datetime import UTC, datetime
+
+from reliamq.spi import Delivery
+from reliamq.telemetry import otel
+from reliamq.telemetry.traceparent import trace_id_of
+
+__all__ = ["JsonFormatter", "MessageFilter", "TextFormatter", "handling"]
+
+handling: ContextVar[Delivery | None] = ContextVar("reliamq.handling", default=None)
+"""Holds the delivery of the running attempt.  Tasks that a handler starts inherit it, as do ``to_thread`` threads."""
+FIELDS = ("message_id", "topic", "group", "attempt", "trace_id")
+_OF_LOGGING = {*vars(logging.makeLogRecord({})), "message", "asctime"}
+
+
+class MessageFilter(logging.Filter):
+    """Gives log records the attributes ``message_id``, ``topic``, ``group``, ``attempt`` and ``trace_id``.
+
+    Add the filter to a ``logging.Handler``.  It drops no record.  Outside a message handler the attributes are None,
+    except that ``trace_id`` names the current trace, if any.  An attribute that was set with ``extra=`` is not changed.
+    """
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        """Add the attributes to a record, and return True."""
+        for name, value in zip(FIELDS, _values(), strict=True):
+            vars(record).setdefault(name, value)
+        return True
+
+
+def _values() -> tuple[object, ...]:
+    delivery, trace_id = handling.get(), None if otel.spans is None else otel.spans.trace_id()
+    if delivery is None:
+        return None, None, None, None, trace_id
+    message = delivery.message
+    return message.id, message.topic, delivery.group, delivery.attempt, trace_id or trace_id_of(message)
+
+
+class TextFormatter(logging.Formatter):
+    """Writes a record's time, level, logger and text, followed by the fields of :class:`MessageFilter` in brackets."""
+
+    def __init__(self) -> None:
+        super().__init__("%(asctime)s %(levelname)s %(name)s: %(message)s")
+
+    def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802  # the name in the standard library
+        """Return the line of a record, without its traceback."""
+        values = {name: str(value) for name in FIELDS if (value := vars(record).get(name)) is not None}
+        # Another program may have put a line break into an id
+        about = " ".join(f"{name}={text if text.isprintable() else repr(text)}" for name, text in values.items())
+        return super().formatMessage(record) + (f" [{about}]" if about else "")
+
+
+class JsonFormatter(logging.Formatter):
+    """Writes a record as one line of JSON.
+
+    The line has ``time``, ``level``, ``logger``, ``pid`` and ``message``, and any traceback as ``exception``.  It also
+    has each attribute that :class:`MessageFilter` or ``extra=`` has added, unless the value is None.
+    """
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Return the line of a record."""
+        line: dict[str, object] = {
+            "time": datetime.fromtimestamp(record.created, UTC).isoformat(timespec="milliseconds"),
+            "level": record.levelname.lower(),
+            "logger": record.name,
+            "pid": record.process,
+            "message": record.getMessage(),
+        }
+        added = {name: value for name, value in vars(record).items() if name not in _OF_LOGGING and name not in line}
+        added["exception"] = self.formatException(record.exc_info) if record.exc_info else None
+        added["stack"] = record.stack_info
+        return json.dumps(line | {name: _for_json(value) for name, value in added.items() if value is not None})
+
+
+def _for_json(value: object) -> object:
+    """Return a value in a form that JSON can hold, so that NaN or an unsupported key does not lose the log line."""
+    try:
+        return json.loads(json.dumps(value, default=str, allow_nan=False))
+    except (TypeError, ValueError):
+        return str(value)

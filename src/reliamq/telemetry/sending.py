@@ -1,0 +1,80 @@
+"""Counts what a backend's publisher sends, and makes the spans of a relay."""
+
+from __future__ import annotations
+
+import time
+from collections import Counter
+from collections.abc import Sequence
+from itertools import zip_longest
+from operator import attrgetter
+from typing import TYPE_CHECKING
+
+from reliamq.spi import Confirmation, InDoubt, Message, Outcome, Publisher, Rejection
+from reliamq.telemetry import names
+from reliamq.telemetry.otel import find_spans
+from reliamq.telemetry.tally import Labels, tally
+
+if TYPE_CHECKING:
+    from reliamq.telemetry.spans import Spans
+
+__all__ = ["counted", "traced"]
+
+OUTCOMES: dict[type, str] = {Confirmation: "confirmed", Rejection: "rejected", InDoubt: "in_doubt"}
+ERRORS: dict[type, str] = {Rejection: "Rejected", InDoubt: "Unconfirmed"}
+_TOPIC = attrgetter("topic")
+
+
+def counted(publisher: Publisher, system: str) -> Publisher:
+    """Wrap a publisher so that it counts outcomes, unless nobody reads metrics.  system: the backend's name."""
+    return _Counting(publisher, system) if tally.wanted else publisher
+
+
+def traced(publisher: Publisher, system: str, *, continues: bool) -> Publisher:
+    """Wrap a relay's publisher so that it makes a span for each traced message.  Without an SDK, return it as it is."""
+    spans = find_spans()
+    return publisher if spans is None else _Tracing(publisher, spans, system, continues)
+
+
+class _Counting:
+    """Passes batches on to a publisher, and counts their outcomes."""
+
+    def __init__(self, publisher: Publisher, system: str) -> None:
+        self._publisher, self._system, self._topics = publisher, system, set[str]()
+        self.route, self.gathering_rounds = publisher.route, publisher.gathering_rounds
+
+    async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
+        began = time.monotonic()
+        outcomes = await self._publisher.send(batch, deadline=deadline, chained=chained)
+        counts = Counter(zip(map(_TOPIC, batch), map(type, outcomes), strict=False))
+        for topic in {topic for topic, _ in counts}:
+            self._count(topic, {kind: counts[topic, kind] for kind in OUTCOMES}, time.monotonic() - began)
+        return outcomes
+
+    def _count(self, topic: str, counts: dict[type, int], seconds: float) -> None:
+        labels: Labels = ((names.SYSTEM, self._system), (names.OPERATION, "send"), (names.TOPIC, topic))
+        tally.observe(names.SEND_TIME, labels, [seconds])
+        for kind, number in counts.items():
+            if number or topic not in self._topics:
+                error = ((names.ERROR, ERRORS[kind]),) if kind in ERRORS else ()
+                tally.count(names.SENT, (*labels, (names.OUTCOME, OUTCOMES[kind]), *error), number)
+        self._topics.add(topic)
+
+
+class _Tracing:
+    """Passes a relay's batches on to a publisher, and makes a span for each message that is in a sampled trace."""
+
+    def __init__(self, publisher: Publisher, spans: Spans, system: str, continues: bool) -> None:
+        self._publisher, self._spans, self._system, self._continues = publisher, spans, system, continues
+        self.route, self.gathering_rounds = publisher.route, publisher.gathering_rounds
+
+    async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
+        started = [self._spans.relay(one, self._system, continues=self._continues) for one in batch]
+        outcomes: Sequence[Outcome] = ()
+        try:
+            outcomes = await self._publisher.send(batch, deadline=deadline, chained=chained)
+            return outcomes
+        finally:
+            for span, outcome in zip_longest(started, outcomes):
+                if span is not None:
+                    kind = InDoubt if outcome is None else type(outcome)
+                    self._spans.end(span, OUTCOMES[kind], ERRORS.get(kind))
