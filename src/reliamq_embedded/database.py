@@ -52,6 +52,11 @@ class Database:
     def is_open(self) -> bool:
         return self._worker is not None and self._process == os.getpid()
 
+    @property
+    def is_missing(self) -> bool:
+        """True if the file neither exists nor is open, so that opening the broker would create it."""
+        return self.location.is_missing() and not self.is_open
+
     def _enter(self) -> None:
         if self._process != os.getpid():
             if self._worker is not None:

@@ -49,7 +49,7 @@ class EmbeddedStatus:
             found = (_status(connection, spec.name, group.name, now) for spec in topics for group in spec.groups)
             return [status for status in found if status is not None]
 
-        if self._database.location.is_missing() and not self._database.is_open:  # opening it would create the file
+        if self._database.is_missing:
             return []
         async with self._database.opened():
             return await self._database.read(job)

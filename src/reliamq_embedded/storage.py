@@ -60,7 +60,7 @@ class EmbeddedStorage:
                 check_file_system(audit, location.path)
             return audit.findings
 
-        if location.is_missing() and not self._database.is_open:  # opening it would create the file
+        if self._database.is_missing:
             audit = audit_of(topics, self._durability)
             check_missing_file(audit, location, topics)
             return audit.findings

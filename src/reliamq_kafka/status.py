@@ -26,6 +26,7 @@ from reliamq_kafka.catalog.groups import Groups
 from reliamq_kafka.catalog.own_topics import DEAD_LETTERS_TOPIC, DELAYS_TOPIC
 from reliamq_kafka.catalog.permissions import Missing, not_permitted
 from reliamq_kafka.delays.delayed import Delayed, due_at
+from reliamq_kafka.delays.shift import goes_on_at
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin, Log, group_id, open_admin
 from reliamq_kafka.wire.peeking import Page, Peeked
@@ -87,7 +88,8 @@ class KafkaStatus:
         progress = {log: _progress(commits.get(log.partition), log) for log in logs}
         times = [await self._time_of(log, one.offset) for log, one in progress.items() if one.offset < log.end]
         now, waiting_long, sees_all = time.time(), late.numbers[topic, group], len(logs) == len(numbers)
-        times += [due for due in [late.due.get((topic, group), now)] if due < now]  # a late retry is overdue
+        if (due := late.due.get((topic, group), now)) < now:  # a late retry is overdue
+            times.append(due)
         inexact = {
             "unfinished": not (sees_all and late.is_exact),
             "oldest_seconds": not sees_all or None in times,
@@ -137,7 +139,7 @@ class KafkaStatus:
                 await self._admin.committed(DELAYS_TOPIC, DELAYS_TOPIC, [log.partition for log in logs]) if logs else {}
             )
             for log in logs:
-                await self._count_delayed(log, max(log.first, moved.get(log.partition, 0)), counts)
+                await self._count_delayed(log, goes_on_at(moved.get(log.partition, 0), log.first, log.end), counts)
         except FORBIDDEN:  # a worker is not required to have permission to read the topic of delays
             counts.is_exact = False
         return counts
