@@ -70,12 +70,14 @@ class EmbeddedPublisher:
 
         def job(connection: sqlite3.Connection) -> list[Outcome]:
             with publishing_limit(connection, max_bytes):
+                if len(topics) == 1:
+                    return _append_to_topic(connection, batch[0].topic, batch, rows, chained)
                 return _append(connection, batch, rows, chained)
 
-        rows = [_row_of(message) for message in batch]
+        rows, topics = [_row_of(message) for message in batch], frozenset([message.topic for message in batch])
         try:
             # Cancelled here: the transaction runs to its end all the same; whoever repeats it gets duplicates (P4)
-            return await self._database.write(job, wakes=frozenset(one.topic for one in batch), deadline=deadline)
+            return await self._database.write(job, wakes=topics, deadline=deadline)
         except StoreFailure as failure:
             if failure.reason is RejectionReason.UNAVAILABLE:
                 raise
@@ -117,10 +119,10 @@ def _append_to_topic(
     refused |= _refusals(connection, topic, messages, min(limit, LARGEST_MESSAGE))
     if refused and chained:
         refused |= _behind(messages, refused)
-    numbered = [(seq, row) for seq, row in enumerate(rows, first) if seq - first not in refused]
+    numbered = {seq: row for seq, row in enumerate(rows, first) if seq - first not in refused}
     stored = insert_messages(connection, topic_id, numbered)
     if stored == len(messages):  # else some were refused, or stored before with the same id (P4)
-        return [Confirmation(message.id, str(number_in_topic(seq))) for seq, message in enumerate(messages, first)]
+        return [Confirmation(one.id, str(number)) for number, one in enumerate(messages, number_in_topic(first))]
     known = _Known(connection, topic, topic_id, messages)
     return [refused.get(seq - first) or known.confirmation(message, seq) for seq, message in enumerate(messages, first)]
 
@@ -133,7 +135,7 @@ def _refusals(
     limit: the most bytes of a message.
     """
     refused: dict[int, Rejection] = {}
-    if any(message.only_group is not None for message in messages):
+    if {message.only_group for message in messages} != {None}:
         groups = {name for name, *_ in connection.execute(GROUPS, (topic,)).fetchall()}
         for index, message in enumerate(messages):
             if message.only_group is not None and message.only_group not in groups:

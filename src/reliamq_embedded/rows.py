@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import json
 import sqlite3
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from functools import cache
 from itertools import chain
 from types import MappingProxyType
 from typing import Any
+
+from pydantic_core import to_json  # json.dumps takes five times as long, and every traced message has a header
 
 from reliamq.spi import Message, rfc3339
 from reliamq.spi.messages import NO_HEADERS
@@ -36,7 +38,9 @@ TOPIC_SHIFT = 40
 
 LARGEST_BATCH = 256  # rows of one INSERT: 13 parameters each, of the 32,766 that SQLite takes
 LARGEST_MESSAGE = 256 << 20  # bytes; as JSON it is twice that, and SQLite ends at a thousand million
+NOTHING = float("nan")  # SQLite stores it as NULL
 WIDTH = 13  # columns of a message
+_read_json = json.JSONDecoder().raw_decode  # json.loads takes five times as long, to allow spaces around the text
 
 MESSAGE_JSON = """m.id, iif(m.key IS NULL, NULL, hex(m.key)), m.only_group, m.type, m.source, m.time, m.content_type,
   m.sequence, m.headers, hex(m.body)"""
@@ -52,20 +56,22 @@ def columns_of(message: Message) -> tuple[Any, ...]:
         raise ValueError("a NUL character in topic, id, type, source, content type or group")
     if abs(message.sequence or 0) >= 1 << 63:
         raise ValueError(f"the sequence number {message.sequence} is too large")
+    # Python's sqlite3 looks for an adapter for each None and each bytes object, which takes a tenth of the time of
+    # publishing.  So a missing value is NOTHING here, and bytes are a bytearray
     return (
-        None,  # the numbers of the message and of its topic, which insert_messages knows
-        None,
+        NOTHING,  # the numbers of the message and of its topic, which insert_messages knows
+        NOTHING,
         message.size,
-        message.key,
-        message.only_group,
+        NOTHING if message.key is None else bytearray(message.key),
+        NOTHING if message.only_group is None else message.only_group,
         message.id,
         message.type,
         message.source,
         rfc3339(message.time),
         message.content_type,
-        message.sequence,
-        json.dumps(dict(message.headers)) if message.headers else None,
-        message.body,
+        NOTHING if message.sequence is None else message.sequence,
+        to_json(dict(message.headers)).decode() if message.headers else NOTHING,
+        bytearray(message.body),
     )
 
 
@@ -74,19 +80,19 @@ def number_in_topic(seq: int) -> int:
     return seq & ((1 << TOPIC_SHIFT) - 1)
 
 
-def insert_messages(connection: sqlite3.Connection, topic_id: int, numbered: Sequence[tuple[int, Any]]) -> int:
+def insert_messages(connection: sqlite3.Connection, topic_id: int, numbered: Mapping[int, Any]) -> int:
     """Store the messages whose ids the topic does not have yet, and return how many these are.
 
-    numbered: for each message its number among those of all topics, and what :func:`columns_of` returns for it.
+    numbered: what :func:`columns_of` returns for each message, by its number among those of all topics.
     """
-    stored = 0
-    for start in range(0, len(numbered), LARGEST_BATCH):
-        part = numbered[start : start + LARGEST_BATCH]
+    stored, numbers, rows = 0, list(numbered), list(numbered.values())
+    for start in range(0, len(rows), LARGEST_BATCH):
+        part = rows[start : start + LARGEST_BATCH]
         room = 1 << (len(part) - 1).bit_length()  # a power of two, so that a few SQL texts serve batches of any size
-        values: list[Any] = list(chain.from_iterable(columns for _, columns in part))
-        values[0::WIDTH] = [seq for seq, _ in part]
+        values: list[Any] = list(chain.from_iterable(part))
+        values[0::WIDTH] = numbers[start : start + LARGEST_BATCH]
         values[1::WIDTH] = [topic_id] * len(part)
-        values.extend([None] * (WIDTH * (room - len(part))))
+        values.extend([NOTHING] * (WIDTH * (room - len(part))))
         stored += connection.execute(_insert(room), values).rowcount
     return stored
 
@@ -115,5 +121,5 @@ def message_of(topic: str, columns: Sequence[Any]) -> Message:
         content_type,
         sequence,
         only_group,
-        NO_HEADERS if headers is None else MappingProxyType(json.loads(headers)),
+        NO_HEADERS if headers is None else MappingProxyType(_read_json(headers)[0]),
     )

@@ -138,6 +138,46 @@ print(tally.read(), "opentelemetry" in sys.modules, "prometheus_client" in sys.m
     assert done.stdout == f"{{}}\n{{}} {bool(before)} False\n", done.stderr
 
 
+OUTSIDE_OF_ANY_TRACE = """
+import anyio, json
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider, export, sampling
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from pydantic import BaseModel
+from reliamq import Delivery, Reliamq, Settings
+provider, exporter, carried = TracerProvider(sampling.ParentBasedTraceIdRatio(0.5)), InMemorySpanExporter(), []
+provider.add_span_processor(export.SimpleSpanProcessor(exporter))
+trace.set_tracer_provider(provider)
+class Order(BaseModel): ...
+app = Reliamq(Settings(broker="memory://", traces="continue"))
+orders = app.topic("orders", Order)
+@app.handler(orders, group="g", effects="repeatable")
+async def handle(order: Order, delivery: Delivery):
+    carried.append(delivery.message.headers["traceparent"].split("-")[1::2])
+    if len(carried) == 100:
+        stop.set()
+async def main():
+    global stop
+    stop = anyio.Event()
+    async with app:
+        for _ in range(100):
+            await orders.publish(Order())
+        await app.run_worker(stop)
+anyio.run(main)
+print(json.dumps([carried, [f"{span.context.trace_id:032x}" for span in exporter.get_finished_spans()]]))
+"""
+
+
+def test_a_message_outside_of_any_trace_begins_one_that_the_sampler_judges_by_its_id() -> None:
+    done = subprocess.run([sys.executable, "-c", OUTSIDE_OF_ANY_TRACE], capture_output=True, text=True, timeout=60)
+    carried, spans = json.loads(done.stdout)
+
+    sampled = [trace for trace, flags in carried if int(flags, 16) & 1]
+    assert len({trace for trace, _ in carried}) == 100
+    assert sampled == [trace for trace, _ in carried if int(trace[16:], 16) < 2**63]
+    assert sorted(spans) == sorted(sampled * 2)  # one span for sending, and one for the attempt
+
+
 EXPORTING = """
 import os
 from opentelemetry import metrics

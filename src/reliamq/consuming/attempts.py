@@ -29,40 +29,38 @@ class Attempts:
         conclusion: Conclusion | None = None
         held.limit = limit
         try:
-            async with limit.timeout:
-                conclusion = await self._start(held, limit)
-        except TimeoutError:
-            pass
+            conclusion = await (self._handle_suspect if held.delivery.crashes else self._handle)(held, limit)
         except asyncio.CancelledError:
             if is_stopped():
                 raise
         finally:
             held.limit = None
-            take_back_cancellations()
+            take_back_cancellations(limit.task)
         if isinstance(conclusion, Ack):
             return conclusion
         if held.lost or is_stopped():  # what a client makes of a cancellation is no failure of the message (C8)
             return Release(held.delivery)
         return conclusion or self._pipeline.timed_out(held.delivery, limit)
 
-    async def _start(self, held: Held, limit: TimeLimit) -> Conclusion:
-        """Run the attempt, alone if its message may have killed a process.  Return what happens to the message next."""
-        # The message may have killed a process, so it runs alone (C4)
-        if held.delivery.crashes:
-            given_up = self._pipeline.verdict_on_crashes(held.delivery)
-            if given_up is not None:
-                return given_up
-            async with self._suspects.alone():
-                return await self._handle(held, limit)
-        while self._suspects.gate is not None:  # another message runs alone
+    async def _handle_suspect(self, held: Held, limit: TimeLimit) -> Conclusion:
+        """Give up a message that may have killed a process, or run it while no other message runs (C4)."""
+        given_up = self._pipeline.verdict_on_crashes(held.delivery)
+        if given_up is not None:
+            return given_up
+        async with self._suspects.alone():
+            return await self._start(held, limit)
+
+    async def _handle(self, held: Held, limit: TimeLimit) -> Conclusion:
+        """Run a message beside others, as soon as no suspect runs alone."""
+        while self._suspects.gate is not None:
             await self._suspects.gate.wait()
         self._suspects.enter()
         try:
-            return await self._handle(held, limit)
+            return await self._start(held, limit)
         finally:
             self._suspects.leave()
 
-    async def _handle(self, held: Held, limit: TimeLimit) -> Conclusion:
+    async def _start(self, held: Held, limit: TimeLimit) -> Conclusion:
         delivery = held.delivery
         if (delivery.redelivered or delivery.crashes) and not await self._record_start(delivery):
             return Release(delivery)
@@ -72,7 +70,7 @@ class Attempts:
         try:
             return await self._pipeline.conclude(delivery, limit)
         except asyncio.CancelledError as error:
-            if limit.timeout.expired() or is_stopped():
+            if limit.expired or is_stopped():
                 raise
             # Nobody cancelled the attempt: the handler's client raised this, after a lost connection for example.
             return self._pipeline.failed(delivery, RuntimeError(f"the handler raised {describe(error)} by itself"))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterable
+from typing import cast
 
 from reliamq.consuming.attempts import Attempts
 from reliamq.consuming.backlog import Backlog
@@ -13,7 +14,7 @@ from reliamq.consuming.observing import Observer
 from reliamq.consuming.retry import Conclusion
 from reliamq.consuming.settlement import Settler, goes_back
 from reliamq.consuming.time_limit import TimeLimit, is_stopped, take_back_cancellations
-from reliamq.spi import Release
+from reliamq.spi import Ack, Release
 from reliamq.telemetry.logs import handling
 
 __all__ = ["Lanes"]
@@ -59,20 +60,20 @@ class Lanes:
 
     async def work(self) -> None:
         """Run one lane: handle one delivery after another until :meth:`close`."""
-        waker = asyncio.Event()
+        waker, task = asyncio.Event(), cast("asyncio.Task[None]", asyncio.current_task())
         while True:
             held = self._backlog.take(now := time.monotonic())
             if held is not None:
-                await self._handle(held, now)
+                await self._handle(held, TimeLimit(task), now)
             elif self._closed:
                 return
             else:
-                await self._rest(waker)
+                await self._rest(waker, task)
 
-    async def _handle(self, held: Held, began: float) -> None:
+    async def _handle(self, held: Held, limit: TimeLimit, began: float) -> None:
         """Run one attempt.  A cancellation releases the message, and the attempt does not count (C8)."""
         conclusion: Conclusion | None = None
-        delivery, limit, observer = held.delivery, TimeLimit(), self._observer
+        delivery, observer = held.delivery, self._observer
         handling.set(delivery)
         traced = observer.enter_trace(delivery) if observer.traces else None
         try:
@@ -81,7 +82,7 @@ class Lanes:
             conclusion = conclusion or Release(delivery)
             self._settler.add(conclusion)
             key = delivery.message.key
-            if goes_back(conclusion):
+            if type(conclusion) is not Ack and goes_back(conclusion):
                 self._release(self._backlog.take_back(key))
             self._backlog.finish(key)
             if observer.counts:
@@ -89,7 +90,7 @@ class Lanes:
             if traced is not None:
                 observer.leave_trace(traced, limit, conclusion)
 
-    async def _rest(self, waker: asyncio.Event) -> None:
+    async def _rest(self, waker: asyncio.Event, task: asyncio.Task[None]) -> None:
         """Wait until :meth:`add` or :meth:`close` wakes this lane."""
         handling.set(None)  # so that the last message does not stay in memory
         waker.clear()
@@ -99,7 +100,7 @@ class Lanes:
         except asyncio.CancelledError:
             if is_stopped():
                 raise
-            take_back_cancellations()  # a timer of a handler that has ended rang
+            take_back_cancellations(task)  # a timer of a handler that has ended rang
             if waker in self._resting:
                 self._resting.remove(waker)
 

@@ -84,8 +84,11 @@ class Pipeline:
         if station is None:
             return self._unhandled(delivery)
         try:
-            run = partial(self._run, station, self._topic.decode(message), delivery, limit)
-            await (self._run_around(run, delivery, limit) if self._middleware else run())
+            model = self._topic.decode(message)
+            if self._middleware:
+                await self._run_around(partial(self._run, station, model, delivery, limit), delivery, limit)
+            else:
+                await self._run(station, model, delivery, limit)
         except Exception as error:
             return self.failed(delivery, error)
         except (asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):

@@ -26,7 +26,7 @@ class Suspects:
     def leave(self) -> None:
         """Note that an attempt has ended."""
         self._running -= 1
-        if not self._running:
+        if self.gate is not None and not self._running:
             self._quiet.set()
 
     @asynccontextmanager

@@ -7,8 +7,9 @@ or a thread, and afterwards for a commit.  These waits have a limit of their own
 from __future__ import annotations
 
 import asyncio
-import time
 from math import inf
+from time import monotonic
+from typing import Any
 
 import anyio
 
@@ -20,14 +21,17 @@ HANDLER, MIDDLEWARE = "the handler", "a middleware"
 
 
 class TimeLimit:
-    """Stops an attempt when its handler, its middleware, or a wait, for example for a connection, takes too long."""
+    """Stops an attempt when its handler, its middleware, or a wait, for example for a connection, takes too long.
 
-    __slots__ = ("_deadline", "handler_ran", "phase", "seconds", "timeout")
+    task: the task that runs the attempt.  It is cancelled to stop the attempt, and ``expired`` is True from then on.
+    """
 
-    def __init__(self) -> None:
+    __slots__ = ("_deadline", "expired", "handler_ran", "phase", "seconds", "task")
+
+    def __init__(self, task: asyncio.Task[Any]) -> None:
         # After the attempt was stopped, ``phase`` and its limit, ``seconds``, still say what took too long
         self.phase, self.seconds, self._deadline = "", inf, inf
-        self.timeout = asyncio.timeout(None)  # the attempt runs inside it
+        self.task, self.expired = task, False
         self.handler_ran = False  # stays False for a message that was applied before, or is for another group
 
     def enter(self, phase: str = "", seconds: float | None = None) -> None:
@@ -35,9 +39,9 @@ class TimeLimit:
 
         phase: what it limits, ``HANDLER`` or ``MIDDLEWARE``; empty while neither runs.
         """
-        if not self.timeout.expired():
+        if not self.expired:
             self.phase, self.seconds = phase, AROUND_SECONDS if seconds is None else seconds
-            self._deadline = time.monotonic() + self.seconds
+            self._deadline = monotonic() + self.seconds
 
     def check(self, now: float) -> None:
         """Stop the attempt if it has reached its time limit.  now: in monotonic seconds."""
@@ -45,8 +49,10 @@ class TimeLimit:
             self.stop_now()
 
     def stop_now(self) -> None:
-        if not self.timeout.expired():
-            self.timeout.reschedule(0)
+        """Stop the attempt.  Call this from another task, and only while the attempt runs."""
+        if not self.expired:
+            self.expired = True
+            self.task.cancel()
 
 
 # Some clients cancel the task that calls them when their own time limit is over, and never take that back
@@ -58,9 +64,8 @@ def is_stopped() -> bool:
     return anyio.current_effective_deadline() == -inf
 
 
-def take_back_cancellations() -> None:
-    """Clear the cancellations that a client library, such as aiohttp, left on this task after its own timeout."""
+def take_back_cancellations(task: asyncio.Task[Any]) -> None:
+    """Clear the cancellations that a time limit, or a client library such as aiohttp, left on the running task."""
     # Otherwise a later timeout would be taken for a cancellation
-    task = asyncio.current_task()
-    while task is not None and task.cancelling() and not is_stopped():
+    while task.cancelling() and not is_stopped():
         task.uncancel()

@@ -76,9 +76,9 @@ class Handler:
         slots = self.slots
 
         def arguments(model: BaseModel, delivery: Delivery, resource: Any) -> dict[str, Any]:
-            values = (model, delivery, resource)
-            made = {name: values[index] for name, index in slots}
-            made.update(constants)
+            values, made = (model, delivery, resource), constants.copy()
+            for name, index in slots:
+                made[name] = values[index]
             return made
 
         return arguments

@@ -23,7 +23,7 @@ from reliamq.parts.closing import end_tasks
 from reliamq.parts.presence import Presence
 from reliamq.parts.window import Entry, Room, Window
 from reliamq.spi.messages import Delivery, Message
-from reliamq.spi.outcomes import Ack, Release, Retry, Settlement
+from reliamq.spi.outcomes import Ack, Release, Settlement
 
 __all__ = ["Share", "ShareSubscription", "present"]
 
@@ -86,14 +86,13 @@ class ShareSubscription(ABC, Generic[S, Content]):
 
     def apply(self, settlement: Settlement, window: Window[Content], entry: Entry[Content]) -> None:
         """Tell a window how the delivery of one of its messages ended."""
-        match settlement:
-            case Ack():
-                window.finish(entry)
-            case Release():
-                window.release(entry)
-            case Retry(delay=delay, keep_order=keep_order, counts=counts):
-                due = time.monotonic() + delay.total_seconds()
-                window.retry(entry, due=due, apart=not keep_order, counts=counts)
+        if isinstance(settlement, Ack):
+            window.finish(entry)
+        elif isinstance(settlement, Release):
+            window.release(entry)
+        else:
+            due = time.monotonic() + settlement.delay.total_seconds()
+            window.retry(entry, due=due, apart=not settlement.keep_order, counts=settlement.counts)
 
     @property
     def joined(self) -> bool:
@@ -134,7 +133,7 @@ class ShareSubscription(ABC, Generic[S, Content]):
         deliveries: list[Delivery] = []
         for share, window in shares[self._first :] + shares[: self._first]:
             window.take(room, now=now)
-            deliveries += (self._delivery(share, entry) for entry in room.taken[len(deliveries) :])
+            deliveries += [self._delivery(share, entry) for entry in room.taken[len(deliveries) :]]
         return deliveries
 
     def _next_due(self) -> float:

@@ -59,8 +59,8 @@ class Message:
     def __post_init__(self) -> None:
         size = len(self.body) + len(self.key or b"")
         if self.headers:  # a header that is no text is refused later, with a reason
-            for name, text in self.headers.items():
-                size += len(str(name)) + len(str(text))
+            for name in self.headers:
+                size += len(f"{name}{self.headers[name]}")
         self.size = size  # type: ignore[misc]  # frozen for others
 
 
@@ -153,18 +153,18 @@ def message_from_attributes(
             raise ValueError(f"attribute '{'type' if message_id else 'id'}' is empty")
         message_id = _with_source(source, message_id)
         sequence = sequence if sequence is not None and sequence.isdecimal() else None
-    return Message(
-        topic=topic,
-        body=body,
-        id=message_id,
-        type=message_type,
-        source=source,
-        time=datetime.now(UTC) if time is None else _time_of(time),
-        key=key,
-        content_type=attributes.get("datacontenttype", "application/octet-stream"),
-        sequence=None if sequence is None else int(sequence),
-        only_group=attributes.get("onlygroup"),
-        headers=MappingProxyType(dict(headers)) if headers else NO_HEADERS,
+    return Message(  # arguments by name would double the time, and every message passes here
+        topic,
+        body,
+        message_id,
+        message_type,
+        source,
+        datetime.now(UTC) if time is None else _time_of(time),
+        key,
+        attributes.get("datacontenttype", "application/octet-stream"),
+        None if sequence is None else int(sequence),
+        attributes.get("onlygroup"),
+        MappingProxyType(dict(headers)) if headers else NO_HEADERS,
     )
 
 

@@ -180,7 +180,7 @@ class OutboxStore(OutboxClaims, Protocol):
 # --- idempotency ------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
+@value
 class ProcessedId:
     """Identifies an effect that must happen once: one message of a topic, handled by one group (I1).
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import Token
+from copy import copy
 from importlib.metadata import version
 from typing import Any
 
@@ -41,8 +42,9 @@ Traced = tuple[Span | None, Token[Context]]
 """Holds the span of an attempt (None if known to be unsampled) and the token that restores the previous context."""
 OUTBOX = "reliamq"
 """The span of adding a message to the outbox names this messaging system, because only the relay knows the broker."""
-NOTHING = Context()
+NOTHING, PRODUCER = Context(), SpanKind.PRODUCER
 (SPAN,) = set_span_in_context(INVALID_SPAN, NOTHING)  # this is the key under which a context stores its span
+TRACEPARENT_SIZE = len(TRACEPARENT) + 55
 SUPPRESS = "suppress_instrumentation"
 QUIET = Context(
     {
@@ -62,8 +64,11 @@ class Spans:
 
     def __init__(self) -> None:
         self._tracer = trace.get_tracer("reliamq", version("reliamq"))
-        if hasattr(self._tracer, "sampler"):  # the tracer of OpenTelemetry's own SDK has this attribute
-            self._tracer.sampler = _SamplerOfLinks(self._tracer.sampler)
+        self._sampler: Any = None
+        self._ids: Any = None
+        if hasattr(self._tracer, "sampler"):  # the tracer of OpenTelemetry's own SDK has these attributes
+            self._sampler, self._ids = self._tracer.sampler, getattr(self._tracer, "id_generator", None)
+            self._tracer.sampler = _SamplerOfLinks(self._sampler)
 
     @contextmanager
     def quiet(self) -> Iterator[None]:
@@ -88,14 +93,23 @@ class Spans:
         make it larger than ``most_bytes``.
         """
         present: Any = context.get_current().get(SPAN, INVALID_SPAN)  # ``get_current_span`` takes three times as long
-        known = present.get_span_context()
-        if known.is_valid and not known.trace_flags & TraceFlags.SAMPLED:
-            _put_into(message, known, most_bytes)
+        trace_id, span_id, _, flags, state, in_trace = present.get_span_context()[:6]
+        if in_trace and not flags & TraceFlags.SAMPLED:
+            _put_into(message, trace_id, span_id, flags, state, most_bytes)
             return None
+        name, tracer = f"{operation} {message.topic}", self._tracer
+        if not in_trace and self._ids is not None and TRACEPARENT not in message.headers:
+            trace_id = self._ids.generate_trace_id()
+            verdict = self._sampler.should_sample(NOTHING, trace_id, name, PRODUCER)
+            if verdict.decision._name_ == "DROP":  # the SDK would make a span only to drop it
+                _put_into(message, trace_id, self._ids.generate_span_id(), 0, verdict.trace_state, most_bytes)
+                return None
+            tracer = _Decided(self._ids, trace_id, verdict).lent_to(tracer)
         own = _context_of(message)
-        kind, links = (SpanKind.CLIENT, [Link(own)]) if own.is_valid else (SpanKind.PRODUCER, None)
-        span = self._tracer.start_span(f"{operation} {message.topic}", kind=kind, links=links)
-        _put_into(message, span.get_span_context(), most_bytes)
+        kind, links = (SpanKind.CLIENT, [Link(own)]) if own.is_valid else (PRODUCER, None)
+        span = tracer.start_span(name, kind=kind, links=links)
+        if (made := span.get_span_context()).is_valid:
+            _put_into(message, made.trace_id, made.span_id, made.trace_flags, made.trace_state, most_bytes)
         return _described(span, operation, message, system) if span.is_recording() else None
 
     async def end_after(self, span: Span, sending: Awaitable[Confirmation]) -> Confirmation:
@@ -188,6 +202,22 @@ class _SamplerOfLinks:
         return self._sampler.should_sample(parent_context, trace_id, name, kind, attributes, links, *more, **named)
 
 
+class _Decided:
+    """Acts as sampler and as source of ids for a trace whose id is drawn and whose sampler was asked already."""
+
+    def __init__(self, ids: Any, trace_id: int, verdict: Any) -> None:
+        self._ids, self.generate_trace_id, self.should_sample = ids, lambda: trace_id, lambda *_, **__: verdict
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._ids, name)
+
+    def lent_to(self, tracer: Any) -> Any:
+        """Return a copy of the SDK's tracer that begins this trace."""
+        tracer = copy(tracer)
+        tracer.sampler = tracer.id_generator = self
+        return tracer
+
+
 def _below(parent: SpanContext) -> Context:
     return Context({SPAN: NonRecordingSpan(parent)})
 
@@ -204,13 +234,10 @@ def _described(span: Span, operation: str, message: Message, system: str) -> Spa
     return span
 
 
-def _put_into(message: Message, known: SpanContext, most_bytes: int) -> None:
+def _put_into(message: Message, trace_id: int, span_id: int, flags: int, state: Any, most_bytes: int) -> None:
     """Add a context to a new message's headers.  This is done in place, because a copy takes three times as long."""
-    trace_id, span_id, _, flags, state, is_valid = known[:6]
-    if not is_valid:
-        return
     headers = {TRACEPARENT: f"00-{trace_id.to_bytes(16).hex()}-{span_id.to_bytes(8).hex()}-{flags.to_bytes().hex()}"}
-    size = message.size + len(TRACEPARENT) + len(headers[TRACEPARENT])
+    size = message.size + TRACEPARENT_SIZE
     if state:
         headers[TRACESTATE] = state.to_header()
         size += len(TRACESTATE) + len(headers[TRACESTATE])

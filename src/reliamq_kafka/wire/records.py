@@ -46,12 +46,12 @@ class Record(Protocol):
     def timestamp(self) -> int: ...
 
 
+@lru_cache(maxsize=10_000)
 def partition_of(key: bytes, count: int, partitioner: str) -> int:
     """Return a key's partition, one of ``count``.  partitioner: ``murmur2`` (as Java) or ``crc32`` (librdkafka)."""
     return (hash_of(key) if partitioner == "murmur2" else crc32(key)) % count
 
 
-@lru_cache(maxsize=10_000)
 def hash_of(key: bytes) -> int:
     """Return the hash by which Java's client and most others choose the partition: MurmurHash2 with Kafka's seed."""
     # aiokafka's own function goes byte by byte, and would take a tenth of the time of publishing
@@ -77,8 +77,8 @@ def headers_of(message: Message) -> Headers:
         headers.append(("ce_sequence", str(message.sequence).encode()))
     if message.only_group is not None:
         headers.append(("ce_onlygroup", message.only_group.encode()))
-    if message.headers:
-        headers += [(_escaped(name), value.encode()) for name, value in message.headers.items()]
+    for name in message.headers:
+        headers.append((_escaped(name), message.headers[name].encode()))  # noqa: PERF401  # most have none or one
     return headers
 
 
@@ -92,6 +92,7 @@ def _headers_of_kind(message_type: str, source: str, content_type: str) -> Heade
     ]
 
 
+@lru_cache(maxsize=1000)
 def _escaped(name: str) -> str:
     return ESCAPED + name if name in ATTRIBUTE_OF or name == ALSO_WRITTEN or name.startswith(OURS) else name
 

@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Any
 
+from hiredis import pack_command
 from redis.exceptions import NoScriptError, ResponseError
 
 from reliamq.spi import BrokerUnavailable
@@ -116,7 +117,9 @@ class Pipe:
             raise Unfinished("the connection has ended")
         try:
             async with asyncio.timeout(seconds):
-                await self._connection.send_packed_command(self._connection.pack_commands(commands), check_health=False)
+                # redis-py would first look at each argument, which takes a sixth of the time of publishing
+                packed = b"".join([pack_command(tuple(command)) for command in commands])
+                await self._connection.send_packed_command(packed, check_health=False)
                 answers = [await self._answer() for _ in commands]
             if any(map(_is_of_replica, answers)):  # it is a replica now, though its name may lead to the new primary
                 await self.close()
