@@ -282,10 +282,12 @@ class Reliamq:
 
     @property
     def required_durability(self) -> Durability:
-        """The setting ``durability``.  If it is None: replicated on a networked broker, else the broker's best (S3)."""
+        """The setting ``durability``.  If it is None: the broker's default, as a rule replicated or its best (S3)."""
         capabilities = self.backend.capabilities
         if self.settings.durability is not None:
             return self.settings.durability
+        if capabilities.default_durability is not None:
+            return capabilities.default_durability
         return Durability.REPLICATED if capabilities.networked else capabilities.durability
 
     def specs(self) -> Sequence[TopicSpec]:

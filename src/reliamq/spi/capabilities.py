@@ -24,6 +24,7 @@ class Capabilities:
     deduplicates: a message that is published twice with one id is stored once, within the topic's retention (P4).
     keeps_finished: messages that all groups have finished are kept for the topic's retention, for new groups (C9).
     waits_in_order: ``Retry(keep_order=True)`` keeps the order of the key for delays of any length (C6).
+    default_durability: what an application requires unless it says otherwise; None: ``networked`` decides.
     """
 
     durability: Durability
@@ -33,3 +34,4 @@ class Capabilities:
     deduplicates: bool = False
     keeps_finished: bool = True
     waits_in_order: bool = True
+    default_durability: Durability | None = None
