@@ -32,13 +32,14 @@ from reliamq_embedded.subscription import EmbeddedSubscription, join
 
 __all__ = ["FILE", "MEMORY", "EmbeddedBackend"]
 
-FILE = Capabilities(durability=Durability.FSYNCED, networked=False, deduplicates=True)
+FILE = Capabilities(durability=Durability.FSYNCED, networked=False, deduplicates=True, drains_when_full=True)
 MEMORY = Capabilities(
     durability=Durability.DEVELOPMENT,
     networked=False,
     survives_restart=False,
     shared_between_processes=False,
     deduplicates=True,
+    drains_when_full=True,
 )
 
 

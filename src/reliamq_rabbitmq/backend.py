@@ -25,7 +25,9 @@ from reliamq_rabbitmq.storage import open_storage
 
 __all__ = ["CAPABILITIES", "RabbitmqBackend"]
 
-CAPABILITIES = Capabilities(durability=Durability.REPLICATED, networked=True, keeps_finished=False)
+CAPABILITIES = Capabilities(
+    durability=Durability.REPLICATED, networked=True, keeps_finished=False, drains_when_full=True
+)
 
 
 class RabbitmqBackend:

@@ -25,7 +25,7 @@ from reliamq_redis.storage.storage import open_storage
 
 __all__ = ["CAPABILITIES", "RedisBackend"]
 
-CAPABILITIES = Capabilities(durability=Durability.REPLICATED, networked=True)
+CAPABILITIES = Capabilities(durability=Durability.REPLICATED, networked=True, drains_when_full=True)
 
 
 class RedisBackend:

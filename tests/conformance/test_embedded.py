@@ -12,3 +12,8 @@ from reliamq.testing.harness import MakeBackend
 @pytest.fixture
 def make_backend(tmp_path: Path) -> MakeBackend:
     return lambda: open_backend(f"embedded:///{tmp_path}/broker.db")
+
+
+@pytest.fixture
+def make_small_backend(tmp_path: Path) -> MakeBackend:
+    return lambda: open_backend(f"embedded:///{tmp_path}/small.db?max_bytes=1000000")

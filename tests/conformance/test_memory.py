@@ -13,3 +13,9 @@ from reliamq.testing.harness import MakeBackend
 def make_backend() -> MakeBackend:
     name = uuid.uuid4()
     return lambda: open_backend(f"memory://{name}")
+
+
+@pytest.fixture
+def make_small_backend() -> MakeBackend:
+    name = uuid.uuid4()
+    return lambda: open_backend(f"memory://{name}?max_bytes=1000000")

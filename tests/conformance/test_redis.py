@@ -4,10 +4,12 @@ from collections.abc import Callable, Iterator
 
 import pytest
 from _pytest.mark.structures import ParameterSet
+from redis import Redis
 
 from reliamq.backends import open_backend
 from reliamq.testing.conformance import *  # noqa: F403  # the kit's tests
 from reliamq.testing.harness import MakeBackend
+from reliamq.testing.proxy import Proxy
 from tests.servers.own_redis import OwnPair
 
 KINDS = ("redis", "valkey")
@@ -45,10 +47,48 @@ def own_pair(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[str
 
 
 @pytest.fixture(params=list(deployments()))
-def make_backend(request: pytest.FixtureRequest) -> MakeBackend:
+def deployed(request: pytest.FixtureRequest) -> Iterator[tuple[str, list[Redis]]]:
+    """Give the URL of a deployment, and a client for each of its servers that may be a primary."""
     kind, deployment = request.param
     if kind in OLDEST:
-        url = request.getfixturevalue("own_pair")(kind).url
+        pair = request.getfixturevalue("own_pair")(kind)
+        url, clients = pair.url, [Redis(host="127.0.0.1", port=pair.primary.port)]
     else:
-        url = getattr(request.getfixturevalue(kind), DEPLOYMENTS[deployment])
-    return lambda: open_backend(url, {"redis": {"lanes": 4}})
+        servers = request.getfixturevalue(kind)
+        nodes = {"pair": [servers.primary], "sentinel": servers.sentinel_pair, "cluster": servers.cluster_nodes}
+        url, clients = getattr(servers, DEPLOYMENTS[deployment]), [servers.client(one) for one in nodes[deployment]]
+    yield url, clients
+    for client in clients:
+        client.close()
+
+
+@pytest.fixture
+def backend_url(deployed: tuple[str, list[Redis]]) -> str:
+    return f"{deployed[0]}?member_timeout_seconds=3"  # the streams of a killed process go to another member soon
+
+
+@pytest.fixture
+def make_backend(deployed: tuple[str, list[Redis]]) -> MakeBackend:
+    return lambda: open_backend(deployed[0], {"redis": {"lanes": 4, "trim_interval_seconds": 0.5}})
+
+
+@pytest.fixture
+def make_small_backend(make_backend: MakeBackend, deployed: tuple[str, list[Redis]]) -> Iterator[MakeBackend]:
+    for client in deployed[1]:
+        client.config_set("maxmemory", client.info("memory")["used_memory"] + 5_000_000)
+    yield make_backend
+    for client in deployed[1]:
+        client.config_set("maxmemory", 0)
+
+
+@pytest.fixture
+def kit_proxy(backend_url: str, deployed: tuple[str, list[Redis]]) -> Proxy:
+    """Sentinels and a Cluster tell clients addresses that lead past the proxy, so their servers cut connections too."""
+
+    class CuttingAtTheServers(Proxy):
+        def cut(self) -> None:
+            super().cut()
+            for client in deployed[1]:
+                client.client_kill_filter(_type="normal", skipme=True)
+
+    return (CuttingAtTheServers if "+" in backend_url.partition(":")[0] else Proxy)(backend_url)

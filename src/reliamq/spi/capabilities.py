@@ -25,6 +25,7 @@ class Capabilities:
     keeps_finished: messages that all groups have finished are kept for the topic's retention, for new groups (C9).
     waits_in_order: ``Retry(keep_order=True)`` keeps the order of the key for delays of any length (C6).
     default_durability: what an application requires unless it says otherwise; None: ``networked`` decides.
+    drains_when_full: members can finish messages while the broker is full, and then it takes new messages again (C9).
     """
 
     durability: Durability
@@ -35,3 +36,4 @@ class Capabilities:
     keeps_finished: bool = True
     waits_in_order: bool = True
     default_durability: Durability | None = None
+    drains_when_full: bool = False

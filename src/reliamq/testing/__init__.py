@@ -4,8 +4,10 @@ Needs pytest, which the extra ``reliamq[testing]`` installs.
 """
 
 try:
-    import pytest  # noqa: F401  # a missing one is said here, once
+    import pytest  # a missing one is said here, once
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(
         "reliamq.testing needs pytest; run: pip install 'reliamq[testing]'", name="pytest"
     ) from error
+
+pytest.register_assert_rewrite(f"{__name__}.conformance", f"{__name__}.harness")  # so that failures show values

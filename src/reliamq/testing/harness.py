@@ -45,11 +45,16 @@ PATIENCE = timedelta(seconds=20)
 """How long a test waits for messages that must come."""
 MOMENT = timedelta(seconds=0.25)
 """How long a test waits to see that no message comes."""
+HOUR = timedelta(hours=1)
 NO_LIMIT = 1 << 30
+MARKER = "promise(*numbers): the numbered promises that a test checks"
 
 
 def promise(*numbers: str) -> Callable[[F], F]:
     """Mark an async test with the promises that it checks, such as ``C4``, and run it on the event loop."""
+    config = getattr(pytest.mark, "_config", None)  # without the plugin, pytest offers no public way to its settings
+    if config and MARKER not in config.getini("markers"):
+        config.addinivalue_line("markers", MARKER)
 
     def mark(test: F) -> F:
         for marker in (pytest.mark.promise(*numbers), pytest.mark.anyio):
@@ -119,9 +124,33 @@ class Stage:
 
     async def publish_by_a_process_that_is_killed(self, count: int) -> None:
         """Send ``count`` messages of one key from another process, which is killed as soon as they are confirmed."""
-        command = [sys.executable, "-m", "reliamq.testing.process", self.topic, str(count)]
+        await self._run_until_killed(str(count))
+
+    async def consume_by_a_process_that_is_killed(self, *orders: bytes) -> None:
+        """Publish a message for each order of :func:`reliamq.testing.process.consume`, and let a process run that."""
+        self.require("shared_between_processes")
+        self.require("survives_restart")
+        await self.declare()
+        await self.publish(*[self.message(order, key=b"other" if order == b"wait" else b"k") for order in orders])
+        await self._run_until_killed(str(len(orders)), "consume")
+
+    async def _run_until_killed(self, *arguments: str) -> None:
+        command = [sys.executable, "-m", "reliamq.testing.process", self.topic, *arguments]
         done = await anyio.run_process(command, input=self.url.encode(), check=False)
         assert done.returncode == -signal.SIGKILL, done.stderr.decode()
+
+    async def handle(self, count: int, group: str = "g") -> list[Delivery]:
+        """Let a new member of a group receive and acknowledge ``count`` deliveries, and return them."""
+        async with self.member(group) as member:
+            return await member.handle(count)
+
+    async def drain(self, member: Member) -> list[Delivery]:
+        """Publish a last message of the key ``k``, let a member handle all up to it, and return the earlier ones."""
+        await self.publish(last := self.message(key=b"k"))
+        came = await member.handle(1)
+        while came[-1].message.id != last.id:
+            came += await member.handle(1)
+        return came[:-1]
 
     @asynccontextmanager
     async def member(self, group: str = "g", *, lease: timedelta = timedelta(seconds=30)) -> AsyncIterator[Member]:
@@ -150,16 +179,19 @@ class Member:
 
     subscription: Subscription
 
-    async def take(self, count: int, *, limit: int | None = None) -> list[Delivery]:
-        """Receive ``count`` deliveries and settle none.  Fails if too few come.
+    async def take(self, count: int, *, limit: int | None = None, acknowledge: bool = False) -> list[Delivery]:
+        """Receive ``count`` deliveries, and settle none unless ``acknowledge`` is True.  Fails if too few come.
 
         limit: the most that one call of :meth:`receive` may bring; None: all that are missing.
         """
         taken: list[Delivery] = []
         with anyio.move_on_after(PATIENCE.total_seconds()):
             while len(taken) < count:
-                taken += await self.receive(limit or count - len(taken))
-        assert len(taken) == count, f"{len(taken)} of {count} deliveries came"
+                came = await self.receive(limit or count - len(taken))
+                if acknowledge:
+                    await self.settle(*map(Ack, came))
+                taken += came
+        assert len(taken) == count, f"{len(taken)} of {count} deliveries came: {bodies(taken)!s:.500}"
         return taken
 
     async def receive(self, limit: int = 100, *, wait: timedelta = timedelta(seconds=1)) -> Sequence[Delivery]:
@@ -173,14 +205,7 @@ class Member:
 
     async def handle(self, count: int) -> list[Delivery]:
         """Receive ``count`` deliveries, and acknowledge each as it comes.  Fails if too few come."""
-        handled: list[Delivery] = []
-        with anyio.move_on_after(PATIENCE.total_seconds()):
-            while len(handled) < count:
-                came = await self.receive(count - len(handled))
-                await self.settle(*[Ack(delivery) for delivery in came])
-                handled += came
-        assert len(handled) == count, f"{len(handled)} of {count} deliveries came: {bodies(handled)}"
-        return handled
+        return await self.take(count, acknowledge=True)
 
     async def settle(self, *settlements: Settlement) -> Sequence[Settlement]:
         """Settle deliveries, and return the settlements that came after the lease was lost."""

@@ -1,16 +1,17 @@
-"""A pytest plugin for tests of a backend: three fixtures, and a marker for the promises that a test checks.
+"""A pytest plugin for tests of a backend: fixtures, and a marker for the promises that a test checks.
 
-``from reliamq.testing.conformance import *`` loads the fixtures.  The marker, ``promise``, is there for all tests if a
-conftest has ``pytest_plugins = ["reliamq.testing.plugin"]``.
+``from reliamq.testing.conformance import *`` loads the fixtures and the marker, ``promise``.  They are there for all
+tests if a conftest has ``pytest_plugins = ["reliamq.testing.plugin"]``.
 """
 
 from __future__ import annotations
 
 import pytest
 
-from reliamq.testing.harness import MakeBackend, Stage
+from reliamq.testing.harness import MARKER, MakeBackend, Stage
+from reliamq.testing.proxy import Proxy
 
-__all__ = ["anyio_backend", "backend_url", "stage"]
+__all__ = ["anyio_backend", "backend_url", "kit_proxy", "make_small_backend", "stage"]
 
 
 @pytest.fixture
@@ -34,6 +35,20 @@ def stage(make_backend: MakeBackend, backend_url: str) -> Stage:
     return Stage(make_backend, url=backend_url)
 
 
+@pytest.fixture
+def kit_proxy(stage: Stage) -> Proxy:
+    """Return a proxy for the broker.  Override this fixture if the broker tells its clients other addresses."""
+    stage.require("networked")
+    return Proxy(stage.url)
+
+
+@pytest.fixture
+def make_small_backend(stage: Stage) -> MakeBackend:
+    """Override this fixture with one like ``make_backend``, but for a broker that has room for 1 to 20 MB."""
+    stage.require("drains_when_full")
+    pytest.skip("'drains_when_full' is tested only if your test module has the fixture make_small_backend")
+
+
 def pytest_configure(config: pytest.Config) -> None:
     """Register the marker ``promise``."""
-    config.addinivalue_line("markers", "promise(*numbers): the numbered promises that a test checks")
+    config.addinivalue_line("markers", MARKER)

@@ -1,7 +1,7 @@
-"""Publishes messages and then kills its own process: ``python -m reliamq.testing.process TOPIC COUNT``.
+"""Publishes or consumes, and then kills its own process: ``python -m reliamq.testing.process TOPIC COUNT [consume]``.
 
-The process dies as soon as all messages are confirmed, without closing anything.  So its exit code says whether they
-were confirmed.  It reads the URL of the broker from standard input, because the URL may hold secrets.
+The process dies as soon as the backend says that all is stored, without closing anything.  So its exit code says
+whether that happened.  It reads the URL of the broker from standard input, because the URL may hold secrets.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from collections.abc import Sequence
 import anyio
 
 from reliamq.backends import open_backend
-from reliamq.spi import Confirmation, Outcome
-from reliamq.testing.harness import PATIENCE, Stage
+from reliamq.spi import Ack, Confirmation, Outcome, Retry
+from reliamq.testing.harness import HOUR, LEASE, MOMENT, PATIENCE, Stage
 
 
 async def publish(url: str, topic: str, count: int) -> Sequence[Outcome]:
@@ -30,5 +30,18 @@ async def publish(url: str, topic: str, count: int) -> Sequence[Outcome]:
     return outcomes
 
 
+async def consume(url: str, topic: str, count: int) -> None:
+    """Receive ``count`` messages, do with each what its body says, and kill this process."""
+    async with Stage(lambda: open_backend(url), topic).member(lease=5 * LEASE) as member:
+        for one in await member.take(count):
+            retries = {b"retry": Retry(one, MOMENT), b"wait": Retry(one, HOUR), b"give way": Retry(one, HOUR, False)}
+            if one.message.body == b"begin":
+                assert await member.subscription.begin([one]), "the lease ended before the start"
+            elif one.message.body != b"hold":
+                assert not await member.settle(retries.get(one.message.body, Ack(one))), "the settlement was late"
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
 if __name__ == "__main__":
-    sys.exit(f"not confirmed: {anyio.run(publish, sys.stdin.read(), sys.argv[1], int(sys.argv[2]))}")
+    role = consume if sys.argv[3:] else publish
+    sys.exit(f"not confirmed: {anyio.run(role, sys.stdin.read(), sys.argv[1], int(sys.argv[2]))}")

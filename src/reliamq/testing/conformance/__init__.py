@@ -8,15 +8,14 @@
 
 Each call of the returned function must make a new backend object for the same broker.  Some tests start another
 process, which opens the backend by its URL, as an application does.  So the backend's plugin must be installed.  If
-``Backend.url`` is not enough to connect, add a fixture ``backend_url`` that returns the whole URL.
-
-``conftest.py`` needs ``pytest_plugins = ["reliamq.testing.plugin"]``, for the marker ``promise``.
+``Backend.url`` is not enough to connect, add a fixture ``backend_url`` that returns the whole URL, with its ports.
 """
 
 from reliamq.testing.conformance.consuming import *  # noqa: F403  # the tests are meant to be collected by the importer
 from reliamq.testing.conformance.dead_letters import *  # noqa: F403  # as above
+from reliamq.testing.conformance.network import *  # noqa: F403  # as above
 from reliamq.testing.conformance.publishing import *  # noqa: F403  # as above
 from reliamq.testing.conformance.retrying import *  # noqa: F403  # as above
 from reliamq.testing.conformance.status import *  # noqa: F403  # as above
 from reliamq.testing.conformance.storage import *  # noqa: F403  # as above
-from reliamq.testing.plugin import anyio_backend as anyio_backend, backend_url as backend_url, stage as stage
+from reliamq.testing.plugin import *  # noqa: F403  # the fixtures

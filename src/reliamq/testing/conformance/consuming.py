@@ -121,8 +121,7 @@ async def test_closing_a_member_gives_back_what_it_holds_without_waiting_for_its
     async with stage.member_for(*stage.numbered(5), lease=timedelta(minutes=10)) as leaving:
         await leaving.take(5)
 
-    async with stage.member() as other:
-        again = await other.handle(5)
+    again = await stage.handle(5)
 
     assert [(delivery.attempt, delivery.redelivered) for delivery in again] == [(1, False)] * 5
 
@@ -182,8 +181,7 @@ async def test_cancelling_a_receive_loses_nothing(stage: Stage) -> None:
                 await member.receive()
 
     async with stage.member() as member:
-        remaining = await member.receive(wait=PATIENCE)
-        seen = {int(one) for one in bodies(remaining)}
+        seen = set[int]()
         while len(seen) < 20:
             more = await member.receive(wait=PATIENCE)
             assert more, f"only {sorted(seen)} came back"

@@ -31,8 +31,7 @@ async def test_what_was_confirmed_to_a_process_that_was_killed_is_delivered(stag
     await stage.declare()
     await stage.publish_by_a_process_that_is_killed(3)
 
-    async with stage.member() as member:
-        assert bodies(await member.handle(3)) == [b"0", b"1", b"2"]
+    assert bodies(await stage.handle(3)) == [b"0", b"1", b"2"]
 
 
 @promise("P1")
@@ -63,8 +62,7 @@ async def test_each_message_of_a_batch_has_its_own_outcome_in_order(stage: Stage
 
     assert [one.message_id for one in outcomes] == [good.id, large.id, nowhere.id, other.id]
     assert [type(one) for one in outcomes] == [Confirmation, Rejection, Rejection, Confirmation]
-    async with stage.member() as member:
-        assert {one.message.id for one in await member.handle(2)} == {good.id, other.id}
+    assert {one.message.id for one in await stage.handle(2)} == {good.id, other.id}
 
 
 @promise("P2")
@@ -92,8 +90,7 @@ async def test_every_attribute_arrives_as_it_was_sent(stage: Stage) -> None:
     ]
     await stage.publish(*sent)
 
-    async with stage.member() as member:
-        came = {one.message.id: one.message for one in await member.handle(3)}
+    came = {one.message.id: one.message for one in await stage.handle(3)}
 
     for message in sent:
         other = came[message.id]
@@ -138,8 +135,7 @@ async def test_messages_of_a_key_are_stored_in_the_order_of_sending(stage: Stage
         batch = [stage.message(str(number).encode(), key=b"k%d" % (number % 3)) for number in range(start, start + 6)]
         await stage.publish(*batch)
 
-    async with stage.member() as member:
-        came = await member.handle(60)
+    came = await stage.handle(60)
 
     for remainder in range(3):
         numbers = [int(one.message.body) for one in came if one.message.key == b"k%d" % remainder]
@@ -171,8 +167,7 @@ async def test_a_chain_stops_at_what_no_group_would_receive_and_goes_on_when_it_
     assert reasons(await stage.send(*chain, chained=True)) == [None, RejectionReason.UNROUTABLE, BEHIND, BEHIND]
     assert reasons(await stage.send(*chain[2:], chained=True)) == [None, None]
 
-    async with stage.member() as member:
-        assert bodies(await member.handle(3)) == [b"0", b"1", b"2"]
+    assert bodies(await stage.handle(3)) == [b"0", b"1", b"2"]
 
 
 @promise("P5")
@@ -190,8 +185,7 @@ async def test_a_long_chain_is_stored_in_its_order(stage: Stage) -> None:
 
     assert reasons(await stage.send(*numbered, chained=True)) == [None] * 100
 
-    async with stage.member() as member:
-        assert bodies(await member.handle(100)) == [str(number).encode() for number in range(100)]
+    assert bodies(await stage.handle(100)) == [str(number).encode() for number in range(100)]
 
 
 def reasons(outcomes: Sequence[Outcome]) -> list[RejectionReason | None]:

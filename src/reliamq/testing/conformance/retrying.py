@@ -9,7 +9,7 @@ from datetime import timedelta
 import pytest
 
 from reliamq.spi import Ack, Retry
-from reliamq.testing.harness import LEASE, Stage, bodies, promise
+from reliamq.testing.harness import HOUR, LEASE, Stage, bodies, promise
 
 SHORT, SECONDS, LONG = timedelta(seconds=0.3), timedelta(seconds=2.2), timedelta(seconds=60)
 
@@ -70,8 +70,7 @@ async def test_failures_and_crashes_go_on_being_counted_side_by_side(stage: Stag
             (delivery,) = await dies.take(1)
             assert list(await dies.subscription.begin([delivery])) == [delivery]
 
-        async with stage.member() as member:
-            (delivery,) = await member.handle(1)
+        (delivery,) = await stage.handle(1)
         assert (delivery.failures, delivery.crashes, delivery.attempt) == (4, 2, 7)
 
 
@@ -133,6 +132,33 @@ async def test_a_delay_is_kept_whole_when_everything_is_closed(stage: Stage, del
         asked = time.monotonic()
         await member.settle(Retry(delivery, delay))
 
-    async with stage.member() as member:
-        assert bodies(await member.handle(1)) == [b"later"]
+    assert bodies(await stage.handle(1)) == [b"later"]
     assert is_ago(asked, delay)
+
+
+@promise("C6")
+async def test_a_thousand_retries_that_give_way_for_an_hour_hold_up_nobody(stage: Stage) -> None:
+    async with stage.member_for(*stage.numbered(1100, key=b"k")) as member:
+        for _ in range(11):
+            await member.settle(*[Retry(one, HOUR, keep_order=False) for one in await member.take(100)])
+        assert await stage.drain(member) == []
+
+    async with stage.member() as new:
+        assert await stage.drain(new) == []
+
+
+@promise("C4", "C6")
+async def test_what_a_process_settled_before_it_was_killed_stays_settled(stage: Stage) -> None:
+    await stage.consume_by_a_process_that_is_killed(b"ack", b"give way", b"retry", b"wait")
+    async with stage.member() as member:
+        (again,) = await member.handle(1)
+        assert (again.message.body, again.failures, again.crashes) == (b"retry", 1, 0)
+        assert await stage.drain(member) == []
+
+
+@promise("C4")
+async def test_the_starts_and_deliveries_of_a_killed_process_are_known_to_each_later_member(stage: Stage) -> None:
+    await stage.consume_by_a_process_that_is_killed(b"begin", b"hold", b"hold")
+    for expected in ([(1, True), (0, True)], [(1, True), (0, True), (0, True)]):
+        async with stage.member() as member:  # it closes cleanly, and settles nothing
+            assert [(one.crashes, one.redelivered) for one in await member.take(len(expected))] == expected

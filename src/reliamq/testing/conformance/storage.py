@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from datetime import timedelta
 
 import anyio
 
-from reliamq.spi import Durability, GroupSpec, Release, Severity
-from reliamq.testing.harness import Stage, bodies, promise
+from reliamq.spi import Confirmation, Durability, GroupSpec, Release, Severity
+from reliamq.testing.harness import MOMENT, PATIENCE, MakeBackend, Stage, bodies, promise
 
 
 @promise("S1")
@@ -18,8 +19,7 @@ async def test_declaring_again_and_at_the_same_time_changes_nothing(stage: Stage
         for _ in range(5):
             tasks.start_soon(stage.declare)
 
-    async with stage.member() as member:
-        assert bodies(await member.handle(1)) == [b"kept"]
+    assert bodies(await stage.handle(1)) == [b"kept"]
 
 
 @promise("S1")
@@ -71,13 +71,11 @@ async def test_a_new_group_starts_at_the_earliest_message_that_is_kept(stage: St
     stage.require("keeps_finished")
     await stage.declare("old", retention=timedelta(hours=1))
     await stage.publish(*stage.numbered(5, key=b"k"))
-    async with stage.member("old") as member:
-        await member.handle(5)
+    await stage.handle(5, "old")
 
     await stage.declare("old", "new", retention=timedelta(hours=1))
 
-    async with stage.member("new") as member:
-        assert bodies(await member.handle(5)) == [b"0", b"1", b"2", b"3", b"4"]
+    assert bodies(await stage.handle(5, "new")) == [b"0", b"1", b"2", b"3", b"4"]
 
 
 @promise("C9")
@@ -107,3 +105,40 @@ async def test_retention_removes_nothing_that_a_group_has_not_finished(stage: St
 
         await slow.settle(*[Release(delivery) for delivery in held])
         assert sorted(int(one) for one in bodies(await slow.handle(10))) == list(range(10))
+
+
+@promise("C9")
+async def test_finished_messages_are_removed_after_the_retention(stage: Stage) -> None:
+    groups, deadline = ["g"], time.monotonic() + 4 * PATIENCE.total_seconds()  # a backend may trim once a minute
+    await stage.declare(retention=MOMENT)
+    await stage.publish(*stage.numbered(250, key=b"k"))  # a broker may remove only whole blocks of messages
+    async with stage.member() as member:
+        came = await member.handle(250)
+        while b"0" in bodies(came):
+            assert time.monotonic() < deadline, "a new group still gets a message whose retention is over"
+            await member.nothing_comes(during=3 * MOMENT * len(groups))  # a backend may trim only in its members
+            groups.append(f"new-{len(groups)}")
+            await stage.declare(*groups, retention=MOMENT)
+            async with stage.member(groups[-1]) as new:
+                came = await stage.drain(new)
+            await stage.drain(member)
+
+
+@promise("C9")
+async def test_a_full_broker_can_be_drained_and_takes_messages_again(make_small_backend: MakeBackend) -> None:
+    stage, body, confirmed = Stage(make_small_backend), bytes(50_000), 0
+    await stage.declare(retention=MOMENT)
+    async with stage.backend.publisher() as publisher:
+
+        async def is_taken() -> bool:
+            (outcome,) = await publisher.send([stage.message(body, key=b"k")], deadline=time.monotonic() + 5)
+            return isinstance(outcome, Confirmation)
+
+        while confirmed < 1000 and await is_taken():
+            confirmed += 1
+        assert 0 < confirmed < 1000, "the broker must take some messages, and then be full"
+        async with stage.member() as member:
+            await member.handle(confirmed)
+            with anyio.fail_after(4 * PATIENCE.total_seconds()):
+                while not await is_taken():
+                    await member.receive(wait=MOMENT)

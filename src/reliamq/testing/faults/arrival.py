@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from datetime import timedelta
-from typing import ClassVar
+from typing import Any, ClassVar
 
-from reliamq.spi import Ack, DeadLetterRecord, Delivery, Outcome, Release, Retry, Settlement, Subscription
-from reliamq.testing.faults.fault import Fault, PassingDeadLetters, PassingSubscription, breaks
+from reliamq.spi import Ack, DeadLetterRecord, Delivery, Message, Outcome, Release, Retry, Settlement, Subscription
+from reliamq.testing.faults.fault import Fault, PassingDeadLetters, PassingSubscription, breaks, dropping
 
 __all__ = ["FAULTS"]
 
@@ -38,10 +38,8 @@ _first_groups: dict[str, str | None] = {}
 
 def _for_its_first_group(delivery: Delivery) -> Delivery:
     """A fault on purpose: if a message is replayed to one group and then to another, both deliveries name the first."""
-    message = delivery.message
-    return replace(
-        delivery, message=replace(message, only_group=_first_groups.setdefault(message.id, message.only_group))
-    )
+    first = _first_groups.setdefault(delivery.message.id, delivery.message.only_group)
+    return replace(delivery, message=replace(delivery.message, only_group=first))
 
 
 class _BytesIgnored(PassingSubscription):
@@ -49,20 +47,8 @@ class _BytesIgnored(PassingSubscription):
         return await self.inner.receive(limit, max_bytes=1 << 30, wait=wait)
 
 
-class _UndecodableDropped(PassingSubscription):
-    async def receive(self, limit: int, *, max_bytes: int, wait: timedelta) -> Sequence[Delivery]:
-        deliveries = await self.inner.receive(limit, max_bytes=max_bytes, wait=wait)
-        broken = [one for one in deliveries if one.message.content_type.endswith("json") and not _is_text(one)]
-        await self.inner.settle([Ack(delivery) for delivery in broken])
-        return [one for one in deliveries if one not in broken]
-
-
-def _is_text(delivery: Delivery) -> bool:
-    try:
-        delivery.message.body.decode()
-    except UnicodeDecodeError:
-        return False
-    return True
+def _is_undecodable(message: Message) -> bool:
+    return message.content_type.endswith("json") and message.body.decode(errors="ignore").encode() != message.body
 
 
 class _StartsNotRecorded(PassingSubscription):
@@ -81,18 +67,12 @@ class _ExtendDoesNothing(PassingSubscription):
         return deliveries
 
 
-def _retrying(change: Callable[[Retry], Retry]) -> type[PassingSubscription]:
+def _retrying(change: Callable[[Any], Retry], kind: type[Settlement] = Retry) -> type[PassingSubscription]:
     class Retrying(PassingSubscription):
         async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Settlement]:
-            return await self.inner.settle([change(one) if isinstance(one, Retry) else one for one in settlements])
+            return await self.inner.settle([change(one) if isinstance(one, kind) else one for one in settlements])
 
     return Retrying
-
-
-class _ReleaseCounts(PassingSubscription):
-    async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Settlement]:
-        counted = [Retry(one.delivery, AT_ONCE) if isinstance(one, Release) else one for one in settlements]
-        return await self.inner.settle(counted)
 
 
 class _LateSettlementsHidden(PassingSubscription):
@@ -173,9 +153,11 @@ FAULTS: dict[str, Fault] = {
     "never gives way": Fault(breaks("C6"), subscription=_retrying(lambda one: replace(one, keep_order=True))),
     # A member that renews nothing does not learn either that its lease was lost.
     "extend does nothing": Fault(breaks("C7", "C12"), subscription=_ExtendDoesNothing),
-    "release counts as a failure": Fault(breaks("C8"), subscription=_ReleaseCounts),
+    "release counts as a failure": Fault(
+        breaks("C8"), subscription=_retrying(lambda one: Retry(one.delivery, AT_ONCE), Release)
+    ),
     "bytes ignored": Fault(breaks("C10"), subscription=_BytesIgnored),
-    "undecodable dropped": Fault(breaks("C11"), subscription=_UndecodableDropped),
+    "undecodable dropped": Fault(breaks("C11"), subscription=dropping(_is_undecodable)),
     "late settlements hidden": Fault(breaks("C12"), subscription=_LateSettlementsHidden),
     "late retries apply": Fault(breaks("C12"), subscription=_LateRetriesApply),
 }

@@ -9,6 +9,7 @@ from datetime import timedelta
 from typing import TypeVar
 
 from reliamq.spi import (
+    Ack,
     Backend,
     Capabilities,
     DeadLetterRecord,
@@ -149,3 +150,15 @@ async def _wrapped(opened: AbstractAsyncContextManager[T], wrap: Callable[[T], T
 def breaks(*numbers: str) -> frozenset[str]:
     """Return the numbers of promises, such as ``C4``, as a set."""
     return frozenset(numbers)
+
+
+def dropping(is_dropped: Callable[[Message], bool]) -> type[PassingSubscription]:
+    """Return a subscription that acknowledges some messages instead of delivering them."""
+
+    class Dropping(PassingSubscription):
+        async def receive(self, limit: int, *, max_bytes: int, wait: timedelta) -> Sequence[Delivery]:
+            deliveries = await self.inner.receive(limit, max_bytes=max_bytes, wait=wait)
+            await self.inner.settle([Ack(one) for one in deliveries if is_dropped(one.message)])
+            return [one for one in deliveries if not is_dropped(one.message)]
+
+    return Dropping

@@ -7,8 +7,8 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import ClassVar
 
-from reliamq.spi import Ack, Delivery, Finding, TopicSpec
-from reliamq.testing.faults.fault import Fault, PassingStorage, PassingSubscription, breaks
+from reliamq.spi import Finding, Message, TopicSpec
+from reliamq.testing.faults.fault import Fault, PassingStorage, breaks, dropping
 
 __all__ = ["FAULTS"]
 
@@ -43,15 +43,8 @@ class _RetentionNoted(PassingStorage):
         return await self.inner.declare(topics)
 
 
-class _UnfinishedRemoved(PassingSubscription):
-    """A fault on purpose: a message older than its topic's retention is removed, even if a group still needs it."""
-
-    async def receive(self, limit: int, *, max_bytes: int, wait: timedelta) -> Sequence[Delivery]:
-        deliveries = await self.inner.receive(limit, max_bytes=max_bytes, wait=wait)
-        now, kept_for = datetime.now(UTC), _RetentionNoted.retentions
-        gone = [one for one in deliveries if now - one.message.time > kept_for[one.message.topic]]
-        await self.inner.settle([Ack(delivery) for delivery in gone])
-        return [one for one in deliveries if one not in gone]
+def _is_outdated(message: Message) -> bool:
+    return datetime.now(UTC) - message.time > _RetentionNoted.retentions[message.topic]
 
 
 FAULTS: dict[str, Fault] = {
@@ -59,5 +52,5 @@ FAULTS: dict[str, Fault] = {
     "audit blind": Fault(breaks("S2", "S3"), storage=_AuditBlind),
     "durability ignored": Fault(breaks("S3"), storage=_DurabilityIgnored),
     "groups start late": Fault(breaks("C9"), storage=_GroupsStartLate),
-    "unfinished removed": Fault(breaks("C9"), storage=_RetentionNoted, subscription=_UnfinishedRemoved),
+    "unfinished removed": Fault(breaks("C9"), storage=_RetentionNoted, subscription=dropping(_is_outdated)),
 }
