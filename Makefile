@@ -7,7 +7,7 @@ BIN := $(VENV)/bin
 # Compiled code is kept whatever the machine has by itself: the tests start a thousand processes of half a second each.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo test checks lint types imports docs unit soak oldest servers servers-stop format bench bench-kafka bench-rabbitmq bench-redis clean
+.PHONY: demo test checks lint types imports docs unit soak oldest servers servers-stop format bench bench-kafka bench-rabbitmq bench-redis bench-nats bench-postgresql clean
 
 demo: $(VENV)/.installed
 	$(BIN)/reliamq prove
@@ -74,6 +74,14 @@ bench-redis: $(VENV)/.installed-dev
 	$(call install,'.[benchmarks]')
 	$(BIN)/python -m tests.servers stop redis
 	$(BIN)/python -m tests.servers run --only redis $(BIN)/python -m benchmarks.redis
+
+bench-nats: $(VENV)/.installed-dev
+	$(call install,'.[benchmarks]')
+	$(BIN)/python -m tests.servers stop nats
+	$(BIN)/python -m tests.servers run --only nats $(BIN)/python -m benchmarks.nats
+
+bench-postgresql: $(VENV)/.installed-dev
+	$(BIN)/python -m benchmarks.postgresql
 
 format: $(VENV)/.installed-dev
 	$(BIN)/ruff check --fix src tests benchmarks docs/*.py

@@ -48,6 +48,8 @@ nav:
       - Kafka: kafka.md
       - RabbitMQ: rabbitmq.md
       - Redis and Valkey: redis.md
+      - NATS: nats.md
+      - PostgreSQL: postgresql.md
   - Write a backend: backend-author.md
   - Look up:
       - Settings: settings.md
@@ -57,6 +59,7 @@ nav:
       - API:
           - Applications: api/application.md
           - Contracts of a backend: api/spi.md
+          - Brokers that keep logs: api/logkit.md
           - Parts of backends: api/parts.md
           - Testing: api/testing.md
       - What the audit checks: api/audit.md

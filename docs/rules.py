@@ -14,6 +14,8 @@ from reliamq.parts.rules import Rule
 from reliamq.spi import Severity
 from reliamq_embedded import audit as embedded
 from reliamq_kafka.audit import rules as kafka
+from reliamq_nats import audit as nats
+from reliamq_postgresql import audit as postgresql
 from reliamq_rabbitmq.audit import rules as rabbitmq
 from reliamq_rabbitmq.settings import read_settings as rabbitmq_settings
 from reliamq_redis.audit import rules as redis
@@ -24,6 +26,8 @@ TABLES: Mapping[str, Callable[[], Iterable[object]]] = {
     "kafka": lambda: (kafka.topic_rules(2), vars(kafka), kafka.broker_rules(2**20, is_new=True)),
     "rabbitmq": lambda: (vars(rabbitmq), rabbitmq.limits(rabbitmq_settings("rabbitmq://r1", {}))),
     "redis": lambda: (vars(redis), redis.rules_for_copies(redis_settings("redis://r1", {}))),
+    "nats": lambda: nats.RULES,
+    "postgresql_broker": lambda: postgresql.RULES,
     "embedded": lambda: (vars(embedded),),
     "postgresql": lambda: (database.POSTGRESQL,),
     "mysql": lambda: (database.MYSQL,),

@@ -8,15 +8,17 @@ from statistics import median
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.servers.cluster import free_ports
 from tests.servers.kafka import KafkaCluster, kafka_cluster
 from tests.servers.mariadb import MariadbServer, run_mariadb
-from tests.servers.postgresql import PostgresqlServer, postgresql_15, run_postgresql
+from tests.servers.nats import NatsCluster
+from tests.servers.postgresql import PORTS, PostgresqlBroker, PostgresqlServer, postgresql_15, run_postgresql
 from tests.servers.rabbitmq import RabbitmqCluster, rabbitmq_cluster
 from tests.servers.redis import RedisServers, ValkeyServers
 
 settings.register_profile("busy", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("busy")  # other processes may have most of the machine
-LONGEST = ("kafka", "rabbitmq", "valkey", "redis", "prove")
+LONGEST = ("kafka", "rabbitmq", "valkey", "redis", "nats", "postgresql", "prove")
 SLOW_SECONDS = 0.06
 """For a million additions; 0.035 are usual."""
 
@@ -180,6 +182,33 @@ def whole_valkey(valkey: ValkeyServers) -> Iterator[ValkeyServers]:
     yield valkey
     valkey.start()
     valkey.wait_until_whole()
+
+
+@pytest.fixture(scope="session")
+def nats_servers() -> NatsCluster:
+    """Started once for the run."""
+    return NatsCluster.shared()
+
+
+@pytest.fixture
+def nats(nats_servers: NatsCluster, request: pytest.FixtureRequest) -> NatsCluster:
+    """The cluster of three.  A test that breaks it mends it; its tests share the xdist group ``nats``."""
+    _check_group("nats", request)
+    return nats_servers
+
+
+@pytest.fixture(scope="session")
+def postgresql_broker() -> Iterator[PostgresqlBroker]:
+    """A server of its own, which waits for its disk as the audit requires."""
+    with run_postgresql(port=free_ports(1, PORTS)[0], fsync="on") as server:
+        yield PostgresqlBroker(server)
+
+
+@pytest.fixture
+def postgresql(postgresql_broker: PostgresqlBroker, request: pytest.FixtureRequest) -> PostgresqlBroker:
+    """PostgreSQL as the broker.  A test that breaks it mends it; its tests share the xdist group ``postgresql``."""
+    _check_group("postgresql", request)
+    return postgresql_broker
 
 
 def _check_group(name: str, request: pytest.FixtureRequest) -> None:

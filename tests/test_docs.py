@@ -13,9 +13,11 @@ import tomllib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from datetime import timedelta
 from pathlib import Path
 from signal import SIGTERM
 from tempfile import mkdtemp
+from unittest.mock import AsyncMock, Mock, call
 
 import httpx
 import pytest
@@ -29,9 +31,13 @@ from reliamq.backends import open_backend
 from reliamq.cli.commands import command
 from reliamq.database import open_sync_engine
 from reliamq.settings import Settings, load_settings
+from reliamq.spi import Ack, Release, Retry
 from reliamq.telemetry import Health
 from reliamq.telemetry.pages import health_pages
+from reliamq.testing import conformance
 from reliamq_kafka.settings import KafkaSettings
+from reliamq_nats.settings import NatsSettings
+from reliamq_postgresql.settings import PostgresqlSettings
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_redis.settings import RedisSettings
 from tests.brokers.application import wait_until
@@ -45,7 +51,7 @@ from tests.test_readme import quickstart
 
 ROOT = Path(__file__).parent.parent
 DOCS = ROOT / "docs"
-LONGEST_PROSE, MOST_LINES = 100, 1800
+LONGEST_PROSE, MOST_LINES = 100, 2100
 BLOCK = re.compile(
     r'^(?P<indent> *)```(?P<language>\w+)(?: title="(?P<title>.+?)")?\n(?P<text>.*?)^ *```$', re.M | re.S
 )
@@ -340,6 +346,15 @@ def test_the_settings_page_has_every_setting_with_its_default() -> None:
             assert TypeAdapter(field.rebuild_annotation()).validate_python(shown[name]) == field.default, name
 
 
+@pytest.mark.parametrize(("page", "kind"), [("nats.md", NatsSettings), ("postgresql.md", PostgresqlSettings)])
+def test_the_pages_of_a_log_broker_name_its_settings_and_a_url_that_is_accepted(page: str, kind: type) -> None:
+    pages = (DOCS / page).read_text("utf-8") + (DOCS / "brokers.md").read_text("utf-8")
+    in_the_url = {"servers", "tls", "username", "password", "token"}
+
+    assert {name for name in kind.model_fields if f"`{name}`" not in pages} <= in_the_url
+    assert open_backend(tomllib.loads(titled(page, "reliamq.toml"))["broker"]).name == page.removesuffix(".md")
+
+
 BROKERS = {"kafka.md": KafkaSettings, "rabbitmq.md": RabbitmqSettings, "redis.md": RedisSettings}
 OF_THE_URL = {"servers", "tls", "virtual_host", "deployment", "primary"}
 
@@ -475,30 +490,44 @@ def test_a_proof_ends_as_its_page_says(number: int, code: int, tmp_path: Path) -
 
 # --- backends --------------------------------------------------------------------------------------------------------
 
-BACKEND = """
-from reliamq_embedded.backend import MEMORY as CAPABILITIES, EmbeddedBackend
 
-class MyBackend(EmbeddedBackend):
-    def __init__(self, url, settings):
-        super().__init__("memory://mine", settings)
-"""
-
-
-def test_a_backend_is_found_and_tested_as_its_page_says(tmp_path: Path) -> None:
+def test_the_log_on_the_authors_page_is_found_by_its_entry_point_and_passes_the_whole_kit(tmp_path: Path) -> None:
     (tmp_path / "my_package").mkdir()
-    (tmp_path / "my_package" / "backend.py").write_text(BACKEND)
-    for title in ("my_package/plugin.py", "test_conformance.py"):
+    for title in ("my_package/log.py", "my_package/plugin.py", "test_conformance.py"):
         (tmp_path / title).write_text(titled("backend-author.md", title))
-    entry_point = tomllib.loads(titled("backend-author.md", "pyproject.toml"))["project"]["entry-points"]
+    entry_points = tomllib.loads(titled("backend-author.md", "pyproject.toml"))["project"]["entry-points"]
+    (installed := tmp_path / "my_package-1.dist-info").mkdir()
+    (installed / "METADATA").write_text("Name: my_package\nVersion: 1\n")
+    module = entry_points["reliamq.backends"]["mybroker"]
+    (installed / "entry_points.txt").write_text(f"[reliamq.backends]\nmybroker = {module}\n")
 
-    module = entry_point["reliamq.backends"]["mybroker"]
-    made = f"import {module} as it; print(it.reliamq_backend('mybroker://', {{}}).url, *it.reliamq_schemes())"
-    assert python(tmp_path, "-c", made) == "memory://mine mybroker\n"
-    (tmp_path / "conftest.py").write_text(
-        re.findall("`(pytest_plugins = .*?)`", (DOCS / "backend-author.md").read_text())[0]
-    )
-    some = ("-k", "batch", "-p", "no:cacheprovider", "--strict-markers")
-    assert " passed" in python(tmp_path, "-m", "pytest", "test_conformance.py", *some)
+    said = python(tmp_path, "-m", "pytest", "test_conformance.py", "-rs", "-p", "no:cacheprovider", "--strict-markers")
+
+    assert int(re.search(r"(\d+) passed", said)[1]) > 50
+    assert all("has no capability" in line for line in said.splitlines() if line.startswith("SKIPPED"))
+
+
+@pytest.mark.anyio
+async def test_the_subscription_on_the_authors_page_tells_its_client_each_settlement() -> None:
+    names: dict = {}
+    exec(titled("backend-author.md", "my_package/subscription.py"), names)  # noqa: S102  # the manual's own example
+    client = AsyncMock(**{"release.return_value": False})
+    client.lease.return_value = [Mock(receipt=number) for number in range(3)]
+    subscription = names["MySubscription"](client, "g", timedelta(seconds=30))
+
+    done, failed, lost = await subscription.receive(3, max_bytes=100, wait=timedelta(0))
+    assert await subscription.extend([done]) == await subscription.begin([done]) == [done]
+    assert await subscription.settle([Ack(done), Retry(failed, timedelta(0)), Release(lost)]) == [Release(lost)]
+    assert (client.delete.call_args, client.retry.call_args) == (call(0), call(1, timedelta(0), True, True))
+    assert not subscription.may_start(lost)
+
+
+def test_the_authors_page_has_a_row_for_every_promise_that_the_kit_tests() -> None:
+    tests = [one for name, one in vars(conformance).items() if name.startswith("test_")]
+    tested = {number for one in tests for mark in one.pytestmark if mark.name == "promise" for number in mark.args}
+    rows = re.findall(r"^\| ([PSC]\d.*?) \|", (DOCS / "backend-author.md").read_text("utf-8"), re.M)
+
+    assert set(", ".join(rows).split(", ")) == tested
 
 
 # --- the manual as a text --------------------------------------------------------------------------------------------

@@ -9,6 +9,8 @@ import pytest
 
 from tests.brokers.application import Broker
 from tests.servers.kafka import KafkaCluster
+from tests.servers.nats import NatsCluster
+from tests.servers.postgresql import PostgresqlBroker
 from tests.servers.rabbitmq import RabbitmqCluster
 from tests.servers.redis import RedisServers
 
@@ -32,6 +34,14 @@ def on_redis(servers: RedisServers) -> Broker:
     return Broker("redis", servers.url, "lanes", {"member_timeout_seconds": 3})
 
 
+def on_nats(cluster: NatsCluster) -> Broker:
+    return Broker("nats", cluster.url, "shares", {"member_timeout_seconds": 3})
+
+
+def on_postgresql(server: PostgresqlBroker) -> Broker:
+    return Broker("postgresql", server.url, "shares", {"member_timeout_seconds": 3})
+
+
 ON_REDIS = {
     "test_clean_stops_under_load_repeat_nothing_and_leave_nothing_behind",
     "test_members_that_come_and_go_lose_nothing_keep_keys_in_order_and_double_no_effect",
@@ -50,7 +60,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 # Valkey has its turn in the long forms: nothing here comes to what it does otherwise than Redis
-ON = {"kafka": on_kafka, "rabbitmq": on_rabbitmq, "redis": on_redis}
+ON = {"kafka": on_kafka, "rabbitmq": on_rabbitmq, "redis": on_redis, "nats": on_nats, "postgresql": on_postgresql}
 
 
 @pytest.fixture(params=[pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in ON])

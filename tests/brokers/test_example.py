@@ -18,6 +18,7 @@ import pytest
 
 from tests.brokers.application import Broker, wait_until
 from tests.cli import RELIAMQ
+from tests.test_docs import titled
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -90,6 +91,17 @@ def test_the_shop_charges_each_order_once_and_in_order(broker: Broker, tmp_path:
     folder = configured(tmp_path, broker.url)
     run_shop(folder)
     judge(folder)
+
+
+@pytest.mark.slow
+def test_the_application_of_the_readme_runs_with_another_url(broker: Broker, topic: str, tmp_path: Path) -> None:
+    for title in ("orders.py", "place.py", "reliamq.toml"):
+        text = titled("quickstart.md", title).replace("embedded:///broker.db", broker.url)
+        (tmp_path / title).write_text(text.replace('topic("orders"', f'topic("{topic}"'))  # other tests use "orders"
+
+    with running(tmp_path, *RELIAMQ, "run", "orders:app"), running(tmp_path, *RELIAMQ, "relay", "orders:app"):
+        subprocess.run([sys.executable, "place.py"], cwd=tmp_path, check=True, timeout=60)
+        wait_until(lambda: "ada pays 5" in (tmp_path / "log").read_text())
 
 
 @pytest.mark.slow  # the tests of the manual run it in a shorter form

@@ -21,7 +21,7 @@ MILLION, BATCH, QUESTIONS = 1_000_000, 5_000, 50
 
 def cpu_seconds(cluster: Cluster | None) -> float:
     """Of the servers; without any, of this process."""
-    pids = [None] if cluster is None else [int((server.folder / "pid").read_text()) for server in cluster.servers]
+    pids = [None] if cluster is None else [server.pid for server in cluster.servers]
     processes = [one for pid in pids for one in (psutil.Process(pid), *psutil.Process(pid).children(recursive=True))]
     return sum(sum(one.cpu_times()[:2]) for one in processes)
 

@@ -1,4 +1,4 @@
-"""The servers that the tests run on: the clusters ``kafka``, ``rabbitmq``, ``redis`` and ``valkey``.
+"""The servers that the tests run on: the clusters ``kafka``, ``nats``, ``rabbitmq``, ``redis`` and ``valkey``.
 
 python -m tests.servers start [CLUSTER …]    start those that do not run; they stay up until they are stopped
 python -m tests.servers stop [CLUSTER …]     stop them
@@ -21,11 +21,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 from tests.servers.cluster import Cluster
 from tests.servers.kafka import KafkaCluster
+from tests.servers.nats import NatsCluster
 from tests.servers.rabbitmq import RabbitmqCluster
 from tests.servers.redis import RedisServers, ValkeyServers
 
 Kind = type[Cluster]
-KINDS: dict[str, Kind] = {kind.name: kind for kind in (KafkaCluster, RabbitmqCluster, RedisServers, ValkeyServers)}
+KINDS: dict[str, Kind] = {kind.name: kind for kind in (KafkaCluster, NatsCluster, RabbitmqCluster, RedisServers, ValkeyServers)}
 
 
 def main() -> None:

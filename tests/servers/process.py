@@ -40,6 +40,10 @@ class ServerProcess:
         self._pid_file = folder / "pid"
 
     @property
+    def pid(self) -> int:
+        return int(self._pid_file.read_text())
+
+    @property
     def running(self) -> bool:
         """Whether it runs, paused or not."""
         return self._process() is not None

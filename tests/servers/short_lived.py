@@ -73,6 +73,11 @@ class ShortLived:
                 raise RuntimeError(f"{self._name} did not start:\n{(self._folder / 'log').read_text()}")
             time.sleep(0.05)
 
+    @property
+    def pid(self) -> int:
+        assert self._process is not None
+        return self._process.pid
+
     def _spawn(self) -> subprocess.Popen[bytes]:
         with open(self._folder / "log", "ab") as log:
             return subprocess.Popen(

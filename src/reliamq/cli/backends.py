@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from dataclasses import asdict
+from enum import Enum
 from typing import Any
 
 import typer
@@ -29,10 +30,14 @@ def backends(as_json: Json = False) -> None:
 
 def _describe(backend: InstalledBackend) -> dict[str, Any]:
     schemes = {
-        scheme: asdict(capabilities) | {"durability": capabilities.durability.name.lower()}
+        scheme: {name: _plain(value) for name, value in asdict(capabilities).items() if value is not None}
         for scheme, capabilities in backend.schemes.items()
     }
     return {"name": backend.name, "distribution": backend.distribution, "fault": backend.fault, "schemes": schemes}
+
+
+def _plain(value: object) -> object:
+    return value.name.lower() if isinstance(value, Enum) else value
 
 
 def _rows(backend: dict[str, Any]) -> Iterator[dict[str, str]]:

@@ -11,7 +11,7 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, SecretStr, Validati
 from reliamq.parts.connecting import contradictions, described, tls_context
 from reliamq.spi.errors import ConfigurationError
 
-__all__ = ["NetworkSettings", "ShareCount"]
+__all__ = ["CheckedSettings", "NetworkSettings", "ShareCount"]
 
 
 def _number(given: object) -> object:
@@ -23,7 +23,32 @@ ShareCount = Annotated[Literal[1, 2, 4, 8, 16, 32, 64], BeforeValidator(_number)
 """Into how many shares the messages of a group are divided; each has one worker at a time."""
 
 
-class NetworkSettings(BaseModel):
+class CheckedSettings(BaseModel):
+    """Settings of a backend that refuse unknown names, and whose errors show no values."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True, hide_input_in_errors=True)
+
+    def contradictions(self) -> Iterator[str]:
+        """Yield a sentence for each pair of settings that do not fit together."""
+        yield from ()
+
+    @classmethod
+    def checked(cls, broker: str, url: str, values: Mapping[str, object]) -> Self:
+        """Make settings from ``values``.  Raises ConfigurationError that names what is wrong, and shows no password.
+
+        broker: the name of the broker, for people.  url: the URL without secrets.
+        """
+        try:
+            settings = cls.model_validate(values)
+        except ValidationError as error:
+            faults = described(error.errors(include_input=False, include_url=False))
+            raise ConfigurationError(f"{url}: settings of {broker}: {faults}") from error
+        for fault in settings.contradictions():
+            raise ConfigurationError(f"{url}: {fault}")
+        return settings
+
+
+class NetworkSettings(CheckedSettings):
     """Where the servers of a broker are, and how to connect to them.
 
     servers: ``host:port`` of each server that the URL names.
@@ -31,8 +56,6 @@ class NetworkSettings(BaseModel):
     tls: whether to encrypt.  ca_file: the authorities to trust; None: those of the system.  cert_file, key_file: the
         client's own certificate and its key.
     """
-
-    model_config = ConfigDict(extra="forbid", frozen=True, hide_input_in_errors=True)
 
     servers: tuple[str, ...]
     username: str | None = None
@@ -52,20 +75,4 @@ class NetworkSettings(BaseModel):
         return tls_context(self) if self.tls else None
 
     def contradictions(self) -> Iterator[str]:
-        """Yield a sentence for each pair of settings that do not fit together."""
         yield from contradictions(self)
-
-    @classmethod
-    def checked(cls, broker: str, url: str, values: Mapping[str, object]) -> Self:
-        """Make settings from ``values``.  Raises ConfigurationError that names what is wrong, and shows no password.
-
-        broker: the name of the broker, for people.  url: the URL without secrets.
-        """
-        try:
-            settings = cls.model_validate(values)
-        except ValidationError as error:
-            faults = described(error.errors(include_input=False, include_url=False))
-            raise ConfigurationError(f"{url}: settings of {broker}: {faults}") from error
-        for fault in settings.contradictions():
-            raise ConfigurationError(f"{url}: {fault}")
-        return settings

@@ -1,0 +1,10 @@
+"""A kit that makes a whole backend out of a broker that keeps logs.
+
+An author writes the nine calls of :class:`Log` and a table of audit rules.  :class:`LogBackend` adds everything else.
+"""
+
+from reliamq.logkit.backend import LogBackend
+from reliamq.logkit.contract import Extent, Log, Note, Record, Refused
+from reliamq.logkit.settings import LogSettings
+
+__all__ = ["Extent", "Log", "LogBackend", "LogSettings", "Note", "Record", "Refused"]

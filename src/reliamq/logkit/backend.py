@@ -1,0 +1,84 @@
+"""Makes a :class:`reliamq.spi.Backend` out of a :class:`~reliamq.logkit.Log`."""
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import aclosing, asynccontextmanager
+from dataclasses import dataclass, field
+from datetime import timedelta
+
+from reliamq.logkit.catalog import LogStorage
+from reliamq.logkit.contract import Log
+from reliamq.logkit.dead_letters import LogDeadLetters
+from reliamq.logkit.member import Member
+from reliamq.logkit.publisher import LogPublisher
+from reliamq.logkit.settings import LogSettings
+from reliamq.logkit.status import LogStatus
+from reliamq.logkit.subscription import LogSubscription
+from reliamq.parts.closing import close_in_time
+from reliamq.parts.rules import Rule
+from reliamq.parts.shares import present
+from reliamq.spi import Capabilities, DeadLetters, Publisher, StatusReader, Storage, Subscription
+
+
+@dataclass(eq=False)
+class LogBackend:
+    """A whole backend for a broker that keeps logs; see :class:`reliamq.spi.Backend`.
+
+    name: of the plugin.  url: without secrets.  make_log: returns a new :class:`Log`, which does not connect yet.
+    rules: what the values from :meth:`Log.inspect` must be.  A rule that only replicated topics need is left out for
+    other topics.
+    """
+
+    name: str
+    url: str
+    capabilities: Capabilities
+    make_log: Callable[[], Log] = field(repr=False)
+    rules: Sequence[Rule] = field(repr=False)
+    settings: LogSettings = field(default_factory=LogSettings, repr=False)
+
+    def __post_init__(self) -> None:
+        self._logs, self._users = dict[asyncio.AbstractEventLoop, Log](), Counter[asyncio.AbstractEventLoop]()
+
+    @asynccontextmanager
+    async def _log(self) -> AsyncIterator[Log]:
+        """Yield the log that everything in this event loop shares, once the broker has answered."""
+        loop = asyncio.get_running_loop()
+        log = self._logs[loop] = self._logs.get(loop) or self.make_log()
+        self._users[loop] += 1
+        try:
+            await log.notes("topic.-", 1)
+            yield log
+        finally:
+            self._users[loop] -= 1
+            if not self._users[loop]:
+                del self._users[loop], self._logs[loop]
+                await close_in_time(log.aclose(), self.url)
+
+    @asynccontextmanager
+    async def storage(self) -> AsyncIterator[Storage]:
+        async with self._log() as log:
+            yield LogStorage(log, self.settings.shares, self.rules)
+
+    @asynccontextmanager
+    async def publisher(self) -> AsyncIterator[Publisher]:
+        async with self._log() as log, aclosing(LogPublisher(log)) as publisher:
+            yield publisher
+
+    @asynccontextmanager
+    async def subscription(self, topic: str, group: str, *, lease: timedelta) -> AsyncIterator[Subscription]:
+        async with self._log() as log:
+            member = Member(log, self.url, topic, group, self.settings)
+            subscription = LogSubscription(member, group, lease)
+            async with present(member, subscription.watch(), name=member.label):
+                yield subscription
+
+    @asynccontextmanager
+    async def dead_letters(self) -> AsyncIterator[DeadLetters]:
+        async with self._log() as log:
+            yield LogDeadLetters(log)
+
+    @asynccontextmanager
+    async def status(self) -> AsyncIterator[StatusReader]:
+        async with self._log() as log:
+            yield LogStatus(log)

@@ -1,0 +1,123 @@
+"""The contract for a broker that keeps logs: nine calls, and the values that they take and return."""
+
+from collections.abc import Mapping, Sequence
+from typing import Protocol
+
+from reliamq.spi import RejectionReason
+from reliamq.spi.values import value
+
+
+@value
+class Record:
+    """One message in the log of one share.
+
+    attributes: any text.  position: above 0, and set by the broker.  It grows within a log, perhaps with gaps.  It must
+    never be used twice, not even after the broker lost data, because groups skip the positions that they have finished.
+    """
+
+    share: int
+    key: bytes | None
+    attributes: Mapping[str, str]
+    body: bytes
+    position: int = 0
+
+
+@value
+class Note:
+    """A value that the broker keeps at a place, and replaces as a whole.
+
+    place: names with dots between them.  revision: a number above 0 that the note at this place never had before.
+    For :meth:`Log.write`, ``revision`` is the condition: 0 if no note may be there yet, and None for no condition.
+    Empty ``content`` then removes the note, and always comes with a revision.
+    """
+
+    place: str
+    content: bytes
+    revision: int | None = None
+
+
+@value
+class Extent:
+    """Describes the records of a log that come after a position.  Times are Unix seconds by the broker's clock.
+
+    count: how many there are.  first_at: when the first of them was stored; None if there is none.
+    end: a position that no stored record exceeds, and that every future record exceeds.  now: the present time.
+    """
+
+    count: int
+    first_at: float | None
+    end: int
+    now: float
+
+
+class Refused(Exception):
+    """Says that a record is certainly not stored.  detail: what happened, why, and what to do."""
+
+    def __init__(self, reason: RejectionReason, detail: str) -> None:
+        self.reason = reason
+        super().__init__(detail)
+
+
+class Log(Protocol):
+    """Connects to a broker that has a log for each share of each topic, and notes.
+
+    All tasks of one event loop share this object, and call it at the same time.  It must connect again by itself after
+    a failure.  A name has at most 100 ASCII letters, digits and ``_-~=``.  Each call must end within a limited time,
+    and raises only BrokerUnavailable and ConfigurationError.  After an error or a cancellation, it may have had its
+    effect.  Whatever a call reports as stored must be as durable as the audit says.
+
+    atomic: True if :meth:`append` stores all its records or none.  Otherwise it gets at most one record of each key.
+    """
+
+    atomic: bool
+
+    @property
+    def largest(self) -> int:
+        """The most bytes that a record or a note may have.  A class attribute will do."""
+
+    async def create(self, topics: Sequence[str]) -> None:
+        """Create what the notes and these topics need, unless it exists.  Several processes may do this at once."""
+
+    async def inspect(self, topic: str) -> Mapping[str, Mapping[str, object]]:
+        """Return the live settings that the audit's rules judge, for each thing such as a server.  Change nothing.
+
+        If a setting cannot be read, its value is an exception that says how to make it readable.
+        """
+
+    async def append(self, topic: str, records: Sequence[Record]) -> Sequence[int | Exception]:
+        """Store records in their order, each at the end of the log of its share.  Return the position of each.
+
+        In place of a position, :class:`Refused` means "certainly not stored", and any other exception "perhaps stored".
+        Raise an error only if nothing was sent.  No record may become readable before one with a lower position.
+        """
+
+    async def read(self, topic: str, share: int, after: int) -> Sequence[Record]:
+        """Return the next records after a position, in order and without leaving one out: up to 500, or a few MB.
+
+        If there are none, wait for the first one, and return nothing after at most 5 seconds.
+        """
+
+    async def measure(self, topic: str, share: int, after: int) -> Extent:
+        """Describe the records after a position.  This must be quick, even if there are millions."""
+
+    async def trim(self, topic: str, share: int, position: int, stored_before: float) -> None:
+        """Remove the records up to and including a position, if they were stored before a time (Unix seconds)."""
+
+    async def notes(self, pattern: str, limit: int) -> Sequence[Note]:
+        """Return up to ``limit`` notes whose places match, in the order of their last writing.  ``*`` is any name.
+
+        Places that begin with the same name have equally many names, so ``*`` may also be treated as any text.
+        The notes must include every confirmed write.  If :meth:`create` was never called, there are none.
+        """
+
+    async def count(self, pattern: str) -> int:
+        """Return how many notes match a pattern, as in :meth:`notes`."""
+
+    async def write(self, notes: Sequence[Note]) -> Sequence[int | None]:
+        """Store or remove notes at different places, in their order, each only if its condition holds at that moment.
+
+        Return the new revision of each (any number if it was removed), or None if its condition did not hold.
+        """
+
+    async def aclose(self) -> None:
+        """Close the connections.  No other call is running any more."""

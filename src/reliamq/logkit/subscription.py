@@ -1,0 +1,43 @@
+"""Receives and settles the messages of one member's shares."""
+
+from collections.abc import Collection, Iterable, Sequence
+from datetime import timedelta
+
+from reliamq.logkit.member import Member, logger
+from reliamq.logkit.share import LONG_SECONDS, Share
+from reliamq.parts.shares import ShareSubscription
+from reliamq.parts.window import Entry, Window
+from reliamq.spi import ConfigurationError, Delivery, Message, Retry, Settlement
+
+
+class LogSubscription(ShareSubscription[Share, Message]):
+    """See :class:`reliamq.spi.Subscription`.  While the member may have lost its shares, no handler runs."""
+
+    def __init__(self, member: Member, group: str, lease: timedelta) -> None:
+        super().__init__(member, member.ownership.shares, group, lease, logger)
+        self._member = member
+
+    def message(self, share: Share, entry: Entry[Message]) -> tuple[Message, str]:
+        return entry.content, f"{share.number}/{entry.position}"
+
+    def _open(self) -> Iterable[tuple[Share, Window[Message]]]:
+        return super()._open() if self._member.is_sure else ()
+
+    def may_start(self, delivery: Delivery) -> bool:
+        return self._member.is_sure and super().may_start(delivery)
+
+    async def extend(self, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
+        return await super().extend(deliveries) if self._member.is_sure else ()
+
+    def apply(self, settlement: Settlement, window: Window[Message], entry: Entry[Message]) -> None:
+        if isinstance(settlement, Retry) and isinstance(window, Share):
+            gives_way = entry.key is None or not settlement.keep_order
+            if gives_way and settlement.delay.total_seconds() > LONG_SECONDS:
+                return window.put_off(entry, settlement)
+        return super().apply(settlement, window, entry)
+
+    async def write(self, shares: Collection[Share]) -> Collection[Share]:
+        try:
+            return await self._member.ownership.store(shares)
+        except ConfigurationError as error:  # this worked before, and somebody may give the right back
+            raise self._member.unavailable("the progress cannot be stored", error) from error

@@ -1,0 +1,120 @@
+"""JetStream as a :class:`reliamq.logkit.Log`: a stream for each topic, a subject for each share, a stream of notes."""
+
+import json
+import re
+import time
+from base64 import b64decode
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime
+from functools import partial
+
+from nats.aio.msg import Msg
+
+from reliamq.logkit import Extent, Note, Record, Refused
+from reliamq.spi import NotPermitted, RejectionReason
+from reliamq_nats import audit
+from reliamq_nats.connection import Connection, Request
+from reliamq_nats.records import Reader, headers_of
+from reliamq_nats.settings import NatsSettings
+
+NOTES, NOTE, TOPIC = "reliamq-notes", "reliamq.note.", "reliamq-topic-"
+NO_STREAM, NO_MESSAGE, EXISTS, CHANGED = 10059, 10037, 10058, (10071, 10164, 10043, 10057)
+FULL, TOO_LARGE = re.compile("maximum (bytes|messages)|insufficient|resource limits"), re.compile("exceeds maximum")
+
+
+class NatsLog:
+    """See :class:`reliamq.logkit.Log`."""
+
+    def __init__(self, settings: NatsSettings) -> None:
+        self._settings, self._nats = settings, Connection(settings)
+        self._reader, self.atomic = Reader(self._nats), False
+
+    @property
+    def largest(self) -> int:
+        return self._nats.client.max_payload
+
+    async def create(self, topics: Sequence[str]) -> None:
+        # The numbers begin at the present microsecond, so that a stream which is made anew repeats none
+        config = {"first_seq": time.time_ns() // 1000, "num_replicas": self._settings.replicas, "allow_direct": True}
+        limit = {"max_bytes": self._settings.max_bytes or -1, "discard": "new"}
+        streams = {TOPIC + topic: {"subjects": [f"reliamq.topic.{topic}.*"], **limit} for topic in topics}
+        for name, own in {NOTES: {"subjects": [f"{NOTE}>"], "max_msgs_per_subject": 1}, **streams}.items():
+            if not await self._nats.call(f"STREAM.INFO.{name}", NO_STREAM):
+                await self._nats.call(f"STREAM.CREATE.{name}", EXISTS, name=name, storage="file", **config, **own)
+
+    async def inspect(self, topic: str) -> Mapping[str, Mapping[str, object]]:
+        infos = {name: await self._nats.call(f"STREAM.INFO.{name}", NO_STREAM) for name in (TOPIC + topic, NOTES)}
+        streams = {f"stream {name}": audit.values_of(info) for name, info in infos.items()}
+        return streams | await audit.servers_of(self._settings)
+
+    async def append(self, topic: str, records: Sequence[Record]) -> Sequence[int | Exception]:
+        requests = [(f"reliamq.topic.{topic}.{one.share}", one.body, headers_of(one)) for one in records]
+        return [_position_in(answer) for answer in await self._nats.ask_all(requests)]
+
+    async def read(self, topic: str, share: int, after: int) -> Sequence[Record]:
+        return await self._reader.read(TOPIC + topic, f"reliamq.topic.{topic}.{share}", after)
+
+    async def measure(self, topic: str, share: int, after: int) -> Extent:
+        info = await self._nats.call(f"STREAM.INFO.{TOPIC}{topic}")
+        end, now = info["state"]["last_seq"], datetime.fromisoformat(info["ts"]).timestamp()
+        first = await self._first(TOPIC + topic, f"reliamq.topic.{topic}.{share}", after) if after < end else (0, None)
+        return Extent(*first, end, now)
+
+    async def _first(self, stream: str, subject: str, after: int) -> tuple[int, float | None]:
+        """Return how many messages match a subject after a position, and when the first of them was stored."""
+        request = json.dumps({"seq": after + 1, "next_by_subj": subject, "batch": 1}).encode()
+        (answer,) = await self._nats.ask_all([(f"$JS.API.DIRECT.GET.{stream}", request, None)])
+        headers = {} if isinstance(answer, Exception) else answer.headers or {}
+        if "Nats-Time-Stamp" in headers:
+            return int(headers["Nats-Num-Pending"]) + 1, datetime.fromisoformat(headers["Nats-Time-Stamp"]).timestamp()
+        if headers.get("Status") != "404":
+            self._nats.reply_in(answer)  # it raises the error
+        return 0, None
+
+    async def trim(self, topic: str, share: int, position: int, stored_before: float) -> None:
+        stream, subject = TOPIC + topic, f"reliamq.topic.{topic}.{share}"
+        since = datetime.fromtimestamp(max(1, stored_before), UTC).isoformat()
+        young = await self._nats.call(f"STREAM.MSG.GET.{stream}", NO_MESSAGE, next_by_subj=subject, start_time=since)
+        first_kept = min(position + 1, young["message"]["seq"]) if young else position + 1
+        await self._nats.call(f"STREAM.PURGE.{stream}", filter=subject, seq=first_kept)
+
+    async def notes(self, pattern: str, limit: int) -> Sequence[Note]:
+        # Only the stream's leader answers these requests, so they see every confirmed write
+        get = partial(self._nats.call, f"STREAM.MSG.GET.{NOTES}", NO_STREAM, NO_MESSAGE, next_by_subj=NOTE + pattern)
+        found, revision = dict[str, Note](), 0
+        while len(found) < limit and (reply := await get(seq=revision + 1)):
+            place, revision = reply["message"]["subject"].removeprefix(NOTE), reply["message"]["seq"]
+            found[place] = Note(place, b64decode(reply["message"]["data"]), revision)
+        return list(found.values())
+
+    async def count(self, pattern: str) -> int:
+        return (await self._first(NOTES, NOTE + pattern, 0))[0]
+
+    async def write(self, notes: Sequence[Note]) -> Sequence[int | None]:
+        answers = await self._nats.ask_all([_request_of(note) for note in notes])
+        replies = [self._nats.reply_in(answer, *CHANGED) for answer in answers]
+        return [reply.get("seq", note.revision) if reply else None for note, reply in zip(notes, replies, strict=True)]
+
+    async def aclose(self) -> None:
+        await self._nats.client.close()
+
+
+def _request_of(note: Note) -> Request:
+    if not note.content:
+        return f"$JS.API.STREAM.MSG.DELETE.{NOTES}", b'{"seq":%d,"no_erase":true}' % (note.revision or 0), None
+    condition = None if note.revision is None else {"Nats-Expected-Last-Subject-Sequence": str(note.revision)}
+    return NOTE + note.place, note.content, condition
+
+
+def _position_in(answer: Msg | Exception) -> int | Exception:
+    """Return the position of a stored record, Refused if it is certainly not stored, or else the error."""
+    if isinstance(answer, Exception):
+        return Refused(RejectionReason.UNAVAILABLE, str(answer)) if isinstance(answer, NotPermitted) else answer
+    if not answer.data:
+        return Refused(RejectionReason.UNAVAILABLE, "no server takes messages for the topic's stream now")
+    if "error" not in (reply := json.loads(answer.data)):
+        return int(reply["seq"])
+    said = f"JetStream says: {reply['error'].get('description')}"
+    if FULL.search(said):
+        return Refused(RejectionReason.STORAGE_FULL, f"{said}; let the groups catch up, or raise the limit")
+    return Refused(RejectionReason.TOO_LARGE, said) if TOO_LARGE.search(said) else RuntimeError(said)

@@ -1,0 +1,24 @@
+"""The hooks of the PostgreSQL backend."""
+
+from collections.abc import Mapping
+
+from reliamq.logkit import LogBackend
+from reliamq.spi import Backend, Capabilities, Durability, hookimpl
+from reliamq_postgresql.audit import RULES
+from reliamq_postgresql.log import PostgresqlLog
+from reliamq_postgresql.settings import read_settings
+
+# By default, messages need to be only as safe as the other data in the database
+CAPABILITIES = Capabilities(Durability.REPLICATED, networked=True, default_durability=Durability.FSYNCED)
+
+
+@hookimpl
+def reliamq_schemes() -> Mapping[str, Capabilities]:
+    """Return SQLAlchemy's schemes too, so that one URL can name both the database and the broker."""
+    return dict.fromkeys(("postgresql", "postgres", "postgresql+psycopg", "postgresql+asyncpg"), CAPABILITIES)
+
+
+@hookimpl
+def reliamq_backend(url: str, settings: Mapping[str, object]) -> Backend:
+    shown, dsn, own = read_settings(url, settings)
+    return LogBackend("postgresql", shown, CAPABILITIES, lambda: PostgresqlLog(shown, dsn, own.connections), RULES, own)
