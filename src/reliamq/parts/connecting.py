@@ -1,10 +1,11 @@
-"""Reads the URL and the certificates of a networked broker.
+"""Reads the URL and the certificates of a networked broker, and explains why a connection to it failed.
 
 Errors say what is wrong and never show a password.  Nothing here connects to the broker.
 """
 
 from __future__ import annotations
 
+import socket
 import ssl
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -13,7 +14,17 @@ from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
 from reliamq.spi.errors import ConfigurationError
 
-__all__ = ["BrokerUrl", "Secured", "contradictions", "described", "read_url", "tls_context", "values_of"]
+__all__ = [
+    "BrokerUrl",
+    "Secured",
+    "causes_of",
+    "contradictions",
+    "described",
+    "read_url",
+    "tls_context",
+    "values_of",
+    "why_no_connection",
+]
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,3 +190,26 @@ def _readable(settings: Secured, name: str) -> str | None:
 
 def _said(error: OSError) -> str:
     return error.strerror or str(error)
+
+
+def causes_of(error: BaseException) -> list[BaseException]:
+    """Return the error and the errors that led to it, the latest first."""
+    causes = [error]
+    while len(causes) < 10 and (cause := causes[-1].__cause__ or causes[-1].__context__) is not None:
+        causes.append(cause)
+    return causes
+
+
+def why_no_connection(settings: Secured, cause: BaseException, scheme: str) -> str:
+    """Explain an error of TLS or of the network, or return "" for other errors.  scheme: of a URL without TLS."""
+    match cause:
+        case ssl.SSLCertVerificationError(verify_message=fault):
+            by = f"'{settings.ca_file}'" if settings.ca_file else "the system's authorities"
+            return f"its certificate is not accepted by {by} ({fault}); set 'ca_file', name it as it does"
+        case ssl.SSLError(reason=reason):
+            return f"no TLS could be agreed ({reason}); use its TLS port, or {scheme}://"
+        case socket.gaierror():
+            return "there is no host of that name"
+        case ConnectionRefusedError():
+            return "nobody listens there"
+    return ""

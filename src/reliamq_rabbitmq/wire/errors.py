@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import socket
-import ssl
 
 from aiormq.exceptions import AuthenticationError, InvalidFrameError, ProbableAuthenticationError
 
+from reliamq.parts.connecting import causes_of, why_no_connection
 from reliamq_rabbitmq.settings import RabbitmqSettings
 
 __all__ = ["why_not_connected"]
@@ -19,7 +18,6 @@ def why_not_connected(settings: RabbitmqSettings, error: BaseException, reason: 
     reason: why the server closed the connection, in its own words, if it did.
     """
     user = settings.credentials[0]
-    causes = _causes(error)
     if isinstance(error, AuthenticationError | ProbableAuthenticationError):
         return f"it refuses user '{user}': wrong user name or password, or guest from another machine"
     if "is reached" in reason:
@@ -27,29 +25,11 @@ def why_not_connected(settings: RabbitmqSettings, error: BaseException, reason: 
     if isinstance(error, InvalidFrameError) and "OpenOk" in str(error):
         host = settings.virtual_host
         return f"there is no virtual host '{host}' for user '{user}'; rabbitmqctl add_vhost, set_permissions"
-    for cause in causes:
-        if isinstance(cause, ssl.SSLCertVerificationError):
-            by = f"'{settings.ca_file}'" if settings.ca_file else "the system's authorities"
-            return (
-                f"its certificate is not accepted by {by} ({cause.verify_message}); set 'ca_file', name it as it does"
-            )
-        if isinstance(cause, ssl.SSLError):
-            return f"no TLS could be agreed ({cause.reason}); use its TLS port, or rabbitmq://"
-        if isinstance(cause, socket.gaierror):
-            return "there is no host of that name"
-        if isinstance(cause, ConnectionRefusedError):
-            return "nobody listens there"
+    for cause in causes_of(error)[1:]:
+        if why := why_no_connection(settings, cause, "rabbitmq"):
+            return why
         if isinstance(cause, ConnectionResetError | asyncio.IncompleteReadError):
             return "it closes the connection; if that is its TLS port, write rabbitmqs://"
     if isinstance(error, TimeoutError):
         return f"it does not answer within {settings.request_timeout_seconds:g} s"
     return str(error) or repr(error)
-
-
-def _causes(error: BaseException) -> list[BaseException]:
-    causes = list[BaseException]()
-    cause = error.__cause__ or error.__context__
-    while cause is not None and len(causes) < 10:
-        causes.append(cause)
-        cause = cause.__cause__ or cause.__context__
-    return causes

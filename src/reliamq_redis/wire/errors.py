@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import re
-import socket
-import ssl
 
 from redis.exceptions import (
     AuthenticationError,
@@ -17,6 +15,7 @@ from redis.exceptions import (
     TimeoutError as ClientTimeoutError,
 )
 
+from reliamq.parts.connecting import causes_of, why_no_connection
 from reliamq.spi import NotPermitted, Rejection, RejectionReason
 from reliamq_redis.settings import Deployment, RedisSettings
 
@@ -87,7 +86,7 @@ def is_hopeless(settings: RedisSettings, error: BaseException) -> bool:
     """Return whether the error stays until somebody mends its cause, such as a wrong user or URL."""
     return any(
         is_forbidden(one) or isinstance(one, AuthenticationError) or _why_another_kind(settings, one)
-        for one in _causes(error)
+        for one in causes_of(error)
     )
 
 
@@ -138,8 +137,8 @@ def explained(settings: RedisSettings, error: BaseException) -> str:
         return f"it refuses user '{user}': wrong user name or password"
     if is_forbidden(error):
         return f"user '{user}' may not do that: {said(error)} (ACL SETUSER; docs/redis.md says what reliamq needs)"
-    for cause in _causes(error):
-        if why := _why_no_connection(settings, cause):
+    for cause in causes_of(error):
+        if why := why_no_connection(settings, cause, "redis"):
             return why
     return _why_another_kind(settings, error) or said(error)
 
@@ -148,23 +147,9 @@ def why_not_connected(settings: RedisSettings, error: BaseException) -> str:
     """Return in one sentence why no connection to a server could be made, and what to do."""
     if isinstance(error, TimeoutError | ClientTimeoutError):
         return "it does not answer in time" + ("; if that is not its TLS port, write redis://" if settings.tls else "")
-    if any(isinstance(cause, ConnectionResetError) for cause in _causes(error)):
+    if any(isinstance(cause, ConnectionResetError) for cause in causes_of(error)):
         return "it ends the connection" + ("" if settings.tls else "; if that is its TLS port, write rediss://")
     return explained(settings, error)
-
-
-def _why_no_connection(settings: RedisSettings, cause: BaseException) -> str:
-    match cause:
-        case ssl.SSLCertVerificationError(verify_message=fault):
-            by = f"'{settings.ca_file}'" if settings.ca_file else "the system's authorities"
-            return f"its certificate is not accepted by {by} ({fault}); set 'ca_file', name it as it does"
-        case ssl.SSLError(reason=reason):
-            return f"no TLS could be agreed ({reason}); use its TLS port, or redis://"
-        case socket.gaierror():
-            return "there is no host of that name"
-        case ConnectionRefusedError():
-            return "nobody listens there"
-    return ""
 
 
 def _why_another_kind(settings: RedisSettings, error: BaseException) -> str:
@@ -183,10 +168,3 @@ def _why_another_kind(settings: RedisSettings, error: BaseException) -> str:
     if _word(error) == "WRONGTYPE":
         return "a key of that name is another program's; give the topic another name, or use another 'database'"
     return ""
-
-
-def _causes(error: BaseException) -> list[BaseException]:
-    causes = [error]
-    while len(causes) < 10 and (cause := causes[-1].__cause__ or causes[-1].__context__) is not None:
-        causes.append(cause)
-    return causes
