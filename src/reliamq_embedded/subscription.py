@@ -16,6 +16,7 @@ from typing import Any
 
 import anyio
 
+from reliamq.parts.shares import receipt_of
 from reliamq.spi import BrokerUnavailable, Delivery, RejectionReason, Retry, Settlement
 from reliamq_embedded.chains import correct_retries, release_owner
 from reliamq_embedded.claiming import Member, Taken, Wanted, claim, look
@@ -161,19 +162,19 @@ class EmbeddedSubscription:
     async def _keep(self, change: str, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
         if not deliveries:
             return ()
-        receipts = [_receipt(delivery) for delivery in deliveries]
+        receipts = [receipt_of(delivery) for delivery in deliveries]
 
         def job(connection: sqlite3.Connection) -> set[Receipt]:
             return keep(connection, change, self._member.group, receipts, self._database.clock() + self.lease_seconds)
 
         owned = await self._database.write(job)
-        return [delivery for delivery in deliveries if _receipt(delivery) in owned]
+        return [delivery for delivery in deliveries if receipt_of(delivery) in owned]
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Settlement]:
         """End deliveries in one transaction; see :meth:`reliamq.spi.Subscription.settle`."""
         if not settlements:
             return ()
-        pairs = [(_receipt(settlement.delivery), settlement) for settlement in settlements]
+        pairs = [(receipt_of(settlement.delivery), settlement) for settlement in settlements]
         # Cancelled here: all of them are settled, and remembered as such when they are settled again
         owned = await self._database.write(
             lambda connection: settle(connection, self._member.group, pairs, self._database.clock()),
@@ -194,10 +195,3 @@ class EmbeddedSubscription:
             lambda connection: release_owner(connection, self._member.group, self._member.owner),
             wakes=frozenset({self._topic}),
         )
-
-
-def _receipt(delivery: Delivery) -> Receipt:
-    receipt = delivery.receipt
-    if not isinstance(receipt, tuple):
-        raise TypeError(f"delivery of message {delivery.message.id} has a receipt of another broker: {receipt!r}")
-    return receipt

@@ -17,7 +17,7 @@ from operator import attrgetter
 
 from aiokafka.errors import KafkaError, TopicAuthorizationFailedError
 
-from reliamq.parts.chains import Chains, held_back, is_behind
+from reliamq.parts.chains import Chains, held_back, is_behind, too_large
 from reliamq.spi import NOBODY_RECEIVES, Message, Outcome, Rejection, RejectionReason
 from reliamq_kafka.catalog.groups import Groups
 from reliamq_kafka.catalog.permissions import Missing, not_permitted
@@ -131,9 +131,7 @@ class KafkaPublisher:
             elif isinstance(facts, Rejection):
                 sending.fail(replace(facts, message_id=message.id))
             elif message.size > facts.largest_message:
-                why = f"{message.size} bytes (body, key and headers) are over the limit of {facts.largest_message}"
-                detail = f"{why} of topic '{message.topic}'"
-                sending.fail(Rejection(message.id, RejectionReason.TOO_LARGE, detail))
+                sending.fail(too_large(message, facts.largest_message))
             else:
                 added[self._partition_of(message, facts.partitions)].append(sending)
         if isinstance(facts, TopicFacts):

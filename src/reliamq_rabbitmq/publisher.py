@@ -14,9 +14,9 @@ from functools import lru_cache
 
 from aiormq.connection import Connection
 
-from reliamq.parts.chains import send_in_waves
+from reliamq.parts.chains import send_in_waves, too_large, unroutable
 from reliamq.spi import BrokerUnavailable, Confirmation, InDoubt, Message, Outcome, Rejection, RejectionReason
-from reliamq_rabbitmq.catalog.facts import KnownTopics, unroutable
+from reliamq_rabbitmq.catalog.facts import KnownTopics
 from reliamq_rabbitmq.catalog.names import group_exchange, routing_key
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel, Fate
@@ -185,10 +185,7 @@ def _outgoing(message: Message, limit: int | Rejection | None, room: int) -> Out
     if isinstance(limit, Rejection):
         return replace(limit, message_id=message.id)
     if message.size > limit:
-        detail = (
-            f"{message.size} bytes (body, key and headers) are over the limit of {limit} of topic '{message.topic}'"
-        )
-        return Rejection(message.id, RejectionReason.TOO_LARGE, detail)
+        return too_large(message, limit)
     try:
         headers, room = headers_of(message), room - min(KEPT_FREE, room // 4)
         if len(headers) > room:

@@ -15,9 +15,9 @@ from typing import Any
 
 from redis.exceptions import ResponseError
 
-from reliamq.parts.chains import Chains, Place, fail, held_back, is_behind
+from reliamq.parts.chains import Chains, Place, fail, held_back, is_behind, too_large, unroutable
+from reliamq.parts.closing import running_beside
 from reliamq.spi import (
-    NOBODY_RECEIVES,
     BrokerUnavailable,
     Confirmation,
     Durability,
@@ -124,11 +124,9 @@ class RedisPublisher:
                 what = f"topic '{message.topic}' cannot be looked up"
                 raise _NotSentError(not_sent(self._settings, message.id, what, error)) from error
         if facts is None:
-            raise _NotSentError(_unroutable(message))
+            raise _NotSentError(unroutable(message))
         if message.size > facts.max_message_bytes:
-            limit = f"the limit of {facts.max_message_bytes} of topic '{message.topic}'"
-            detail = f"{message.size} bytes (body, key and headers) are over {limit}"
-            raise _NotSentError(Rejection(message.id, RejectionReason.TOO_LARGE, detail))
+            raise _NotSentError(too_large(message, facts.max_message_bytes))
         stream = stream_of(message.topic, self._slot(message) % facts.lanes)
         if stream not in holders:
             try:
@@ -280,7 +278,7 @@ class _Part:
         if isinstance(answer, bytes):
             return Confirmation(message.id, answer.decode())
         if answer is None:
-            return _unroutable(message)
+            return unroutable(message)
         # If all messages got the same error, it is the outcome of the first of each key, and holds back the others
         if answer == NOT_TRIED or is_behind(place):
             return held_back(message.id)
@@ -301,20 +299,10 @@ def _arguments(message: Message, place: Place | None) -> Sequence[Any]:
     return (message.only_group or "").encode(), 0 if place is None else place.chain.number, len(encoded), *encoded
 
 
-def _unroutable(message: Message) -> Rejection:
-    whom = f"group '{message.only_group}' of it" if message.only_group is not None else "a group of it"
-    detail = f"topic '{message.topic}' or {whom} is not there, {NOBODY_RECEIVES}"
-    return Rejection(message.id, RejectionReason.UNROUTABLE, detail)
-
-
 @asynccontextmanager
 async def open_publisher(settings: RedisSettings) -> AsyncIterator[RedisPublisher]:
     """Open a publisher for a ``with`` block.  Raises BrokerUnavailable, or ConfigurationError if waiting is useless."""
     async with open_pipes(settings, RIGHTS) as pipes:
         topics = KnownTopics(pipes.servers)
-        keeping_up = asyncio.create_task(topics.keep_up(), name="looking how topics are declared")
-        try:
+        async with running_beside(topics.keep_up(), name="looking how topics are declared"):
             yield RedisPublisher(settings, pipes, topics)
-        finally:
-            keeping_up.cancel()
-            await asyncio.wait({keeping_up})

@@ -12,13 +12,12 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
-import anyio
 from sqlalchemy import Connection, Engine, make_url
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.outbox.table import OutboxMessage
 from reliamq.outbox.waking import wake_relays
-from reliamq.parts.closing import end_tasks
+from reliamq.parts.closing import running_beside
 from reliamq.spi import ConfigurationError, MissingExtra
 
 __all__ = ["create_notify_trigger", "create_notify_trigger_async", "drop_notify_trigger", "listening"]
@@ -86,12 +85,8 @@ async def listening(url: str) -> AsyncIterator[None]:
         plain = psycopg.conninfo.make_conninfo(**place.get_dialect()().create_connect_args(place)[1])
     except psycopg.ProgrammingError as error:
         raise ConfigurationError(f"relay.listen connects by psycopg, which does not take this URL: {error}") from error
-    listener = asyncio.create_task(_listen_for_ever(psycopg, plain))
-    try:
+    async with running_beside(_listen_for_ever(psycopg, plain)):
         yield
-    finally:
-        with anyio.CancelScope(shield=True):
-            await end_tasks({listener})
 
 
 async def _listen_for_ever(psycopg: Any, url: str) -> None:

@@ -14,9 +14,9 @@ from dataclasses import dataclass
 
 from reliamq.spi.errors import BrokerUnavailable
 from reliamq.spi.messages import Message
-from reliamq.spi.outcomes import Confirmation, Outcome, Rejection, RejectionReason
+from reliamq.spi.outcomes import NOBODY_RECEIVES, Confirmation, Outcome, Rejection, RejectionReason
 
-__all__ = ["Chain", "Chains", "Place", "fail", "held_back", "is_behind", "send_in_waves"]
+__all__ = ["Chain", "Chains", "Place", "fail", "held_back", "is_behind", "send_in_waves", "too_large", "unroutable"]
 
 Send = Callable[[Sequence[Message]], Awaitable[Sequence[Outcome]]]
 
@@ -77,6 +77,19 @@ def fail(place: Place | None) -> None:
 def held_back(message_id: str, why: str = "one before it with its key is not confirmed") -> Rejection:
     """Return the outcome of a message that was not sent.  why: the reason, in words for people."""
     return Rejection(message_id, RejectionReason.BEHIND, f"not sent: {why}")
+
+
+def unroutable(message: Message) -> Rejection:
+    """Return the rejection of a message that nobody receives: its topic does not exist, or has no group for it."""
+    whom = f"group '{message.only_group}' of it" if message.only_group is not None else "a group of it"
+    detail = f"topic '{message.topic}' or {whom} is not there, {NOBODY_RECEIVES}"
+    return Rejection(message.id, RejectionReason.UNROUTABLE, detail)
+
+
+def too_large(message: Message, limit: int) -> Rejection:
+    """Return the rejection of a message that is larger than ``limit``, the bytes that its topic allows."""
+    detail = f"{message.size} bytes (body, key and headers) are over the limit of {limit} of topic '{message.topic}'"
+    return Rejection(message.id, RejectionReason.TOO_LARGE, detail)
 
 
 async def send_in_waves(send: Send, batch: Sequence[Message], deadline: float) -> Sequence[Outcome]:

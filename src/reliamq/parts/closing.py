@@ -81,12 +81,12 @@ async def end_tasks(tasks: Collection[asyncio.Task[Any]]) -> None:
 
 
 @asynccontextmanager
-async def running_beside(*work: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
-    """Run coroutines as tasks during the ``with`` block, and then end them.
+async def running_beside(*work: Coroutine[Any, Any, None], name: str | None = None) -> AsyncIterator[None]:
+    """Run coroutines as tasks during the ``with`` block, and then end them.  name: of the tasks, for debugging.
 
     Unlike a task group, this leaves the errors of the block as they are, and only logs those of the tasks.
     """
-    tasks = [asyncio.ensure_future(one) for one in work]
+    tasks = [asyncio.create_task(one, name=name) for one in work]
     for task in tasks:
         task.add_done_callback(_note_end)
     try:

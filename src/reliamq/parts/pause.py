@@ -10,7 +10,7 @@ from typing import TypeVar
 
 from reliamq.spi.errors import BrokerUnavailable
 
-__all__ = ["Pause", "until_reached"]
+__all__ = ["Pause", "until_reached", "wait_for_event"]
 
 T = TypeVar("T")
 
@@ -48,3 +48,12 @@ async def until_reached(ask: Callable[[], Awaitable[T]], what: str, logger: logg
         except BrokerUnavailable as error:
             logger.warning("%s, trying again: %s", what, error)
             await asyncio.sleep(pause.longer())
+
+
+async def wait_for_event(event: asyncio.Event, seconds: float) -> bool:
+    """Wait until the event is set, but no longer than ``seconds``.  Return False if the time ran out."""
+    try:
+        async with asyncio.timeout(seconds):  # wait_for may swallow a cancel (Python 3.11)
+            return await event.wait()
+    except TimeoutError:
+        return False

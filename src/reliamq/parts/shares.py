@@ -13,19 +13,18 @@ import time
 from abc import ABC, abstractmethod
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Collection, Coroutine, Iterable, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from datetime import timedelta
 from typing import Any, Generic, Protocol, TypeVar
 
-import anyio
-
-from reliamq.parts.closing import end_tasks
+from reliamq.parts.closing import running_beside
+from reliamq.parts.pause import wait_for_event
 from reliamq.parts.presence import Presence
 from reliamq.parts.window import Entry, Room, Window
 from reliamq.spi.messages import Delivery, Message
 from reliamq.spi.outcomes import Ack, Release, Settlement
 
-__all__ = ["Share", "ShareSubscription", "present"]
+__all__ = ["Share", "ShareSubscription", "present", "receipt_of"]
 
 WATCH_SECONDS = 0.2
 REMEMBERED = 10_000  # settled receipts, so that settling twice is not reported as too late
@@ -112,9 +111,7 @@ class ShareSubscription(ABC, Generic[S, Content]):
                 if taken or left <= 0:
                     return taken
                 self._presence.check()
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(min(left, self._next_due())):
-                        await self._presence.changed.wait()
+                await wait_for_event(self._presence.changed, min(left, self._next_due()))
         return ()
 
     def _open(self) -> Iterable[tuple[S, Window[Content]]]:
@@ -149,7 +146,7 @@ class ShareSubscription(ABC, Generic[S, Content]):
     # --- keeping ---------------------------------------------------------------------------------------------------
 
     def _held(self, delivery: Delivery) -> tuple[S, Window[Content], Entry[Content]] | None:
-        return self._find(_receipt(delivery))
+        return self._find(receipt_of(delivery))
 
     def _find(self, receipt: Receipt) -> tuple[S, Window[Content], Entry[Content]] | None:
         number, position, hand = receipt
@@ -192,7 +189,7 @@ class ShareSubscription(ABC, Generic[S, Content]):
         for delivery in deliveries:
             if held := self._held(delivery):
                 held[2].until = until
-            if held or _receipt(delivery) in self._applied:  # the broker does not know yet that it is settled
+            if held or receipt_of(delivery) in self._applied:  # the broker does not know yet that it is settled
                 kept.append(delivery)
         return kept
 
@@ -203,7 +200,7 @@ class ShareSubscription(ABC, Generic[S, Content]):
         late: list[Settlement] = []
         applied: list[tuple[Settlement, Receipt, S]] = []
         for one in settlements:
-            receipt = _receipt(one.delivery)
+            receipt = receipt_of(one.delivery)
             held = self._find(receipt)
             if held is not None:
                 self.apply(one, held[1], held[2])
@@ -242,7 +239,8 @@ class ShareSubscription(ABC, Generic[S, Content]):
                     self._presence.abandon()
 
 
-def _receipt(delivery: Delivery) -> Receipt:
+def receipt_of(delivery: Delivery) -> tuple[Any, ...]:
+    """Return the receipt of a delivery.  Raises TypeError if it is no tuple, because another broker made it."""
     receipt = delivery.receipt
     if not isinstance(receipt, tuple):
         raise TypeError(f"delivery of message {delivery.message.id} has a receipt of another broker: {receipt!r}")
@@ -256,10 +254,8 @@ async def present(presence: Presence, *work: Coroutine[Any, Any, None], name: st
     presence: joins the group and leaves it.  name: of the tasks, for debugging.
     work: coroutines that run meanwhile as tasks, such as :meth:`ShareSubscription.watch`.
     """
-    tasks = [asyncio.create_task(each, name=name) for each in (*work, presence.stay())]
-    try:
-        yield
-    finally:
-        presence.stopping = True
-        with anyio.CancelScope(shield=True):
-            await end_tasks(tasks)
+    async with running_beside(*work, presence.stay(), name=name):
+        try:
+            yield
+        finally:
+            presence.stopping = True

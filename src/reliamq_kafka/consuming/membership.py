@@ -20,6 +20,7 @@ from aiokafka.coordinator.assignors.sticky.sticky_assignor import StickyPartitio
 from aiokafka.errors import IllegalStateError, KafkaError
 
 from reliamq.parts.closing import close_in_time, to_its_end
+from reliamq.parts.pause import wait_for_event
 from reliamq.parts.presence import Presence
 from reliamq.spi import BrokerUnavailable
 from reliamq_kafka.catalog.groups import DeclaredGroup, Groups
@@ -216,9 +217,7 @@ class Membership(Presence):
             if left <= 0:
                 return
             self.settled.clear()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(min(left, SETTLE_SECONDS)):
-                    await self.settled.wait()
+            await wait_for_event(self.settled, min(left, SETTLE_SECONDS))
 
     async def _write_all(self) -> None:
         """Commit the progress of all partitions, so that their next owners go on there."""

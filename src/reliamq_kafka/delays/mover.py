@@ -13,12 +13,13 @@ import asyncio
 import logging
 import math
 import time
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from dataclasses import dataclass
 
 from aiokafka import AIOKafkaConsumer
 from aiokafka.errors import KafkaError
 
+from reliamq.parts.pause import wait_for_event
 from reliamq.spi import BrokerUnavailable
 from reliamq_kafka.catalog.groups import Groups
 from reliamq_kafka.catalog.topics import KnownTopics
@@ -121,9 +122,7 @@ class Mover:
                 found = await self._look(admin, looker)
                 is_forgotten_soon = not self._may_trim and time.monotonic() - self._joined_at > JOIN_SECONDS
                 if found is None or (found.empty and not is_forgotten_soon):
-                    with suppress(TimeoutError):
-                        async with asyncio.timeout(LOOK_SECONDS):  # wait_for may swallow a cancel (Python 3.11)
-                            await self._woken.wait()
+                    await wait_for_event(self._woken, LOOK_SECONDS)
                     self._woken.clear()
                 else:
                     await self._move_until_empty(admin, looker, carrier)

@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 from aiormq.connection import Connection
 from aiormq.exceptions import ChannelNotFoundEntity
 
-from reliamq.spi import NOBODY_RECEIVES, ConfigurationError, Message, NotPermitted, Rejection, RejectionReason
+from reliamq.spi import ConfigurationError, NotPermitted, Rejection, RejectionReason
 from reliamq_rabbitmq.catalog.names import check_names, facts_queue
 from reliamq_rabbitmq.catalog.topology import exchange_exists
 from reliamq_rabbitmq.settings import RabbitmqSettings
@@ -20,7 +20,7 @@ from reliamq_rabbitmq.wire.connection import FAILURES, answered, lacking_right
 from reliamq_rabbitmq.wire.frames import header_table
 from reliamq_rabbitmq.wire.journal import Journal, open_journal
 
-__all__ = ["KnownTopics", "alone_with_facts", "read_limit", "unroutable", "write_limit"]
+__all__ = ["KnownTopics", "alone_with_facts", "read_limit", "write_limit"]
 
 
 class KnownTopics:
@@ -54,13 +54,6 @@ class KnownTopics:
         if limit is not None:  # else the next message asks again, as one to a missing exchange would close the channel
             self._limits[topic] = limit
         return limit
-
-
-def unroutable(message: Message) -> Rejection:
-    """Return the rejection of a message that nobody receives: its topic does not exist, or has no group for it."""
-    whom = f"group '{message.only_group}' of it" if message.only_group is not None else "a group of it"
-    detail = f"topic '{message.topic}' or {whom} is not there, {NOBODY_RECEIVES}"
-    return Rejection(message.id, RejectionReason.UNROUTABLE, detail)
 
 
 async def read_limit(connection: Connection, settings: RabbitmqSettings, topic: str) -> int | None:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from contextlib import suppress
 
 from aiormq.exceptions import ChannelNotFoundEntity
 
 from reliamq.parts.closing import end_tasks
+from reliamq.parts.pause import wait_for_event
 from reliamq.parts.presence import REJOIN_SECONDS, Presence
 from reliamq.spi import BrokerUnavailable
 from reliamq_rabbitmq.catalog.topology import count_shares, open_topology
@@ -122,9 +122,7 @@ class Membership(Presence):
     async def _watch(self, roster: Roster) -> None:
         """Wait for a moment, or until the shares of this member may have changed."""
         began = time.monotonic()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(WATCH_SECONDS):
-                await roster.changed.wait()
+        await wait_for_event(roster.changed, WATCH_SECONDS)
         if time.monotonic() - began > STOOD_STILL * self._settings.heartbeat_seconds:
             self._me = new_identity()  # then the attempts that this member had begun count as crashes
 

@@ -20,6 +20,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
+from reliamq.parts.pause import wait_for_event
 from reliamq_rabbitmq.catalog.names import members_exchange
 from reliamq_rabbitmq.consuming.holdings import ANSWER_TO, Answer, Holding
 from reliamq_rabbitmq.consuming.place import Place
@@ -103,9 +104,7 @@ class Roster:
             await self._say(left=False)
             self._answer.clear()
             await self._tell_holdings()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(self._beat):
-                    await self._answer.wait()
+            await wait_for_event(self._answer, self._beat)
             if not await self._place.writer.is_blocked():  # else nobody can be heard
                 self._forget_silent()
             if lost := self._channel.lost or self._place.writer.lost:

@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 
 from aiormq.exceptions import ChannelNotFoundEntity
 
+from reliamq.parts.pause import wait_for_event
 from reliamq.spi import Message
 from reliamq_rabbitmq.consuming.ledger import Ledger, NotWritten
 from reliamq_rabbitmq.consuming.place import Place
@@ -157,9 +158,7 @@ class Share:
         looked_at = time.monotonic()
         while not self._ended.is_set():
             is_written = self._ledger.is_open and not window.owes_ledger
-            with suppress(TimeoutError):
-                async with asyncio.timeout(often if is_written else BLOCKED_SECONDS):
-                    await self._woken.wait()
+            await wait_for_event(self._woken, often if is_written else BLOCKED_SECONDS)
             self._woken.clear()
             if self._ended.is_set():
                 return
@@ -235,9 +234,7 @@ class Share:
             if not journal.lost.is_set() and not await self._place.writer.is_blocked():
                 with suppress(NotWritten):
                     await self._renew(window)
-            with suppress(TimeoutError):
-                async with asyncio.timeout(max(left, 0.1)):
-                    await self.settled.wait()
+            await wait_for_event(self.settled, max(left, 0.1))
 
     async def _wait_for_renewed(self, window: ShareWindow) -> None:
         """Wait briefly until the messages that were given back have come again."""

@@ -15,6 +15,7 @@ from contextlib import asynccontextmanager
 
 from aiormq.connection import Connection
 
+from reliamq.parts.pause import wait_for_event
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost, Fate, Received
 from reliamq_rabbitmq.wire.connection import answered, short_channel
@@ -97,14 +98,7 @@ class Journal:
 
     async def _wait(self, seconds: float) -> bool:
         self._news.clear()
-        if self.lost.is_set():
-            return True
-        try:
-            async with asyncio.timeout(seconds):
-                await self._news.wait()
-        except TimeoutError:
-            return False
-        return True
+        return self.lost.is_set() or await wait_for_event(self._news, seconds)
 
     async def write(self, records: Sequence[tuple[bytes, bytes]], *, deadline: float) -> Sequence[Fate]:
         """Write records (encoded headers, body), and return what became of each.  deadline: monotonic seconds."""

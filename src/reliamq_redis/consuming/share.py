@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any
 
-from reliamq.parts.pause import Pause
+from reliamq.parts.pause import Pause, wait_for_event
 from reliamq.parts.presence import REJOIN_SECONDS, Presence
 from reliamq.spi import BrokerUnavailable, Message, RejectionReason
 from reliamq_redis.consuming.lease import NEW, ShareLease, ShareLost
@@ -110,9 +110,7 @@ class StreamShare:
         while not self.retiring:
             if grant := await self._lease.take():
                 return grant
-            with suppress(TimeoutError):
-                async with asyncio.timeout(ASK_SECONDS):
-                    await self._ended.wait()
+            await wait_for_event(self._ended, ASK_SECONDS)
         return None
 
     def _check_position(self, position: str, *, is_new: bool = False) -> None:
@@ -313,8 +311,6 @@ class StreamShare:
             if left <= 0 and not window.started:
                 return
             self.settled.clear()
-            with suppress(TimeoutError):
-                async with asyncio.timeout(min(max(left, 0.1), self._lease.seconds / 3)):
-                    await self.settled.wait()
+            await wait_for_event(self.settled, min(max(left, 0.1), self._lease.seconds / 3))
             with suppress(*FAILURES, BrokerUnavailable):  # the last write raises what is still wrong
                 await self._write(renew=True)
