@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Collection, Iterable, Sequence
+from collections.abc import AsyncIterator, Collection, Hashable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 
@@ -104,7 +104,7 @@ class KafkaSubscription(ShareSubscription[PartitionWindow, Record]):
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Settlement]:
         """Commit how deliveries ended, and return the settlements that came after the lease had ended (C12)."""
-        leaving = [one for one in settlements if isinstance(one, Retry) and _is_long(one) and self._held(one.delivery)]
+        leaving = {one.delivery.receipt: move for one in settlements if (move := self._postponement(one))}
         if not leaving:
             return await super().settle(settlements)
         away = await self._postpone(leaving)
@@ -120,28 +120,25 @@ class KafkaSubscription(ShareSubscription[PartitionWindow, Record]):
                 await self._membership.commits.commit()
         return [window for window, version in versions if window.written < version]
 
-    async def _postpone(self, retries: Sequence[Retry]) -> Collection[object]:
+    async def _postpone(self, leaving: Mapping[Hashable, Postponement]) -> Collection[object]:
         """Store messages that wait long for a retry in a topic of their own.  Return the receipts of those stored."""
         # So the committed offset can pass them (C6).  After a crash or a cancellation, one may be delivered twice
-        postponements = [self._postponement(one) for one in retries]
         try:
-            outcomes = await self._delays.postpone(postponements, deadline=time.monotonic() + POSTPONE_SECONDS)
+            outcomes = await self._delays.postpone(list(leaving.values()), deadline=time.monotonic() + POSTPONE_SECONDS)
         except (BrokerUnavailable, NotPermitted) as error:
             logger.warning("group '%s': long retries wait in their partitions: %s", self._group, error)
             return ()
-        return {
-            one.delivery.receipt
-            for one, outcome in zip(retries, outcomes, strict=True)
-            if isinstance(outcome, Confirmation)
-        }
+        return {receipt for receipt, one in zip(leaving, outcomes, strict=True) if isinstance(one, Confirmation)}
 
-    def _postponement(self, retry: Retry) -> Postponement:
-        held = self._held(retry.delivery)
+    def _postponement(self, settlement: Settlement) -> Postponement | None:
+        if not isinstance(settlement, Retry) or settlement.keep_order or settlement.delay <= LONG:
+            return None
+        held = self._held(settlement.delivery)
         if held is None:
-            raise AssertionError("looked at a moment ago, in the same turn of the loop")
+            return None
         _, _, entry = held
-        attempts = Attempts(failures=entry.failures + retry.counts, crashes=entry.crashes)
-        return Postponement(self._topic, self._group, entry.content, attempts, retry.delay)
+        attempts = Attempts(failures=entry.failures + settlement.counts, crashes=entry.crashes)
+        return Postponement(self._topic, self._group, entry.content, attempts, settlement.delay)
 
 
 async def trim_for_ever(membership: Membership, admin: Admin, settings: KafkaSettings, topic: str) -> None:
@@ -157,10 +154,6 @@ async def trim_for_ever(membership: Membership, admin: Admin, settings: KafkaSet
         else:
             if count := sum(removed.values()):
                 logger.info("topic %s: removed %d finished records", topic, count)
-
-
-def _is_long(retry: Retry) -> bool:
-    return not retry.keep_order and retry.delay > LONG
 
 
 def _foreign_message(topic: str, place: str, record: Record) -> Message:
