@@ -263,7 +263,7 @@ class Reliamq:
         try:
             return await stack.__aexit__(kind, error, trace)
         except BaseExceptionGroup as group:
-            if error is not None and _only_holds(group, error):
+            if group.split(lambda one: one is error)[1] is None:  # the group holds nothing else
                 return False  # the exception of the block goes on as it was, without the group around it
             raise
         finally:
@@ -422,9 +422,3 @@ class Reliamq:
         Worker and relay do this by themselves when it is needed.  Call it in an open application that runs neither.
         """
         await self._vitals.watch()
-
-
-def _only_holds(group: BaseExceptionGroup[BaseException], error: BaseException) -> bool:
-    return all(
-        one is error or (isinstance(one, BaseExceptionGroup) and _only_holds(one, error)) for one in group.exceptions
-    )

@@ -8,7 +8,6 @@ partition is paused meanwhile, so that nothing is fetched twice.
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Collection
@@ -30,7 +29,6 @@ from reliamq_kafka.wire.members import fetch, join_group, leave, new_member
 
 __all__ = ["Shift", "goes_on_at", "open_shift"]
 
-logger = logging.getLogger("reliamq.kafka")
 POLL_SECONDS = 1.0
 LOOK_SECONDS = 2.0
 SHORTEST_POLL_SECONDS = 0.005

@@ -6,7 +6,6 @@ It does not connect again by itself, because the caller must first decide about 
 from __future__ import annotations
 
 import asyncio
-import logging
 import random
 import re
 from collections.abc import AsyncIterator, Awaitable, Iterator
@@ -40,7 +39,6 @@ __all__ = [
     "version_of",
 ]
 
-logger = logging.getLogger("reliamq.rabbitmq")
 CLOSE_SECONDS = 5.0
 FAILURES = (AMQPError, OSError, RuntimeError, TimeoutError)
 """What any request may raise if the broker or the way to it fails; RuntimeError stands for a closed connection."""

@@ -8,7 +8,6 @@ key, and searches again when a server says that the data moved.  No command runs
 from __future__ import annotations
 
 import asyncio
-import logging
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
@@ -34,7 +33,6 @@ from reliamq_redis.wire.errors import (
 
 __all__ = ["Address", "Servers", "failure", "open_servers", "unavailable"]
 
-logger = logging.getLogger("reliamq.redis")
 SLOTS = 16_384
 DOWN = frozenset({"s_down", "o_down"})
 """Flags by which a Sentinel says that a primary does not answer it (Redis documentation, "Sentinel")."""
