@@ -9,13 +9,13 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any
 
-from sqlalchemy import and_, insert, select, update
+from sqlalchemy import insert, select, update
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import now_seconds
 from reliamq.idempotency.cleaning import Marks
-from reliamq.idempotency.tables import lease as table, next_token
+from reliamq.idempotency.tables import key_of, lease as table, next_token
 from reliamq.idempotency.versions import retry_on_conflict
 from reliamq.spi import LeaseGrant, LeaseState, ProcessedId
 
@@ -42,7 +42,7 @@ class SqlLeaseStore:
             async with self._engine.begin() as connection:
                 query = select(
                     table.c.token, table.c.done, table.c.result, (table.c.until - now_seconds()).label("left")
-                ).where(_is(identity))
+                ).filter_by(**key_of(identity))
                 row = (await connection.execute(query.with_for_update())).one_or_none()
                 if row is None:
                     return await self._start(connection, identity, seconds)
@@ -52,7 +52,7 @@ class SqlLeaseStore:
                     return LeaseState(done=False, busy_seconds=float(row.left))
                 token = next_token(row.token)
                 await connection.execute(
-                    update(table).where(_is(identity)).values(token=token, **self._running(seconds))
+                    update(table).filter_by(**key_of(identity)).values(token=token, **self._running(seconds))
                 )
                 return LeaseGrant(identity, token, seconds)
         except IntegrityError:  # another worker has just inserted the row and has the lease
@@ -61,15 +61,7 @@ class SqlLeaseStore:
     async def _start(self, connection: AsyncConnection, identity: ProcessedId, seconds: float) -> LeaseGrant:
         token = next_token()
         await connection.execute(
-            insert(table).values(
-                topic=identity.topic,
-                group_name=identity.group,
-                message_type=identity.message_type,
-                message_id=identity.message_id,
-                token=token,
-                done=False,
-                **self._running(seconds),
-            )
+            insert(table).values(**key_of(identity), token=token, done=False, **self._running(seconds))
         )
         return LeaseGrant(identity, token, seconds)
 
@@ -83,7 +75,7 @@ class SqlLeaseStore:
         if await self._change(grant, done=True, result=result, expires_at=expires_at):
             return True
         # The answer to a first commit may have been lost, so a second call with the same grant returns True too
-        done = select(table.c.token).where(_is(grant.identity), table.c.token == grant.token, table.c.done)
+        done = select(table.c.token).filter_by(**key_of(grant.identity), token=grant.token).where(table.c.done)
         async with self._engine.connect() as connection:
             return await connection.scalar(done) is not None
 
@@ -92,11 +84,11 @@ class SqlLeaseStore:
         await self._change(grant, until=0.0)
 
     async def _change(self, grant: LeaseGrant, **values: Any) -> bool:
-        held = and_(_is(grant.identity), table.c.token == grant.token, table.c.done.is_(False))
+        held = update(table).filter_by(**key_of(grant.identity), token=grant.token).where(table.c.done.is_(False))
 
         async def change() -> bool:
             async with self._engine.begin() as connection:
-                return bool((await connection.execute(update(table).where(held).values(**values))).rowcount)
+                return bool((await connection.execute(held.values(**values))).rowcount)
 
         return await retry_on_conflict(change)
 
@@ -106,12 +98,3 @@ class SqlLeaseStore:
     async def clean(self, *, limit: int) -> int:
         """See :meth:`reliamq.spi.IdempotencyStore.clean`."""
         return await self._marks.clean(limit)
-
-
-def _is(identity: ProcessedId) -> Any:
-    return and_(
-        table.c.topic == identity.topic,
-        table.c.group_name == identity.group,
-        table.c.message_type == identity.message_type,
-        table.c.message_id == identity.message_id,
-    )

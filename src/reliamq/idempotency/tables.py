@@ -22,8 +22,9 @@ from sqlalchemy import (
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import BY_BYTES, LARGE_BINARY, create_alone, create_missing_tables, lasting_faults
+from reliamq.spi import ProcessedId
 
-__all__ = ["create_tables", "create_tables_async", "lease", "lock", "metadata", "next_token", "processed"]
+__all__ = ["create_tables", "create_tables_async", "key_of", "lease", "lock", "metadata", "next_token", "processed"]
 
 metadata = MetaData()
 
@@ -71,6 +72,16 @@ lock = Table(
     **BY_BYTES,
 )
 """The distributed locks (I4).  A row stays when its lock is released, because its token has to grow."""
+
+
+def key_of(identity: ProcessedId) -> dict[str, str]:
+    """Return the primary key of a message's row in ``processed`` or ``lease``, by the names of its columns."""
+    return {
+        "topic": identity.topic,
+        "group_name": identity.group,
+        "message_type": identity.message_type,
+        "message_id": identity.message_id,
+    }
 
 
 def next_token(last: int = 0) -> int:

@@ -38,7 +38,7 @@ from sqlalchemy.orm import Session
 from reliamq.database import MYSQL, is_about_values, now_seconds
 from reliamq.idempotency.cleaning import Marks
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE, LateThreads, run_noting_its_end
-from reliamq.idempotency.tables import processed
+from reliamq.idempotency.tables import key_of, processed
 from reliamq.idempotency.versions import ATTEMPTS, is_conflict, pause_seconds, retry_on_conflict
 from reliamq.spi import ConfigurationError, EffectBusy, ProcessedId, TransactionRequired
 
@@ -166,13 +166,7 @@ class TransactionGuard:
         return _CommitFence(session, identity)
 
     def _mark(self, identity: ProcessedId) -> Mark:
-        return {
-            "topic": identity.topic,
-            "group_name": identity.group,
-            "message_type": identity.message_type,
-            "message_id": identity.message_id,
-            "keep": self._keep,
-        }
+        return {**key_of(identity), "keep": self._keep}
 
     async def clean(self, *, limit: int) -> int:
         """Remove up to ``limit`` expired processed ids, oldest first, and return how many (I5)."""
@@ -282,12 +276,7 @@ def _commit(session: Session, fence: _CommitFence, mark: Mark) -> None:
 
 def _there(identity: ProcessedId) -> Select[tuple[str]]:
     """Return a query that finds a row if the message is marked as processed."""
-    return select(processed.c.message_id).where(
-        processed.c.topic == identity.topic,
-        processed.c.group_name == identity.group,
-        processed.c.message_type == identity.message_type,
-        processed.c.message_id == identity.message_id,
-    )
+    return select(processed.c.message_id).filter_by(**key_of(identity))
 
 
 def _is_open(connection: Connection, identity: ProcessedId) -> bool:
