@@ -28,10 +28,7 @@ async def open_engine(url: str) -> AsyncIterator[AsyncEngine]:
     If the URL names no driver, or a synchronous driver, an async driver is chosen.
     Raises ConfigurationError if the URL cannot be right, and MissingExtra if its driver is not installed.
     """
-    chosen = read_url(url, is_async=True)
-    engine = _create(create_async_engine, chosen)
-    if chosen.get_backend_name() == "sqlite":
-        wait_for_writers(engine.sync_engine)
+    engine = _create(create_async_engine, read_url(url, is_async=True))
     try:
         yield engine
     finally:  # asyncpg would wait for ever for a server that froze
@@ -41,10 +38,7 @@ async def open_engine(url: str) -> AsyncIterator[AsyncEngine]:
 @contextmanager
 def open_sync_engine(url: str) -> Iterator[Engine]:
     """Open an engine with a synchronous driver and dispose of it at the end.  Raises the errors of ``open_engine``."""
-    chosen = read_url(url, is_async=False)
-    engine = _create(create_engine, chosen)
-    if chosen.get_backend_name() == "sqlite":
-        wait_for_writers(engine)
+    engine = _create(create_engine, read_url(url, is_async=False))
     try:
         yield engine
     finally:
@@ -59,10 +53,13 @@ def _create(make: Any, url: URL) -> Any:
                 mend(getattr(engine, "sync_engine", engine))
             return engine
         if url.database in (None, "", ":memory:"):
-            return make(url)
-        # SQLite lets one transaction write at a time anyway.  With one connection the others wait in the pool, which
-        # wakes them at once, while a transaction that waits in SQLite sleeps and looks again.
-        return make(url, pool_size=1, max_overflow=0, pool_timeout=BUSY_SECONDS)
+            engine = make(url)
+        else:
+            # SQLite lets one transaction write at a time anyway.  With one connection the others wait in the pool,
+            # which wakes them at once, while a transaction that waits in SQLite sleeps and looks again.
+            engine = make(url, pool_size=1, max_overflow=0, pool_timeout=BUSY_SECONDS)
+        wait_for_writers(getattr(engine, "sync_engine", engine))
+        return engine
     except ModuleNotFoundError as error:
         extra = _EXTRAS.get(url.get_backend_name(), "all")
         raise MissingExtra(url.get_backend_name(), error.name or "", f"pip install 'reliamq[{extra}]'") from error

@@ -47,14 +47,14 @@ class SentRows:
 
     def __init__(self, engine: AsyncEngine, keep: timedelta) -> None:
         self._engine, self._keep = engine, keep.total_seconds()
+        self._reading = engine.execution_options(**{READING: True})
         self._checked = False
 
     async def check(self) -> None:
         """Raise ConfigurationError if the database lacks a table or a row that is needed to keep sent rows."""
         if self._checked:
             return
-        async with self._engine.connect() as connection:
-            await connection.execution_options(**{READING: True})
+        async with self._reading.connect() as connection:
             if missing := await connection.run_sync(what_keeping_lacks):
                 raise ConfigurationError(
                     f"outbox.keep is set, but the database has no {' and no '.join(missing)}; start the application "
@@ -89,8 +89,7 @@ class SentRows:
     async def window(self, since: Moment, until: Moment | None, topic: str | None) -> KeptWindow:
         """See :meth:`reliamq.spi.OutboxStore.kept`."""
         await self.check()
-        async with self._engine.connect() as connection:
-            await connection.execution_options(**{READING: True})
+        async with self._reading.connect() as connection:
             begin, end = await _moments(connection, since, until)
             oldest = await connection.scalar(select(func.min(sent.sent_at)))
             gone = await connection.scalar(select(now_seconds() - self._keep))
@@ -121,8 +120,7 @@ class SentRows:
         """See :meth:`reliamq.spi.OutboxClaims.clean`."""
         await self.check()
         over = select(sent.position).where(sent.sent_at <= now_seconds() - self._keep).order_by(sent.sent_at)
-        async with self._engine.connect() as connection:
-            await connection.execution_options(**{READING: True})
+        async with self._reading.connect() as connection:
             positions = (await connection.scalars(over.limit(limit))).all()
         if not positions:  # then there is no need for a write lock
             return 0

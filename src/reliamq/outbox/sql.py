@@ -49,6 +49,7 @@ class SqlOutboxStore:
             # At a stricter level, which is MySQL's default, the claim of one relay would make others fail or wait
             engine = engine.execution_options(isolation_level="READ COMMITTED")
         self._engine, self._max_attempts = engine, max_attempts
+        self._reading = engine.execution_options(**{READING: True})
         self._relaying = engine.execution_options(**{REPEATED: True})  # an undone claim or settlement sends again (O4)
         self._sent = SentRows(engine, keep) if keep else None
         self._claims, self._idle, self._replays = claims_on(engine), True, 0
@@ -117,8 +118,7 @@ class SqlOutboxStore:
         return [outbox_row(one, replays) for one in found]
 
     async def _anything_to_send(self, resting: Sequence[str]) -> bool:
-        async with self._engine.connect() as connection:  # no write lock, because idle relays ask many times a second
-            await connection.execution_options(**{READING: True})
+        async with self._reading.connect() as connection:  # no write lock, because idle relays ask many times a second
             return await self._claims.anything(connection, resting)
 
     async def settle(
@@ -161,8 +161,7 @@ class SqlOutboxStore:
             func.count(case((waiting & (row.attempts > 0), 1))),
             func.max(case((waiting, row.attempts))),
         ).select_from(row)
-        async with self._engine.connect() as connection:
-            await connection.execution_options(**{READING: True})
+        async with self._reading.connect() as connection:
             every, parked, oldest, retrying, attempts = (await connection.execute(query)).one()
             kept, since = (0, None) if self._sent is None else await self._sent.count(connection)
         age = None if oldest is None else max(0.0, float(oldest))
@@ -176,8 +175,7 @@ class SqlOutboxStore:
             .order_by(row.position)
             .limit(limit)
         )
-        async with self._engine.connect() as connection:
-            await connection.execution_options(**{READING: True})
+        async with self._reading.connect() as connection:
             found = (await connection.execute(query)).all()
         return [ParkedRow(outbox_row(one), error or "", datetime.fromtimestamp(at, UTC)) for error, at, *one in found]
 

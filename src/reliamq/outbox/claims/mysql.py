@@ -10,15 +10,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import cache, partial
 from typing import Any
 
 from sqlalchemy import Select, literal, or_, select
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from reliamq.database import now_seconds
-from reliamq.outbox.claims.plain import PlainClaims, chosen_rows
-from reliamq.outbox.claims.rows import SHARE, awake, due, free_buckets, resting_parameters, waiting, waiting_for_retry
+from reliamq.outbox.claims.plain import PlainClaims
+from reliamq.outbox.claims.rows import awake, due, free_buckets, resting_parameters, waiting, waiting_for_retry
 from reliamq.outbox.table import BUCKETS, OutboxLease, OutboxMessage
 
 __all__ = ["MysqlClaims"]
@@ -30,7 +29,7 @@ class MysqlClaims(PlainClaims):
     """See :class:`reliamq.outbox.claims.Claims`."""
 
     def __init__(self) -> None:
-        super().__init__(_first_rows_of)
+        super().__init__(_first)
         self._most = 0  # how many rows this relay reads at once; 0: as many as the limit allows
 
     async def first_rows(
@@ -66,8 +65,3 @@ def _first(bucket: Any, limit: Any, some_rest: bool) -> Select[Any]:
     """Return a query for the positions of a bucket's first rows to send.  some_rest: True leaves out resting topics."""
     of_bucket = (row.bucket == bucket, *due, *awake(some_rest), ~waiting_for_retry(bucket).exists())
     return select(row.position).where(*of_bucket).order_by(row.position).limit(limit)
-
-
-@cache  # for each number of buckets, because making the query anew costs more than the database's work
-def _first_rows_of(buckets: int, some_rest: bool) -> Select[Any]:
-    return chosen_rows(buckets, partial(_first, limit=SHARE, some_rest=some_rest))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
+from functools import cache
 from typing import Any
 
 from sqlalchemy import Integer, Select, bindparam, select, union_all
@@ -13,6 +14,7 @@ from reliamq.outbox.claims.rows import (
     LIMIT,
     MAX_BYTES,
     ROW_COLUMNS,
+    SHARE,
     bytes_before,
     lease,
     may_go,
@@ -21,7 +23,7 @@ from reliamq.outbox.claims.rows import (
 )
 from reliamq.outbox.table import OutboxLease, OutboxMessage
 
-__all__ = ["PlainClaims", "chosen_rows"]
+__all__ = ["PlainClaims"]
 
 row = OutboxMessage
 _ANYTHING = {
@@ -34,11 +36,11 @@ _LEASE = lease(OutboxLease.bucket.in_(bindparam("buckets", expanding=True)))
 class PlainClaims(ABC):
     """See :class:`reliamq.outbox.claims.Claims`.
 
-    first_rows_of: takes how many buckets there are, and True to leave out resting topics, and returns the query.
+    first: returns the query for the first positions of one bucket; see :func:`_chosen_rows`.
     """
 
-    def __init__(self, first_rows_of: Callable[[int, bool], Select[Any]]) -> None:
-        self._first_rows_of = first_rows_of
+    def __init__(self, first: Callable[[Any, Any, bool], Select[Any]]) -> None:
+        self._first = first
 
     async def prepare(self, *, idle: bool) -> None:  # noqa: B027  # the databases with these claims need none of it
         """Do nothing, because these queries need no preparation."""
@@ -76,19 +78,21 @@ class PlainClaims(ABC):
         """See :meth:`reliamq.outbox.claims.Claims.first_rows`."""
         chosen = {f"bucket_{number}": bucket for number, bucket in enumerate(buckets)}
         parameters = {**chosen, "share": share_of(buckets, limit), "limit": limit, "max_bytes": max_bytes}
-        question = self._first_rows_of(len(buckets), bool(resting))
+        question = _chosen_rows(len(buckets), self._first, bool(resting))
         found: Sequence[Any] = (await connection.execute(question, {**parameters, **resting_parameters(resting)})).all()
         return found
 
 
-def chosen_rows(buckets: int, first: Callable[[Any], Select[Any]]) -> Select[Any]:
+@cache  # for each number of buckets, because making the query anew costs more than the database's work
+def _chosen_rows(buckets: int, first: Callable[[Any, Any, bool], Select[Any]], some_rest: bool) -> Select[Any]:
     """Return the query for the first rows of several buckets.
 
-    buckets: how many there are.  first: takes a bucket's number, and returns the query for its first positions.
+    buckets: how many there are.  some_rest: True leaves out resting topics.
+    first: takes a bucket's number, a limit and ``some_rest``, and returns the query for the bucket's first positions.
     """
     numbers = [bindparam(f"bucket_{number}", type_=Integer) for number in range(buckets)]
     # Each bucket is read by the index: one ORDER BY over all of them would sort the whole backlog
-    union = union_all(*[select(first(number).subquery()) for number in numbers]).subquery()
+    union = union_all(*[select(first(number, SHARE, some_rest).subquery()) for number in numbers]).subquery()
     chosen = select(union.c.position).order_by(union.c.position).limit(LIMIT).subquery()
     # Only lengths are read here, or the database would copy the bodies to a table on disk
     sized = (

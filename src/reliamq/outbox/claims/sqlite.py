@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import cache, partial
 from typing import Any
 
 from sqlalchemy import Select
 from sqlalchemy.ext.asyncio import AsyncConnection
 
-from reliamq.outbox.claims.plain import PlainClaims, chosen_rows
-from reliamq.outbox.claims.rows import SHARE, first_positions, free_buckets, may_go, resting_parameters
+from reliamq.outbox.claims.plain import PlainClaims
+from reliamq.outbox.claims.rows import first_positions, free_buckets, may_go, resting_parameters
 from reliamq.outbox.table import OutboxLease, OutboxMessage
 
 __all__ = ["SqliteClaims"]
@@ -22,7 +21,7 @@ class SqliteClaims(PlainClaims):
     """See :class:`reliamq.outbox.claims.Claims`."""
 
     def __init__(self) -> None:
-        super().__init__(_first_rows_of)
+        super().__init__(_first)
 
     async def free_buckets(self, connection: AsyncConnection, relay: str, resting: Sequence[str]) -> Sequence[int]:
         """See :meth:`PlainClaims.free_buckets`."""
@@ -39,8 +38,3 @@ _FREE_BUCKETS = {
     some_rest: free_buckets(_first(lease_of.bucket, 1, some_rest).scalar_subquery().is_not(None))
     for some_rest in (False, True)
 }
-
-
-@cache  # for each number of buckets, because making the query anew costs more than the database's work
-def _first_rows_of(buckets: int, some_rest: bool) -> Select[Any]:
-    return chosen_rows(buckets, partial(_first, limit=SHARE, some_rest=some_rest))
