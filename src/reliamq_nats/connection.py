@@ -43,7 +43,7 @@ class Connection:
         """Return a connected client.  Raises BrokerUnavailable, and ConfigurationError for wrong credentials."""
         async with self._connecting:
             servers = random.sample(self._settings.servers, len(self._settings.servers))
-            while not self.client.is_connected:
+            while servers and not self.client.is_connected:
                 server, client = servers.pop(), Client()
                 with suppress(*[BrokerUnavailable] if servers else []), self.reaching():  # the last one's error counts
                     await start_whole(self._connect(client, server), client.close, self.url)

@@ -11,7 +11,7 @@ from functools import partial
 from nats.aio.msg import Msg
 
 from reliamq.logkit import Extent, Note, Record, Refused
-from reliamq.spi import NotPermitted, RejectionReason
+from reliamq.spi import RejectionReason
 from reliamq_nats import audit
 from reliamq_nats.connection import Connection, Request
 from reliamq_nats.records import Reader, headers_of
@@ -109,12 +109,12 @@ def _request_of(note: Note) -> Request:
 def _position_in(answer: Msg | Exception) -> int | Exception:
     """Return the position of a stored record, Refused if it is certainly not stored, or else the error."""
     if isinstance(answer, Exception):
-        return Refused(RejectionReason.UNAVAILABLE, str(answer)) if isinstance(answer, NotPermitted) else answer
+        return answer
     if not answer.data:
         return Refused(RejectionReason.UNAVAILABLE, "no server takes messages for the topic's stream now")
     if "error" not in (reply := json.loads(answer.data)):
         return int(reply["seq"])
     said = f"JetStream says: {reply['error'].get('description')}"
     if FULL.search(said):
-        return Refused(RejectionReason.STORAGE_FULL, f"{said}; let the groups catch up, or raise the limit")
+        return Refused(RejectionReason.STORAGE_FULL, f"{said}; raise the limit, or wait until finished messages go")
     return Refused(RejectionReason.TOO_LARGE, said) if TOO_LARGE.search(said) else RuntimeError(said)

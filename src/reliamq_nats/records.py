@@ -3,13 +3,13 @@
 import asyncio
 import json
 import re
-from contextlib import suppress
 from functools import lru_cache
 from urllib.parse import quote, unquote, unquote_to_bytes
 
 from nats.aio.msg import Msg
 
 from reliamq.logkit import Record
+from reliamq.parts.pause import wait_for_event
 from reliamq.spi import BrokerUnavailable
 from reliamq_nats.connection import Connection
 
@@ -61,12 +61,11 @@ class Reader:
             if not message.reply or len(messages) == BATCH:
                 complete.set()
 
-        with self._nats.reaching(), suppress(TimeoutError):
+        with self._nats.reaching():
             inbox = await client.subscribe(client.new_inbox(), cb=hear)
             try:
                 await client.publish(f"{NEXT}.{stream}.{name}", json.dumps(request).encode(), inbox.subject)
-                async with asyncio.timeout(4):  # a second longer than the request lasts
-                    await complete.wait()
+                await wait_for_event(complete, 4)  # a second longer than the request lasts
             finally:
                 if client.is_connected:
                     await inbox.unsubscribe()

@@ -17,12 +17,12 @@ TRIM_AT_ONCE = 5_000  # so that no transaction is long
 
 
 class PostgresqlLog:
-    """See :class:`reliamq.logkit.Log`.  url: for errors.  dsn: for the client.  connections: how many to share."""
+    """See :class:`reliamq.logkit.Log`.  url: for errors.  dsns: for the client.  connections: how many to share."""
 
     atomic, largest = True, 64 * 2**20
 
-    def __init__(self, url: str, dsn: str, connections: int) -> None:
-        self._pool = Pool(url, dsn, connections)
+    def __init__(self, url: str, dsns: Sequence[str], connections: int) -> None:
+        self._pool = Pool(url, dsns, connections)
         self._news = News(self._pool)
 
     async def create(self, topics: Sequence[str]) -> None:

@@ -4,15 +4,13 @@ A publisher notifies after its commit, because all transactions that notify wait
 So a notification can get lost with its process, and readers also look from time to time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time
-from contextlib import suppress
 from math import inf
 
 from reliamq.parts.closing import end_tasks
+from reliamq.parts.pause import wait_for_event
 from reliamq.spi import BrokerUnavailable, ConfigurationError
 from reliamq_postgresql import statements
 from reliamq_postgresql.pool import Line, Pool
@@ -38,7 +36,7 @@ class News:
     def tell(self, topic: str, began: float) -> None:
         """Make sure that readers hear of a commit.  began: when its statement was sent, in monotonic seconds."""
         before, self._began[topic] = self._began.get(topic, -inf), began
-        if time.monotonic() - before < BUSY_SECONDS:
+        if time.monotonic() - before < BUSY_SECONDS:  # readers are still looking, because of the commit before
             return
         self._untold.add(topic)
         if self._telling.done():
@@ -84,9 +82,7 @@ class News:
                 if not grown.done() and (failure or self._ends[topic].get(share, 0) > position):
                     grown.set_result(failure)
             rest = LOOK_SECONDS if self._line is None or self._line.direct else POOLED_LOOK_SECONDS
-            with suppress(TimeoutError):
-                async with asyncio.timeout(BUSY_LOOK_SECONDS if began < self._grown_at + BUSY_SECONDS else rest):
-                    await self._heard.wait()
+            await wait_for_event(self._heard, BUSY_LOOK_SECONDS if began < self._grown_at + BUSY_SECONDS else rest)
 
     async def _look(self) -> None:
         if self._line is None or self._line.connection.is_closed():

@@ -1,6 +1,7 @@
 """The hooks of the PostgreSQL backend."""
 
 from collections.abc import Mapping
+from functools import partial
 
 from reliamq.logkit import LogBackend
 from reliamq.spi import Backend, Capabilities, Durability, hookimpl
@@ -20,5 +21,6 @@ def reliamq_schemes() -> Mapping[str, Capabilities]:
 
 @hookimpl
 def reliamq_backend(url: str, settings: Mapping[str, object]) -> Backend:
-    shown, dsn, own = read_settings(url, settings)
-    return LogBackend("postgresql", shown, CAPABILITIES, lambda: PostgresqlLog(shown, dsn, own.connections), RULES, own)
+    shown, dsns, own = read_settings(url, settings)
+    make_log = partial(PostgresqlLog, shown, dsns, own.connections)
+    return LogBackend("postgresql", shown, CAPABILITIES, make_log, RULES, own)

@@ -1,30 +1,20 @@
 """Runs statements on a few shared connections, and says whether a statement that failed may have been committed."""
 
-from __future__ import annotations
-
 import asyncio
-import logging
-import ssl
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
 import asyncpg
 
+from reliamq.parts.closing import start_whole
 from reliamq.spi import BrokerUnavailable, ConfigurationError, NotPermitted
 
-logger = logging.getLogger("reliamq.postgresql")
-ANSWER_SECONDS, CLOSE_SECONDS = 10.0, 2.0
+CONNECT_SECONDS, ANSWER_SECONDS, CLOSE_SECONDS = 5.0, 10.0, 2.0
 FAILURES = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError)
-WRONG_URL = (
-    asyncpg.InvalidAuthorizationSpecificationError,
-    asyncpg.InvalidCatalogNameError,
-    asyncpg.UndefinedObjectError,
-    asyncpg.ClientConfigurationError,
-    ssl.SSLCertVerificationError,
-    FileNotFoundError,
-)
+WRONG_NAME = (asyncpg.InvalidCatalogNameError, asyncpg.UndefinedObjectError, FileNotFoundError)
+WRONG_URL = (*WRONG_NAME, asyncpg.InvalidAuthorizationSpecificationError, ValueError)  # also an untrusted certificate
 # A plan that was made for an empty table is kept, and must not read a whole backlog later
 BY_INDEX = "SET enable_seqscan=off; SET enable_bitmapscan=off; SET jit=off; SET plan_cache_mode=force_generic_plan"
 
@@ -36,17 +26,26 @@ class Unanswered(BrokerUnavailable):
 class Line:
     """One connection.  direct: no pool such as PgBouncer is in between, so it can prepare statements and listen."""
 
-    def __init__(self, connection: asyncpg.Connection) -> None:
-        self.connection, self.direct, self._warned = connection, False, False
-        self._prepared: dict[str, Any] = {}
-        connection.add_log_listener(self._hear)
+    def __init__(self) -> None:
+        self.connection: Any = None
+        self.direct, self._warned, self._prepared = False, False, dict[str, Any]()
 
-    async def set_up(self, hear: Callable[..., None] | None) -> None:
-        self.direct = await self.connection.fetchval("SELECT pg_backend_pid()") == self.connection.get_server_pid()
-        if self.direct:
-            await self.connection.execute(BY_INDEX)
-        if self.direct and hear is not None:
-            await self.connection.add_listener("reliamq_broker", hear)
+    async def open(self, dsn: str, hear: Callable[..., None] | None) -> None:
+        async with asyncio.timeout(CONNECT_SECONDS):
+            self.connection = await asyncpg.connect(dsn, statement_cache_size=0, target_session_attrs="primary")
+            self.connection.add_log_listener(self._hear)
+            self.direct = await self.connection.fetchval("SELECT pg_backend_pid()") == self.connection.get_server_pid()
+            if self.direct:
+                await self.connection.execute(BY_INDEX)
+            if self.direct and hear is not None:
+                await self.connection.add_listener("reliamq_broker", hear)
+
+    async def close(self) -> None:
+        """Close the connection.  The server is asked to cancel a statement that still runs, to free its locks."""
+        if self.connection is not None:
+            with suppress(*FAILURES):  # then the client has aborted the connection
+                async with asyncio.timeout(CLOSE_SECONDS):
+                    await self.connection.close()
 
     def _hear(self, _: object, notice: Any) -> None:
         # If somebody cancels a commit that waits for a standby, PostgreSQL reports success, with this warning
@@ -64,10 +63,10 @@ class Line:
 
 
 class Pool:
-    """Opens up to ``size`` connections as they are needed.  url: for errors.  dsn: for the client, with its secrets."""
+    """Opens up to ``size`` connections as they are needed.  url: for errors.  dsns: for the client, with secrets."""
 
-    def __init__(self, url: str, dsn: str, size: int) -> None:
-        self.url, self._dsn, self._turns = url, dsn, asyncio.Semaphore(size)
+    def __init__(self, url: str, dsns: Sequence[str], size: int) -> None:
+        self.url, self._dsns, self._turns = url, list(dsns), asyncio.Semaphore(size)
         self._idle, self._closing = list[Line](), set[asyncio.Task[None]]()
 
     @contextmanager
@@ -86,15 +85,18 @@ class Pool:
 
     async def connect(self, hear: Callable[..., None] | None = None) -> Line:
         """Open a connection to the primary.  hear: is called with each notification.  Raises as :meth:`run` does."""
-        with self._reaching(BrokerUnavailable, WRONG_URL):
-            async with asyncio.timeout(ANSWER_SECONDS):
-                line = Line(await asyncpg.connect(self._dsn, statement_cache_size=0, target_session_attrs="primary"))
-                try:
-                    await line.set_up(hear)
-                except BaseException:
-                    self.discard(line)
+        dsns = list(self._dsns)
+        while True:
+            line, dsn = Line(), dsns.pop(0)
+            try:
+                with self._reaching(BrokerUnavailable, WRONG_URL):
+                    await start_whole(line.open(dsn, hear), line.close, self.url)
+                return line
+            except Exception as error:
+                self.discard(line)
+                self._dsns.sort(key=dsn.__eq__)  # a silent first host takes all the time, so it is tried last now
+                if not dsns or not isinstance(error.__cause__, TimeoutError):
                     raise
-        return line
 
     async def run(self, statement: str, *values: object) -> list[Any]:
         """Run a statement, and return its rows.
@@ -116,19 +118,10 @@ class Pool:
             return rows
 
     def discard(self, line: Line) -> None:
-        """Close a connection in the background.  The server is asked to cancel its statement, to free its locks."""
-        closing = asyncio.create_task(self._close(line))
+        """Close a connection in the background."""
+        closing = asyncio.create_task(line.close())
         self._closing.add(closing)
         closing.add_done_callback(self._closing.discard)
-
-    async def _close(self, line: Line) -> None:
-        try:
-            async with asyncio.timeout(CLOSE_SECONDS):
-                await line.connection.close()
-        except FAILURES as error:
-            logger.debug("%s: a connection has not closed cleanly: %r", self.url, error)
-        finally:
-            line.connection.terminate()
 
     async def aclose(self) -> None:
         while self._idle:

@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Mapping
-from urllib.parse import urlencode
+from urllib.parse import parse_qs, urlencode
 
 from pydantic import Field
 
@@ -10,7 +10,7 @@ from reliamq.logkit import LogSettings
 from reliamq.parts.connecting import read_url
 from reliamq.parts.settings import ShareCount
 
-NEEDLESS = re.compile("connect_timeout|keepalives.*")  # only libpq knows them, and every request here has a time limit
+NEEDLESS = re.compile("connect_timeout|keepalives.*|gssencmode|ssl")  # the client does not know them, or as sslmode
 
 
 class PostgresqlSettings(LogSettings):
@@ -20,11 +20,19 @@ class PostgresqlSettings(LogSettings):
     connections: int = Field(default=4, ge=1)
 
 
-def read_settings(url: str, section: Mapping[str, object]) -> tuple[str, str, PostgresqlSettings]:
-    """Return the URL without secrets, the URL for the client, and reliamq's settings.  Raises ConfigurationError."""
-    parts = read_url(re.sub(r"(://|@)(?=/|\?|$)", r"\1localhost", url, count=1), default_port=5432)
+def read_settings(url: str, section: Mapping[str, object]) -> tuple[str, list[str], PostgresqlSettings]:
+    """Return the URL without secrets, URLs for the client, and reliamq's settings.  Raises ConfigurationError.
+
+    The client's URLs differ only in the host that they begin with.
+    """
+    with_host = re.sub(r"^([^/]*//(?:[^/?]*@)?)(?=/|\?|$)", r"\1localhost", url)  # a local socket needs no host
+    parts = read_url(with_host, default_port=5432)
     shown = f"{parts.plain}/{parts.path or ''}"
     own = {name: value for name, value in parts.query.items() if name in PostgresqlSettings.model_fields}
-    rest = {name: value for name, value in parts.query.items() if name not in own and not NEEDLESS.fullmatch(name)}
-    dsn = f"postgresql://{url.partition('://')[2].partition('?')[0]}?{urlencode(rest)}"
-    return shown, dsn, PostgresqlSettings.checked("PostgreSQL", shown, {**section, **own})
+    rest = {"user": parts.username, "password": parts.password, "dbname": parts.path, "sslmode": parts.query.get("ssl")}
+    rest |= {name: value for name, value in parts.query.items() if name not in own and not NEEDLESS.fullmatch(name)}
+    named = ",".join(parse_qs(url.partition("?")[2]).get("host", ()))
+    hosts = (named or (parts.plain.partition("://")[2] if with_host == url else "")).split(",")
+    orders = [{**rest, "host": ",".join(hosts[first:] + hosts[:first])} for first in range(len(hosts))]
+    dsns = [f"postgresql://?{urlencode({name: value for name, value in one.items() if value})}" for one in orders]
+    return shown, dsns, PostgresqlSettings.checked("PostgreSQL", shown, {**section, **own})

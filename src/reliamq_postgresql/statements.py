@@ -2,8 +2,8 @@
 
 NOW = "(extract(epoch FROM statement_timestamp()) * 1e6)::bigint"
 DURABLY = """set_config('synchronous_commit', CASE current_setting('synchronous_commit')
-  WHEN 'remote_apply' THEN 'remote_apply' ELSE 'on' END, true)"""
-"""Makes the commit wait for the disk and for synchronous standbys, whatever the user's default is."""
+  WHEN 'remote_apply' THEN 'remote_apply' ELSE 'on' END, true), set_config('client_min_messages', 'warning', true)"""
+"""Makes the commit wait for the disk and for synchronous standbys, and warn if it did not, whatever the defaults."""
 
 MISSING = "SELECT num_nulls(to_regclass('reliamq_share'), to_regclass('reliamq_record'), to_regclass('reliamq_note'))"
 

@@ -43,8 +43,8 @@ def backend_on(url: str, fails: Fails = lambda *_: None, **settings: object) -> 
 @pytest.fixture
 def short_periods(monkeypatch: pytest.MonkeyPatch) -> None:
     """A retry of more than 0.3 seconds is a long one, and readers look at least that often."""
-    monkeypatch.setattr(subscription, "LONG_SECONDS", 0.3)
+    monkeypatch.setattr(subscription, "LONG", 0.3)
     for module in (share, ownership):
-        monkeypatch.setattr(module, "PERIOD_SECONDS", 0.2)
-    monkeypatch.setattr(ownership, "EARLY_SECONDS", 0.1)
+        monkeypatch.setattr(module, "PERIOD", 0.2)
+    monkeypatch.setattr(ownership, "EARLY", 0.1)
     monkeypatch.setattr("reliamq_postgresql.news.WAIT_SECONDS", 0.1)

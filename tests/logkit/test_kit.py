@@ -5,13 +5,15 @@ from __future__ import annotations
 import random
 import time
 from collections import defaultdict
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, aclosing, suppress
 from datetime import timedelta
 
 import anyio
 import pytest
 
-from reliamq.logkit.share import STRIDE
+from reliamq import Reliamq, Settings
+from reliamq.logkit import Note
+from reliamq.logkit.share import PERIOD, STRIDE, Progress
 from reliamq.spi import (
     Ack,
     BrokerUnavailable,
@@ -24,9 +26,9 @@ from reliamq.spi import (
     Retry,
 )
 from reliamq.testing.harness import Member, Stage, bodies
-from tests.brokers.application import eventually
+from tests.brokers.application import Order, eventually, working
 from tests.effort import examples
-from tests.logkit.conftest import backend_on
+from tests.logkit.conftest import Fails, backend_on
 
 pytestmark = pytest.mark.anyio
 HOUR, LEASE = timedelta(hours=1), timedelta(seconds=30)
@@ -196,3 +198,61 @@ async def test_whichever_calls_fail_nothing_is_lost_or_reordered_or_comes_after_
     for numbers in effects.values():
         in_order = [number for number in numbers if number not in gave_way]
         assert in_order == sorted(in_order)
+
+
+async def test_a_share_that_had_no_owner_for_a_week_does_not_ask_for_each_period(postgresql_url: str) -> None:
+    calls: list[str] = []
+    stage = Stage(lambda: backend_on(postgresql_url, lambda name, _: calls.append(name)))
+    await stage.declare()
+    await stage.publish(*stage.numbered(1200))
+    week_ago = Progress(period=int(time.time() - 7 * 86_400) // PERIOD)
+    async with aclosing(stage.backend.make_log()) as log:
+        await log.write([Note(f"progress.{stage.topic}.g.0", week_ago.packed(), 0)])
+
+    await stage.handle(1200)
+
+    assert calls.count("notes") < 100
+
+
+async def test_a_clean_stop_after_a_write_whose_answer_got_lost_is_no_crash(postgresql_url: str) -> None:
+    losses: list[str] = []
+
+    def fails(name: str, arguments: tuple) -> str | None:
+        return losses.pop() if losses and name == "write" and arguments[0][0].place.startswith("progress") else None
+
+    stage = Stage(lambda: backend_on(postgresql_url, fails, member_timeout_seconds=60))
+    async with stage.member_for(*stage.numbered(3)) as member:
+        held = await member.take(3)
+        losses.append("after")
+        with pytest.raises(BrokerUnavailable):
+            await member.subscription.begin(held[:1])
+
+    assert [(one.crashes, one.redelivered) for one in await stage.handle(3)] == [(0, False)] * 3
+
+
+async def test_a_worker_that_is_cut_off_ends_its_handler_before_another_starts_the_message(postgresql_url: str) -> None:
+    cut, events = False, []
+
+    def application(name: str, fails: Fails) -> Reliamq:
+        app = Reliamq(Settings(broker=postgresql_url, durability="development"))
+        app._backend = backend_on(postgresql_url, fails)
+
+        @app.handler(app.topic("orders", Order, key=lambda order: order.account), group="g", effects="repeatable")
+        async def handle(order: Order) -> None:
+            events.append(f"{name} starts")
+            try:
+                await anyio.sleep(60 if name == "first" else 0)
+            finally:
+                events.append(f"{name} ends")
+
+        return app
+
+    async with application("first", lambda *_: "before" if cut else None) as first, working(first):
+        await first.topics["orders"].publish(Order(number=1, account="a"))
+        await eventually(lambda: bool(events))
+        cut = True
+        async with working(application("second", lambda *_: None)):
+            await eventually(lambda: len(events) == 4)
+        cut = False
+
+    assert events == ["first starts", "first ends", "second starts", "second ends"]

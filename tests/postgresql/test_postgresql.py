@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import re
+import socket
 import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -145,7 +146,7 @@ async def test_the_audit_names_what_loses_messages_and_stops_a_start(postgresql_
 async def test_nothing_is_confirmed_that_a_synchronous_standby_lacks_even_if_the_wait_is_cancelled() -> None:
     ports = free_ports(2, PORTS)
     with (
-        run_postgresql(port=ports[0], synchronous_commit="off") as primary,
+        run_postgresql(port=ports[0], synchronous_commit="off", client_min_messages="error") as primary,
         run_standby(primary, port=ports[1]) as standby,
     ):
         primary.wait_for_standbys()
@@ -220,3 +221,24 @@ async def test_a_publisher_does_not_wait_for_the_commit_of_another_share(postgre
         (locked,) = await publisher.send([stage.message(key=b"locked")], deadline=time.monotonic() + 0.2)
 
     assert (type(free), type(locked)) == (Confirmation, InDoubt)
+
+
+async def test_every_usual_spelling_of_a_url_reaches_the_server() -> None:
+    port, closed = free_ports(2, PORTS)
+    with run_postgresql(port=port, access="host all shop 127.0.0.1/32 scram-sha-256") as server:
+        async with connected(server.url("postgres")) as owner:
+            await owner.execute("CREATE ROLE shop SUPERUSER LOGIN PASSWORD 'p@ss:w+rd'")
+        for url in (
+            f"postgresql://shop:p@ss:w+rd@127.0.0.1:{port}/postgres",
+            f"postgresql://postgres@127.0.0.1:{closed}, 127.0.0.1:{port}/postgres?gssencmode=disable",
+            f"postgresql+asyncpg://postgres@127.0.0.1/postgres?port={port}&ssl=disable",
+            f"postgresql://postgres@/postgres?host=127.0.0.1:{port}&host=127.0.0.1:{closed}",
+            f"postgresql:///postgres?host=127.0.0.1&port={port}&user=postgres",
+        ):
+            await check_works(url)
+
+
+async def test_a_first_host_that_is_silent_is_passed_over(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("reliamq_postgresql.pool.CONNECT_SECONDS", 2)
+    with run_postgresql(port=free_ports(1, PORTS)[0]) as server, socket.create_server(("127.0.0.1", 0)) as silent:
+        await check_works(server.url("postgres").replace("@", f"@127.0.0.1:{silent.getsockname()[1]},"))

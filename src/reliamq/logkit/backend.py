@@ -69,7 +69,7 @@ class LogBackend:
     async def subscription(self, topic: str, group: str, *, lease: timedelta) -> AsyncIterator[Subscription]:
         async with self._log() as log:
             member = Member(log, self.url, topic, group, self.settings)
-            subscription = LogSubscription(member, group, lease)
+            subscription = LogSubscription(member, group, lease, self.settings.member_timeout_seconds)
             async with present(member, subscription.watch(), name=member.label):
                 yield subscription
 

@@ -3,13 +3,14 @@
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
 
-from reliamq.logkit.codec import ALL, name_of, pack, place_of, values_in
+from reliamq.logkit.codec import name_of, pack, place_of, values_in
 from reliamq.logkit.contract import Log, Note
 from reliamq.logkit.share import Progress
 from reliamq.parts.rules import Audit, Rule
 from reliamq.spi import Durability, Finding, GroupSpec, Severity, TopicSpec
 
 MISSING = "existence", "missing", "declared", "It gets no messages.", "Start the application once."
+LARGEST = Rule("largest payload", 2**19, "Many retries can stop a group.", "Raise the limit.", Severity.RISKS)
 LARGEST_COUNTS = "The largest value that was ever declared counts.", "Ask for the same value in every application."
 
 
@@ -27,21 +28,27 @@ class Declared:
 async def declared(log: Log, topic: str) -> Declared | None:
     """Return how a topic was declared, or None if it was not."""
     for note in await log.notes(place_of("topic", topic), 1):
-        groups = frozenset(one.place.split(".")[2] for one in await log.notes(place_of("group", topic, None), ALL))
+        groups = frozenset(one.place.split(".")[2] for one in await log.notes(place_of("group", topic, None), 10**6))
         values = values_in(note)
         return Declared(values["shares"], values["retention"], values["max_message_bytes"], groups, note.revision)
     return None
 
 
+async def progress_of(log: Log, topic: str, group: str, shares: Collection[int]) -> list[Note]:
+    """Return the note with a group's progress in each share; revision 0 if there is none.  group: as in places."""
+    # Each is read by itself, because a broker may never finish listing notes that keep changing
+    places = [f"progress.{name_of(topic)}.{group}.{share}" for share in shares]
+    return [next(iter(await log.notes(place, 1)), Note(place, Progress().packed(), 0)) for place in places]
+
+
 async def trim(log: Log, topic: str, shares: Collection[int], now: float) -> None:
     """Remove the records that every group has finished and that are older than the retention (C9)."""
-    # The groups are read last, so that a group which is declared meanwhile misses nothing that is published afterwards
-    notes = await log.notes(place_of("progress", topic, None, None), ALL)
-    finished = {note.place: Progress.read(note).finished for note in notes}
-    if (known := await declared(log, topic)) is not None:
-        for share in shares:
-            places = (f"{place_of('progress', topic)}.{group}.{share}" for group in known.groups)
-            if position := min((finished.get(place, 0) for place in places), default=0):
+    if (known := await declared(log, topic)) is None:
+        return
+    notes = [await progress_of(log, topic, group, shares) for group in known.groups]
+    if await declared(log, topic) == known:  # a group that was declared meanwhile may need the records
+        for share, *of_groups in zip(shares, *notes, strict=True):
+            if position := min((Progress.read(note).finished for note in of_groups), default=0):
                 await log.trim(name_of(topic), share, position, now - known.retention)
 
 
@@ -97,6 +104,7 @@ class LogStorage:
         audit, known = Audit(spec.durability), await declared(self._log, spec.name)
         things = await self._log.inspect(name_of(spec.name))
         rules = [rule for rule in self._rules if rule.needed_for <= max(spec.durability, Durability.FSYNCED)]
+        audit.check([LARGEST], {"the broker": {LARGEST.setting: self._log.largest}})
         for subject, values in things.items():
             unseen = {name: error for name, error in values.items() if isinstance(error, Exception)}
             audit.check(rules, {subject: {name: values[name] for name in values.keys() - unseen}})

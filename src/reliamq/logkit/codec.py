@@ -15,8 +15,6 @@ from reliamq.spi import Message, cloudevent_attributes, message_from_attributes
 
 HEADER, RETRY = "header-", "reliamq-retry"
 CARRIED = TypeAdapter(tuple[str, int, int, float])
-ALL = 1_000_000_000
-"""A limit for the number of notes that is never reached."""
 
 
 @lru_cache(maxsize=1000)

@@ -28,7 +28,7 @@ class Note:
 
     place: names with dots between them.  revision: a number above 0 that the note at this place never had before.
     For :meth:`Log.write`, ``revision`` is the condition: 0 if no note may be there yet, and None for no condition.
-    Empty ``content`` then removes the note, and always comes with a revision.
+    A note with empty ``content`` asks to remove the note that has this revision.
     """
 
     place: str
@@ -66,14 +66,14 @@ class Log(Protocol):
     and raises only BrokerUnavailable and ConfigurationError.  After an error or a cancellation, it may have had its
     effect.  Whatever a call reports as stored must be as durable as the audit says.
 
-    atomic: True if :meth:`append` stores all its records or none.  Otherwise it gets at most one record of each key.
+    atomic: True if :meth:`append` stores all its records or none.  Otherwise the kit sends a key's records one by one.
     """
 
     atomic: bool
 
     @property
     def largest(self) -> int:
-        """The most bytes that a record or a note may have.  A class attribute will do."""
+        """The most bytes that a record or a note may have; at least 512 KiB.  A class attribute will do."""
 
     async def create(self, topics: Sequence[str]) -> None:
         """Create what the notes and these topics need, unless it exists.  Several processes may do this at once."""
@@ -106,7 +106,7 @@ class Log(Protocol):
     async def notes(self, pattern: str, limit: int) -> Sequence[Note]:
         """Return up to ``limit`` notes whose places match, in the order of their last writing.  ``*`` is any name.
 
-        Places that begin with the same name have equally many names, so ``*`` may also be treated as any text.
+        You may let ``*`` match dots too: the kit chooses its places so that this makes no difference.
         The notes must include every confirmed write.  If :meth:`create` was never called, there are none.
         """
 

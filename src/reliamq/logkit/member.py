@@ -28,7 +28,7 @@ BEATS, QUICK_SECONDS = 10, 0.05
 SURE = 0.7
 """For this part of its timeout after a renewal, a member is sure that no other member takes its shares."""
 WAIT_SECONDS, ROUND_SECONDS = 2.0, 12.0
-"""A share to be handed over waits so long for its handlers.  If one is slower, other keys go on for a round."""
+"""A share that is to be handed over waits WAIT_SECONDS for its handlers, and tries again every ROUND_SECONDS."""
 Members = dict[str, dict[str, Any]]
 
 
@@ -71,7 +71,9 @@ class Member(Presence):
 
     async def _set_clock(self) -> None:
         """Learn the broker's time, so that the clocks of the workers need not agree."""
-        self._clock = (await self._log.measure(name_of(self._topic), 0, 2**62)).now - time.monotonic()
+        asked_at, extent = time.monotonic(), await self._log.measure(name_of(self._topic), 0, 2**62)
+        if not self._clock or time.monotonic() - asked_at < 1:  # a slow answer would put this clock back
+            self._clock = extent.now - time.monotonic()
 
     async def _beat(self, count: int) -> float:
         """Look at the group once, and return the seconds until the next time.  count: how many shares there are."""

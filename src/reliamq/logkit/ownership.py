@@ -9,15 +9,16 @@ import time
 import uuid
 from collections.abc import Collection, Sequence
 
-from reliamq.logkit.codec import ALL, name_of, place_of, record_in
+from reliamq.logkit.catalog import progress_of
+from reliamq.logkit.codec import name_of, record_in
 from reliamq.logkit.contract import Log, Note
-from reliamq.logkit.share import EARLY_SECONDS, PERIOD_SECONDS, Progress, Share
+from reliamq.logkit.share import EARLY, PERIOD, Progress, Share
 from reliamq.parts.pause import Pause
 from reliamq.parts.presence import Presence
 from reliamq.spi import BrokerUnavailable, ConfigurationError
 
 logger = logging.getLogger("reliamq.logkit")
-AT_ONCE = 100  # retries that return to the log together
+AT_ONCE = 16  # so few retries return to the log together, because each may be large
 
 
 class Ownership:
@@ -30,16 +31,13 @@ class Ownership:
 
     async def take(self, numbers: Collection[int], clock: float) -> None:
         """Become the owner of shares, and begin to read them.  clock: the broker's time minus the monotonic time."""
-        found = await self._log.notes(place_of("progress", self._topic, self._group, None), ALL)
-        stored = {note.place: note for note in found}
-        places = [place_of("progress", self._topic, self._group, number) for number in numbers]
-        notes = [stored.get(place) or Note(place, Progress().packed(), 0) for place in places]
+        notes = await progress_of(self._log, self._topic, name_of(self._group), numbers)
         taken = [Progress.read(note).taken_by(uuid.uuid4().hex, time.monotonic() + clock) for note in notes]
         claims = [Note(note.place, one.packed(), note.revision) for note, one in zip(notes, taken, strict=True)]
-        for place, progress, revision in zip(places, taken, await self._log.write(claims), strict=True):
+        for note, progress, revision in zip(notes, taken, await self._log.write(claims), strict=True):
             if revision is not None:
-                share = Share(place, revision, progress, clock)
-                reader = asyncio.create_task(self._read(share), name=place)
+                share = Share(note.place, revision, progress, clock)
+                reader = asyncio.create_task(self._read(share), name=note.place)
                 reader.add_done_callback(self.readers.pop)
                 self.shares[share.number] = self.readers[reader] = share
 
@@ -87,7 +85,7 @@ class Ownership:
         for note in await self._log.notes(share.place, 1):
             if note.revision == share.revision:
                 raise self._member.unavailable("the progress is not stored", RuntimeError("the broker was busy"))
-            if share.progress.owner and Progress.read(note).owner == share.progress.owner:
+            if Progress.read(note).owner == share.owner:
                 share.revision = note.revision or 0
                 return
         self.drop([share])
@@ -105,21 +103,25 @@ class Ownership:
                 if records:
                     self._member.changed.set()
                 pause.reset()
-                while share.progress.period * PERIOD_SECONDS <= time.monotonic() + share.clock + EARLY_SECONDS:
-                    await self._return_retries(share)
+                while share.progress.period <= (due := int((time.monotonic() + share.clock + EARLY) // PERIOD)):
+                    await self._return_retries(share, due)
             except Exception as error:  # the worker hears of it, and this goes on trying
                 if not isinstance(error, BrokerUnavailable | ConfigurationError):
                     logger.exception("%s: share %d cannot be read", self._member.label, share.number)
                 self._member.fail(f"share {share.number} of {self._member.label}", error)
                 await asyncio.sleep(pause.longer())
 
-    async def _return_retries(self, share: Share) -> None:
-        """Move some retries of the share's next period to its log.  A crash in between doubles them, and loses none."""
+    async def _return_retries(self, share: Share, last: int) -> None:
+        """Move some retries of the share's next period to its log.  A crash in between doubles them, and loses none.
+
+        last: the latest period that is due.  If the share has no retries at all, the periods before it are skipped.
+        """
         if share.leaving:  # some of these may belong to the period
             await self.store([share])
-        notes = await self._log.notes(f"{share.retries_of(share.progress.period)}.*", AT_ONCE)
-        if not notes:
-            share.progress.period, share.version = share.progress.period + 1, share.version + 1
+        period = share.progress.period
+        if not (notes := await self._log.notes(f"{share.retries}.{period}.*", AT_ONCE)):
+            skips = period < last and not await self._log.count(f"{share.retries}.*.*")
+            share.progress.period, share.version = last if skips else period + 1, share.version + 1
             return
         answers = await self._log.append(name_of(self._topic), [record_in(note) for note in notes])
         if moved := [note for note, answer in zip(notes, answers, strict=True) if isinstance(answer, int)]:

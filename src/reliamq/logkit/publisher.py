@@ -9,10 +9,9 @@ from zlib import crc32
 from reliamq.logkit.catalog import Declared, declared
 from reliamq.logkit.codec import name_of, record_of
 from reliamq.logkit.contract import Log, Record, Refused
-from reliamq.parts.chains import Chains, fail, held_back, is_behind, send_in_waves
+from reliamq.parts.chains import Chains, fail, held_back, is_behind, send_in_waves, unroutable
 from reliamq.parts.closing import end_tasks
 from reliamq.spi import (
-    NOBODY_RECEIVES,
     BrokerUnavailable,
     ConfigurationError,
     Confirmation,
@@ -25,7 +24,7 @@ from reliamq.spi import (
 
 FRESH_SECONDS = 10.0
 RESERVE_BYTES, ESCAPED_BYTES = 32_768, 12
-"""A message must also fit as a dead letter: with this reserve, and so many bytes for each character of a header."""
+"""A message must fit into a dead letter too, which needs a reserve and may escape key and headers."""
 
 
 class LogPublisher:
@@ -83,8 +82,7 @@ class LogPublisher:
     def _record_of(self, message: Message, known: Declared | None) -> Record | Rejection:
         group = message.only_group
         if known is None or not known.groups or (group is not None and name_of(group) not in known.groups):
-            detail = f"topic '{message.topic}' has no group{f' {group!r}' if group else ''}, {NOBODY_RECEIVES}"
-            return Rejection(message.id, RejectionReason.UNROUTABLE, detail)
+            return unroutable(message)
         room = self._log.largest - RESERVE_BYTES - (ESCAPED_BYTES - 1) * (message.size - len(message.body))
         if message.size > known.max_message_bytes or message.size > room:
             limits = f"the topic allows {known.max_message_bytes}, and the broker {max(0, room)} with these headers"

@@ -20,11 +20,12 @@ from reliamq.spi import Message, Retry
 
 STRIDE = 1_000
 """An owner delivers at most this many messages beyond its stored progress.  After a crash, these are the suspects."""
-READ_AHEAD, MOST_MESSAGES, MOST_BYTES = 250, 10_000, 8 * 2**20
-LONG_SECONDS, PERIOD_SECONDS, EARLY_SECONDS = 30, 20, 10
-"""A message that gives way for long waits in a note.  Shortly before a period begins, its retries return to the log.
+READ_AHEAD, MOST_MESSAGES, MOST_BYTES = 250, 5_000, 8 * 2**20
+LONG, PERIOD, EARLY = 30, 20, 10
+"""In seconds.  A retry that gives way for more than LONG waits in a note, filed under the PERIOD in which it is due.
 
-The first number must not be less than the sum of the others, so that no note is added to a period that is returning.
+Such notes return to the log EARLY before their period begins.  LONG must be at least PERIOD + EARLY, so that no note is
+added to a period that is returning.
 """
 
 
@@ -35,7 +36,8 @@ class Progress:
     owner: who has the share; empty after a clean hand-over.
     top: every record up to this position is finished, except those in ``open``.  No later record is finished.
     attempts: for a position: failures, crashes, begun, gave way, due time (Unix seconds), redelivered.
-    suspect_to, suspects: a process that died may have had the records up to this position, and this many after ``top``.
+    suspect_to: a process that died may have had the records up to this position.
+    suspects: how many of the records after that position it may have had as well.
     period: the retries of all earlier periods are back in the log; 0: the share never had an owner.
     """
 
@@ -57,7 +59,7 @@ class Progress:
 
     def taken_by(self, owner: str, now: float) -> Progress:
         """Return the progress that a new owner stores.  If the last one died, its messages are suspects (C4)."""
-        taken = replace(self, owner=owner, period=self.period or int(now // PERIOD_SECONDS))
+        taken = replace(self, owner=owner, period=self.period or int(now // PERIOD))
         if self.owner:
             taken.suspect_to, taken.suspects = max(self.suspect_to, self.top), STRIDE
             taken.attempts = {
@@ -76,7 +78,7 @@ class Share(Window[Message]):
     """One share for as long as a member has it, and the window of its messages.
 
     place, revision: of the note with its progress.  written: the ``version`` of the window that this note holds.
-    progress: kept up to date, except ``open`` and ``top``, which :meth:`packed` works out.
+    progress: kept up to date, except ``open`` and ``top``, which :meth:`packed` works out.  owner: as it was taken.
     clock: the broker's time minus the monotonic time.  leaving: the notes of long retries that are not stored yet.
     """
 
@@ -84,7 +86,7 @@ class Share(Window[Message]):
         super().__init__()
         self.place, self.number, self.revision = place, int(place.rpartition(".")[2]), revision
         self.progress, self.clock, self.written, self.leaving = progress, clock, 0, list[Note]()
-        self.retiring, self.settled, self.drained = False, asyncio.Event(), asyncio.Event()
+        self.owner, self.retiring, self.settled, self.drained = progress.owner, False, asyncio.Event(), asyncio.Event()
         self._unread, self._open, self._read_to = deque(progress.open), dict[int, None](), progress.top
 
     @property
@@ -94,7 +96,7 @@ class Share(Window[Message]):
     @property
     def wants_more(self) -> bool:
         """True if so few messages wait in memory that more should be read (C10)."""
-        return len(self._ready) < READ_AHEAD and self._kept < MOST_MESSAGES and self._kept_bytes < MOST_BYTES
+        return len(self._ready) < READ_AHEAD and len(self._open) < MOST_MESSAGES and self._kept_bytes < MOST_BYTES
 
     @property
     def read_after(self) -> int:
@@ -166,13 +168,14 @@ class Share(Window[Message]):
         due, record = time.monotonic() + self.clock + retry.delay.total_seconds(), record_of(entry.content, self.number)
         carried = json.dumps([retry.delivery.group, entry.failures + retry.counts, entry.crashes, due])
         content = pack({}, replace(record, attributes={**record.attributes, RETRY: carried}))
-        period = max(int(due // PERIOD_SECONDS), self.progress.period)
-        self.leaving.append(Note(f"{self.retries_of(period)}.{entry.position}", content))
+        period = max(int(due // PERIOD), self.progress.period)
+        self.leaving.append(Note(f"{self.retries}.{period}.{entry.position}", content))
         self.finish(entry)
 
-    def retries_of(self, period: int) -> str:
-        """Return how the places begin at which the retries of a period wait."""
-        return f"retry.{self.place.partition('.')[2]}.{period}"
+    @property
+    def retries(self) -> str:
+        """How the places of this share's long retries begin."""
+        return f"retry.{self.place.partition('.')[2]}"
 
     def packed(self) -> bytes:
         """Return the progress to store now."""

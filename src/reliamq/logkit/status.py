@@ -2,8 +2,8 @@
 
 from collections.abc import Sequence
 
-from reliamq.logkit.catalog import Declared, declared
-from reliamq.logkit.codec import ALL, name_of, place_of
+from reliamq.logkit.catalog import Declared, declared, progress_of
+from reliamq.logkit.codec import name_of, place_of
 from reliamq.logkit.contract import Log
 from reliamq.logkit.member import members_in
 from reliamq.logkit.share import Progress
@@ -23,11 +23,8 @@ class LogStatus:
 
     async def _of(self, topic: str, group: str, known: Declared) -> GroupStatus:
         log, times, unread = self._log, list[float](), 0
-        stored = {
-            one.place: Progress.read(one) for one in await log.notes(place_of("progress", topic, group, None), ALL)
-        }
-        for share in range(known.shares):
-            progress = stored.get(place_of("progress", topic, group, share), Progress())
+        stored = [Progress.read(note) for note in await progress_of(log, topic, name_of(group), range(known.shares))]
+        for share, progress in enumerate(stored):
             extent = await log.measure(name_of(topic), share, progress.top)
             oldest = await log.measure(name_of(topic), share, progress.finished) if progress.open else extent
             unread, now = unread + extent.count, extent.now
@@ -37,9 +34,9 @@ class LogStatus:
         return GroupStatus(
             topic,
             group,
-            unfinished=unread + away + sum(len(one.open) for one in stored.values()),
+            unfinished=unread + away + sum(len(one.open) for one in stored),
             oldest_seconds=max(0.0, now - min(times)) if times else None,
-            retrying=away + sum(due > now for one in stored.values() for _, _, _, _, due, *_ in one.attempts.values()),
+            retrying=away + sum(due > now for one in stored for _, _, _, _, due, *_ in one.attempts.values()),
             dead_letters=await log.count(place_of("dead", topic, group, None)),
             members=tuple(MemberStatus(name, tuple(one[name]["shares"])) for one in members for name in one),
             # Among the unread records there may be replays and long retries of other groups

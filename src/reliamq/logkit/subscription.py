@@ -3,8 +3,8 @@
 from collections.abc import Collection, Iterable, Sequence
 from datetime import timedelta
 
-from reliamq.logkit.member import Member, logger
-from reliamq.logkit.share import LONG_SECONDS, Share
+from reliamq.logkit.member import SURE, Member, logger
+from reliamq.logkit.share import LONG, Share
 from reliamq.parts.shares import ShareSubscription
 from reliamq.parts.window import Entry, Window
 from reliamq.spi import ConfigurationError, Delivery, Message, Retry, Settlement
@@ -13,9 +13,10 @@ from reliamq.spi import ConfigurationError, Delivery, Message, Retry, Settlement
 class LogSubscription(ShareSubscription[Share, Message]):
     """See :class:`reliamq.spi.Subscription`.  While the member may have lost its shares, no handler runs."""
 
-    def __init__(self, member: Member, group: str, lease: timedelta) -> None:
+    def __init__(self, member: Member, group: str, lease: timedelta, timeout: float) -> None:
         super().__init__(member, member.ownership.shares, group, lease, logger)
-        self._member = member
+        # The worker renews three times in this time, and so stops its handlers before others may take the shares
+        self._member, self.lease_seconds = member, min(self.lease_seconds, 3 * (1 - SURE) * timeout)
 
     def message(self, share: Share, entry: Entry[Message]) -> tuple[Message, str]:
         return entry.content, f"{share.number}/{entry.position}"
@@ -32,7 +33,7 @@ class LogSubscription(ShareSubscription[Share, Message]):
     def apply(self, settlement: Settlement, window: Window[Message], entry: Entry[Message]) -> None:
         if isinstance(settlement, Retry) and isinstance(window, Share):
             gives_way = entry.key is None or not settlement.keep_order
-            if gives_way and settlement.delay.total_seconds() > LONG_SECONDS:
+            if gives_way and settlement.delay.total_seconds() > LONG:
                 return window.put_off(entry, settlement)
         return super().apply(settlement, window, entry)
 

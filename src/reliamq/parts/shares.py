@@ -63,7 +63,7 @@ class ShareSubscription(ABC, Generic[S, Content]):
     def __init__(
         self, presence: Presence, shares: dict[int, S], group: str, lease: timedelta, logger: logging.Logger
     ) -> None:
-        self.lease_seconds = lease.total_seconds()
+        self.lease_seconds = self._lease = lease.total_seconds()
         self._presence, self._shares, self._group, self._logger = presence, shares, group, logger
         self._hands = itertools.count(1)
         self._applied: dict[Receipt, S] = {}  # the window knows, and the broker does not yet
@@ -126,7 +126,7 @@ class ShareSubscription(ABC, Generic[S, Content]):
         if shares:
             self._first = (self._first + 1) % len(shares)
         now = time.monotonic()
-        room = Room[Content](limit, max_bytes, now + self.lease_seconds, self._hands)
+        room = Room[Content](limit, max_bytes, now + self._lease, self._hands)
         deliveries: list[Delivery] = []
         for share, window in shares[self._first :] + shares[: self._first]:
             window.take(room, now=now)
@@ -184,7 +184,7 @@ class ShareSubscription(ABC, Generic[S, Content]):
     async def extend(self, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
         """Renew leases.  Return the deliveries that this member still has."""
         # The broker need not be asked, because the member that has a share has its messages, too
-        until = time.monotonic() + self.lease_seconds
+        until = time.monotonic() + self._lease
         kept = []
         for delivery in deliveries:
             if held := self._held(delivery):
