@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Sequence
+from dataclasses import asdict
 from shutil import get_terminal_size
 from textwrap import fill
 from typing import Annotated
@@ -11,13 +12,13 @@ from typing import Annotated
 import typer
 
 from reliamq.app import Reliamq
-from reliamq.audit import audit_database, audit_durability, loses_messages, to_json
+from reliamq.audit import audit_database, audit_durability
 from reliamq.cli.application import load_app
 from reliamq.cli.serving import run_async
 from reliamq.cli.terminal import plain, refuse
 from reliamq.database import open_engine
 from reliamq.settings import load_settings
-from reliamq.spi import ConfigurationError, Finding, Severity
+from reliamq.spi import Finding, Severity
 
 __all__ = ["audit"]
 
@@ -35,17 +36,16 @@ def audit(
     """Say which live settings of broker and database can lose messages.  Create nothing.  Exit code 1 if any can."""
     if target is not None and (broker or database):
         refuse("give either MODULE:APP or --broker and --database, not both")
-    app = load_app(target) if target is not None else _bare(broker, database)
-    database_alone = target is None and app.settings.broker is None and database is not None
-    findings = run_async(lambda: _findings(app, database_alone=database_alone))
+    loaded = None if target is None else load_app(target)
+    findings = run_async(lambda: _findings(loaded, broker, database))
     if as_json:
-        typer.echo(json.dumps(to_json(findings)))
+        typer.echo(json.dumps([{name: str(value) for name, value in asdict(one).items()} for one in findings]))
     elif findings:
         worst_first = sorted(findings, key=lambda one: list(Severity).index(one.severity))
         typer.echo("\n\n".join("\n".join(_paragraph(finding)) for finding in worst_first))
     else:
         typer.echo("nothing found: every value that was read is safe")
-    raise typer.Exit(1 if loses_messages(findings) else 0)
+    raise typer.Exit(1 if any(one.severity is Severity.LOSES for one in findings) else 0)
 
 
 def _paragraph(finding: Finding) -> Iterator[str]:
@@ -55,15 +55,10 @@ def _paragraph(finding: Finding) -> Iterator[str]:
     yield from plain(finding.fix).split("; ")  # not wrapped, so that people can copy a command in it
 
 
-def _bare(broker: str | None, database: str | None) -> Reliamq:
+async def _findings(loaded: Reliamq | None, broker: str | None, database: str | None) -> Sequence[Finding]:
     given = {name: value for name, value in (("broker", broker), ("database", database)) if value is not None}
-    try:
-        return Reliamq(load_settings(**given))
-    except ConfigurationError as error:
-        refuse(str(error))
-
-
-async def _findings(app: Reliamq, *, database_alone: bool) -> Sequence[Finding]:
+    app = loaded or Reliamq(load_settings(**given))
+    database_alone = loaded is None and app.settings.broker is None and database is not None
     findings: list[Finding] = []
     if not database_alone:
         findings += [*audit_durability(app.backend, app.settings.durability), *await app.audit()]

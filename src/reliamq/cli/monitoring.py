@@ -13,7 +13,6 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler
 from typing import Any
 
@@ -25,7 +24,7 @@ from reliamq.spi import ConfigurationError
 from reliamq.telemetry.health import BEAT_SECONDS, Health
 from reliamq.telemetry.pages import Pages, answer, health_pages, metrics_pages
 
-__all__ = ["Monitoring", "watching"]
+__all__ = ["start_monitoring", "watching"]
 
 logger = logging.getLogger("reliamq.cli")
 Address = tuple[str, int]
@@ -33,29 +32,25 @@ LOOPBACK = "127.0.0.1"
 CLOSE_SECONDS = 1.0
 
 
-@dataclass(frozen=True, slots=True)
-class Monitoring:
-    """Holds the options ``--metrics``, ``--health`` and ``--health-file``.  An instance is true if any was given."""
+def start_monitoring(health: Callable[[], Health], metrics: str | None, probes: str | None, file: str | None) -> bool:
+    """Start the threads that serve the pages and write the file.  Exit with 2 if a port or the file is unusable.
 
-    metrics: str | None
-    health: str | None
-    health_file: str | None
-
-    def __bool__(self) -> bool:
-        return (self.metrics, self.health, self.health_file) != (None, None, None)
-
-    def start(self, health: Callable[[], Health]) -> None:
-        """Start the threads that serve the pages and write the file.  Exit with 2 if a port or the file is unusable."""
-        sites: dict[Address, Pages] = {}
-        if self.metrics is not None:
-            sites[_address("--metrics", self.metrics)] = _metrics_pages()
-        if self.health is not None:
-            address = _address("--health", self.health)
-            sites[address] = {**sites.get(address, {}), **health_pages(health)}
-        for address, pages in sites.items():
-            _serve(address, pages)
-        if self.health_file is not None:
-            _keep_writing(self.health_file, health)
+    metrics, probes, file: the options ``--metrics``, ``--health`` and ``--health-file``.  Returns True if any is given.
+    """
+    sites: dict[Address, Pages] = {}
+    if metrics is not None:
+        try:
+            sites[_address("--metrics", metrics)] = metrics_pages()
+        except ConfigurationError as error:
+            refuse(f"--metrics: {error}")
+    if probes is not None:
+        address = _address("--health", probes)
+        sites[address] = {**sites.get(address, {}), **health_pages(health)}
+    for address, pages in sites.items():
+        _serve(address, pages)
+    if file is not None:
+        _keep_writing(file, health)
+    return bool(sites) or file is not None
 
 
 @contextmanager
@@ -75,13 +70,6 @@ def watching(app: Reliamq) -> Iterator[None]:
     finally:
         ended.set()
         thread.join(CLOSE_SECONDS)
-
-
-def _metrics_pages() -> Pages:
-    try:
-        return metrics_pages()
-    except ConfigurationError as error:
-        refuse(f"--metrics: {error}")
 
 
 def _address(option: str, text: str) -> Address:

@@ -27,8 +27,9 @@ from pydantic import RootModel
 
 from reliamq.app import Reliamq
 from reliamq.cli.application import check_topic, load_shared_app
-from reliamq.cli.serving import reporting, run_async
+from reliamq.cli.serving import keep_reporting, run_async
 from reliamq.cli.terminal import REFUSED, plain, refuse, say
+from reliamq.parts.closing import running_beside
 from reliamq.spi import PublishError, Unconfirmed
 from reliamq.topics import Topic, type_name
 from reliamq.topics.topic import new_message_id
@@ -132,7 +133,7 @@ async def _publish(app: Reliamq, run: _Run, lines: BufferedReader, concurrency: 
         finally:
             free.release()
 
-    async with app, reporting(run.report), anyio.create_task_group() as tasks:
+    async with app, running_beside(keep_reporting(run.report)), anyio.create_task_group() as tasks:
         async for number, line in _numbered(lines, run.longest):
             await free.acquire()
             run.line, run.begun = number, run.begun + 1

@@ -14,8 +14,8 @@ from reliamq.app import Reliamq
 from reliamq.cli.application import load_shared_app, log_to_stderr
 from reliamq.cli.arguments import HealthFile, HealthPort, LogFormatOption, LogLevelOption, MetricsPort, Target
 from reliamq.cli.failures import what_passes
-from reliamq.cli.monitoring import Monitoring
-from reliamq.cli.serving import reporting, run_async, serve
+from reliamq.cli.monitoring import start_monitoring
+from reliamq.cli.serving import keep_reporting, run_async, serve
 from reliamq.parts.closing import running_beside
 from reliamq.settings import masked
 from reliamq.spi import OutboxClaims, OutboxRow, Rejection
@@ -40,12 +40,11 @@ def relay(
     """
     app = load_shared_app(target)
     log_to_stderr(target, log_level, log_format)
-    monitoring = Monitoring(metrics, health, health_file)
-    monitoring.start(partial(_health, app))
+    is_monitored = start_monitoring(partial(_health, app), metrics, health, health_file)
 
     async def serve_and_watch() -> None:
         # Broker and outbox are watched also while the relay cannot start
-        async with running_beside(app.watch()) if monitoring else nullcontext():
+        async with running_beside(app.watch()) if is_monitored else nullcontext():
             await serve(app, partial(_relay, app), what_passes)
 
     run_async(serve_and_watch)
@@ -61,7 +60,7 @@ async def _relay(app: Reliamq, stop: anyio.Event) -> None:
         counted = _Counted(store)
         logger.info("relaying from %s to %s", masked(app.settings.database or ""), masked(app.backend.url))
         try:
-            async with reporting(counted.report):
+            async with running_beside(keep_reporting(counted.report)):
                 await app.run_relay(stop, store=counted)
         finally:
             counted.report()

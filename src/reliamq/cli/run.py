@@ -29,16 +29,15 @@ def run(
     The first SIGTERM or Ctrl-C lets only running handlers finish, the second cancels them, the third kills the workers.
     """
     from reliamq.cli.application import load_shared_app, log_to_stderr  # here, because --help needs none of it
-    from reliamq.cli.monitoring import Monitoring, watching
+    from reliamq.cli.monitoring import start_monitoring, watching
     from reliamq.cli.reports import Board
     from reliamq.cli.supervisor import Supervisor, worker_command
 
     app = load_shared_app(target)  # so that its faults are told here, once, and not by every worker
     log_to_stderr(target, log_level, log_format)
     command = worker_command(target, log_level, log_format, counts=metrics is not None)
-    monitoring, board = Monitoring(metrics, health, health_file), Board(app.health)
-    if not monitoring:
+    board = Board(app.health)
+    if not start_monitoring(board.health, metrics, health, health_file):
         raise typer.Exit(Supervisor(command, workers).run())
-    monitoring.start(board.health)
     with watching(app):
         raise typer.Exit(Supervisor(command, workers, board).run())

@@ -13,8 +13,8 @@ import os
 import signal
 import time
 import traceback
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
 from typing import TypeVar
 
 import anyio
@@ -24,7 +24,7 @@ from reliamq.app import Reliamq
 from reliamq.cli.terminal import REFUSED, TRACEBACK, refuse
 from reliamq.parts.pause import Pause
 
-__all__ = ["PAUSES", "STEADY_SECONDS", "TRY_AGAIN", "reporting", "run_async", "serve"]
+__all__ = ["PAUSES", "STEADY_SECONDS", "TRY_AGAIN", "keep_reporting", "run_async", "serve"]
 
 logger = logging.getLogger("reliamq.cli")
 T = TypeVar("T")
@@ -56,19 +56,11 @@ def run_async(function: Callable[[], Awaitable[T]], *, unavailable: int = REFUSE
         refuse(why, REFUSED if what_passes(error) is None else unavailable)
 
 
-@asynccontextmanager
-async def reporting(report: Callable[[], None]) -> AsyncIterator[None]:
-    """Call ``report`` every ten seconds while the ``with`` block runs."""
-
-    async def report_for_ever() -> None:
-        while True:
-            await anyio.sleep(REPORT_EVERY)
-            report()
-
-    async with anyio.create_task_group() as tasks:
-        tasks.start_soon(report_for_ever)
-        yield
-        tasks.cancel_scope.cancel()
+async def keep_reporting(report: Callable[[], None]) -> None:
+    """Call ``report`` every ten seconds, until cancelled."""
+    while True:
+        await anyio.sleep(REPORT_EVERY)
+        report()
 
 
 async def serve(app: Reliamq, work: Work, passes: Callable[[Exception], str | None] = lambda error: None) -> None:

@@ -28,7 +28,7 @@ __all__ = ["Supervisor", "worker_command"]
 
 logger = logging.getLogger("reliamq.run")
 LOOK_EVERY = 0.1
-ESCALATION = (signal.SIGTERM, signal.SIGINT)
+ESCALATION = (signal.SIGTERM, signal.SIGINT, signal.SIGKILL)
 """The first signal lets handlers finish, the second cancels them.  After the third the supervisor kills the workers."""
 
 
@@ -141,10 +141,7 @@ class Supervisor:
     def _tell(self, place: _Place) -> None:
         """If a worker has not been sent all signals that the supervisor got, send it the next one."""
         if place.told < self._signals and place.process is not None and place.process.poll() is None:
-            if place.told < len(ESCALATION):
-                place.process.send_signal(ESCALATION[place.told])
-            else:
-                place.process.kill()
+            place.process.send_signal(ESCALATION[min(place.told, len(ESCALATION) - 1)])
             place.told += 1
 
 
