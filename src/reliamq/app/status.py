@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from datetime import timedelta
 
@@ -91,7 +91,6 @@ async def asking_all(
         there = set(wanted) if groups is None else {(one.topic, one.group) for one in groups}
         return Status(groups, [one for one in wanted if one not in there], ask_outbox and await ask_outbox())
 
-    async with AsyncExitStack() as stack:
-        ask_broker = await stack.enter_async_context(asking_broker(backend, specs))
-        ask_outbox = None if database is None else await stack.enter_async_context(asking_outbox(database))
+    outbox = nullcontext() if database is None else asking_outbox(database)
+    async with asking_broker(backend, specs) as ask_broker, outbox as ask_outbox:
         yield ask

@@ -155,11 +155,8 @@ async def _send_late(topic: Topic[Order], unsent: list[tuple[str, Order]]) -> No
 
 
 async def _relay(app: Reliamq, plan: Plan, ledger: Ledger, stop: anyio.Event) -> None:
-    if plan.broken is not Rule.FORGET_CONFIRM:
-        await app.run_relay(stop)
-        return
     async with app.outbox_store() as store:
-        await app.run_relay(stop, store=ForgetfulOutbox(store, ledger))
+        await app.run_relay(stop, store=ForgetfulOutbox(store, ledger) if plan.broken is Rule.FORGET_CONFIRM else store)
 
 
 async def _work(app: Reliamq, topic: Topic[Order], index: int, plan: Plan, stop: anyio.Event) -> None:

@@ -90,14 +90,11 @@ def _fields(model: type[BaseModel], path: tuple[str, ...]) -> Sequence[str]:
 
 def _place(path: tuple[str, ...], origins: Origins) -> str:
     """Return a setting's name and the first of ``origins`` that has it.  path: such as ``("worker", "lease")``."""
+    dotted = f"'{'.'.join(path)}'"
     for where, values in origins():
         if _has(values, path):
-            return (
-                f"{variable(*path)} in {where}"
-                if where in (ENVIRONMENT, ENV_FILE)
-                else f"'{'.'.join(path)}' in {where}"
-            )
-    return f"'{'.'.join(path)}'"
+            return f"{variable(*path) if where in (ENVIRONMENT, ENV_FILE) else dotted} in {where}"
+    return dotted
 
 
 def _has(values: Any, path: tuple[str, ...]) -> bool:

@@ -17,6 +17,8 @@ __all__ = ["find_metrics", "find_spans", "quiet", "spans", "with_trace"]
 
 logger = logging.getLogger("reliamq")
 OLDEST = (1, 30)
+OUTBOX = "reliamq"
+"""The span of adding a message to the outbox names this messaging system, because only the relay knows the broker."""
 spans: Spans | None = None
 """Holds the result of :func:`find_spans`, for code that runs for each message and cannot afford the call."""
 
@@ -39,8 +41,9 @@ def quiet() -> AbstractContextManager[None]:
 
 def with_trace(message: Message, most_bytes: int) -> Message:
     """Return a new outbox message with the current trace added, if the message then still fits in ``most_bytes``."""
-    if (found := find_spans()) is not None:
-        found.create(message, most_bytes)
+    found = find_spans()
+    if found is not None and (span := found.begin("create", message, OUTBOX, most_bytes)) is not None:
+        span.end()
     return message
 
 

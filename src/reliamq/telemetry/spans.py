@@ -40,8 +40,6 @@ __all__ = ["Spans", "Traced"]
 
 Traced = tuple[Span | None, Token[Context]]
 """Holds the span of an attempt (None if known to be unsampled) and the token that restores the previous context."""
-OUTBOX = "reliamq"
-"""The span of adding a message to the outbox names this messaging system, because only the relay knows the broker."""
 NOTHING, PRODUCER = Context(), SpanKind.PRODUCER
 (SPAN,) = set_span_in_context(INVALID_SPAN, NOTHING)  # this is the key under which a context stores its span
 TRACEPARENT_SIZE = len(TRACEPARENT) + 55
@@ -80,11 +78,6 @@ class Spans:
             context.detach(token)
 
     # --- where a message begins ------------------------------------------------------------------------------------
-
-    def create(self, message: Message, most_bytes: int) -> None:
-        """Put the current trace into a message for the outbox, as :meth:`begin` does."""
-        if (span := self.begin("create", message, OUTBOX, most_bytes)) is not None:
-            span.end()
 
     def begin(self, operation: str, message: Message, system: str, most_bytes: int) -> Span | None:
         """Start a span in the current trace, and put its context into the message.  Return the span if it needs ending.

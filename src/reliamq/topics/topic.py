@@ -98,9 +98,7 @@ class Topic(Generic[M]):
         listed = isinstance(groups, Sequence | set | frozenset) and not isinstance(groups, str | bytes)
         need(listed, what, f"a list of names, such as [{groups!r}]" if isinstance(groups, str) else "a list", groups)
         found = tuple(group if isinstance(group, GroupSpec) else self._group(group) for group in groups)
-        names = [group.name for group in found]
-        twice = sorted({name for name in names if names.count(name) > 1})
-        need(not twice, what, "named once each", groups)
+        need(len({group.name for group in found}) == len(found), what, "named once each", groups)
         return found
 
     def _group(self, name: Any) -> GroupSpec:
