@@ -91,14 +91,11 @@ async def insert_async(
         raise ConfigurationError("outbox.insert_async does not know aiosqlite; use outbox.add with an AsyncSession")
     need_transaction(connection)
     message = with_trace(topic.message(model, id=id, headers=headers), topic.max_message_bytes)
-    for text, parameters, locks in _statements(message, dialect):
-        if "asyncpg" in drivers:
-            rows = await connection.fetch(text, *parameters)
-        else:
-            cursor = await connection.execute(text, parameters)
-            rows = await cursor.fetchall() if locks else []
-        if locks:
-            check_locked(len(rows))
+    ((text, parameters, _),) = _statements(message, dialect)  # on PostgreSQL the INSERT itself locks the key
+    if "asyncpg" in drivers:
+        await connection.fetch(text, *parameters)
+    else:
+        await connection.execute(text, parameters)
     return message.id
 
 

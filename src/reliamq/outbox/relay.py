@@ -131,38 +131,33 @@ class Relay:
             logger.warning("the relay stops without an answer within %g s; what it has in hand is sent again", patience)
 
     async def _lead(self, stop: anyio.Event, bell: Bell) -> None:
-        pause = Pause(first=FIRST_PAUSE_SECONDS, ceiling=LONGEST_PAUSE_SECONDS)
         while not stop.is_set():
-            await self._clean()
-            relayed = await self._turn(self.name)
-            if relayed is None:
-                await _sleep(pause.longer(), stop)
-                continue
-            pause.reset()
-            if not relayed:
-                await self._idle(stop, bell)
-
-    async def _idle(self, stop: anyio.Event, bell: Bell) -> None:
-        rest = self._resting.seconds()
-        if rest:
-            await _sleep(rest, stop)
-        else:
-            await _sleep(self._poll, stop, bell)
+            await self._send_all(self.name, stop, cleans=True)
+            if rest := self._resting.seconds():
+                await _sleep(rest, stop)
+            else:
+                await _sleep(self._poll, stop, bell)
 
     async def _help(self, stop: anyio.Event) -> None:
         """Act as a second relay while many rows wait, so that one relay can claim rows while the other one sends."""
         while not stop.is_set():
             self._backlog.clear()
             await _sleep(None, stop, self._backlog)
-            pause = Pause(first=FIRST_PAUSE_SECONDS, ceiling=LONGEST_PAUSE_SECONDS)
-            while not stop.is_set():
-                relayed = await self._turn(f"{self.name}/2")
-                if relayed == 0:
-                    break
-                if relayed is None:  # its buckets are leased, and no other relay can send their rows before that ends
-                    await _sleep(pause.longer(), stop)
-                else:
-                    pause.reset()
+            await self._send_all(f"{self.name}/2", stop, cleans=False)
+
+    async def _send_all(self, owner: str, stop: anyio.Event, *, cleans: bool) -> None:
+        """Send rows as ``owner`` until a claim finds none.  cleans: whether to remove old sent rows in between."""
+        pause = Pause(first=FIRST_PAUSE_SECONDS, ceiling=LONGEST_PAUSE_SECONDS)
+        while not stop.is_set():
+            if cleans:
+                await self._clean()
+            relayed = await self._turn(owner)
+            if relayed == 0:
+                return
+            if relayed is None:  # its buckets are leased, and no other relay can send their rows before that ends
+                await _sleep(pause.longer(), stop)
+            else:
+                pause.reset()
 
     async def _turn(self, owner: str) -> int | None:
         """Claim rows as ``owner``, send them, and return how many were claimed; None if database or broker was away."""

@@ -10,19 +10,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from sqlalchemy import (
-    ColumnElement,
-    Delete,
-    Executable,
-    Insert,
-    Select,
-    delete,
-    exists,
-    func,
-    insert,
-    select,
-    update,
-)
+from sqlalchemy import ColumnElement, Executable, Insert, Select, delete, exists, func, insert, select, update
 from sqlalchemy.dialects import postgresql, sqlite
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
@@ -119,7 +107,8 @@ class SentRows:
     async def clean(self, limit: int) -> int:
         """See :meth:`reliamq.spi.OutboxClaims.clean`."""
         await self.check()
-        over = select(sent.position).where(sent.sent_at <= now_seconds() - self._keep).order_by(sent.sent_at)
+        is_old = sent.sent_at <= now_seconds() - self._keep
+        over = select(sent.position).where(is_old).order_by(sent.sent_at)
         async with self._reading.connect() as connection:
             positions = (await connection.scalars(over.limit(limit))).all()
         if not positions:  # then there is no need for a write lock
@@ -127,7 +116,7 @@ class SentRows:
         async with self._engine.begin() as connection:
             await end_if_it_stands_still(connection)
             # The age is compared again, because a row may have been sent again meanwhile
-            removals = [_removal(chosen, self._keep) for chosen in these(connection, sent, positions)]
+            removals = [Removal(sent).where(chosen, is_old) for chosen in these(connection, sent, positions)]
             removed = [await connection.execute(removal) for removal in removals]
         return sum(one.rowcount for one in removed)
 
@@ -199,10 +188,6 @@ def _date(seconds: float) -> datetime:
 
 def _date_or_none(seconds: float | None) -> datetime | None:
     return None if seconds is None else _date(seconds)
-
-
-def _removal(chosen: ColumnElement[bool], keep: float) -> Delete:
-    return Removal(sent).where(chosen, sent.sent_at <= now_seconds() - keep)
 
 
 def _insert_new(

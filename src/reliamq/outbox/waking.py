@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -33,8 +32,7 @@ class Bell:
         self._rung.clear()  # not if this is cancelled, so that a ring is not lost, but ends the next wait
 
 
-_bells: set[Bell] = set()
-_lock = threading.Lock()
+_bells: set[Bell] = set()  # needs no lock, because adding, discarding and copying are atomic
 if hasattr(os, "register_at_fork"):  # a forked child has none of its parent's relays
     os.register_at_fork(after_in_child=_bells.clear)
 
@@ -43,13 +41,11 @@ if hasattr(os, "register_at_fork"):  # a forked child has none of its parent's r
 def ringing() -> Iterator[Bell]:
     """Give the ``with`` block a bell.  Until the block ends, each call of :func:`wake_relays` rings it."""
     bell = Bell()
-    with _lock:
-        _bells.add(bell)
+    _bells.add(bell)
     try:
         yield bell
     finally:
-        with _lock:
-            _bells.discard(bell)
+        _bells.discard(bell)
 
 
 def wake_relays() -> None:
@@ -59,7 +55,5 @@ def wake_relays() -> None:
     yourself; otherwise a relay finds the messages when it next looks.  A relay that pauses because the broker or the
     database failed looks only after its pause.
     """
-    with _lock:
-        bells = list(_bells)
-    for bell in bells:
+    for bell in _bells.copy():
         bell.ring()
