@@ -9,6 +9,7 @@ import heapq
 import itertools
 import time
 from collections.abc import Callable
+from dataclasses import dataclass
 from datetime import timedelta
 
 from reliamq.spi import LeaseGrant, LeaseState, ProcessedId
@@ -16,15 +17,13 @@ from reliamq.spi import LeaseGrant, LeaseState, ProcessedId
 __all__ = ["MemoryLeaseStore"]
 
 
+@dataclass(slots=True)
 class _Entry:
-    __slots__ = ("done", "expires_at", "result", "token", "until")
-
-    def __init__(self) -> None:
-        self.token = 0
-        self.until = 0.0
-        self.done = False
-        self.result: bytes | None = None
-        self.expires_at = 0.0
+    token: int = 0
+    until: float = 0.0
+    done: bool = False
+    result: bytes | None = None
+    expires_at: float = 0.0
 
 
 class MemoryLeaseStore:

@@ -11,7 +11,7 @@ from typing import Any
 
 from sqlalchemy import insert, select, update
 from sqlalchemy.exc import IntegrityError
-from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
+from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import now_seconds
 from reliamq.idempotency.cleaning import Marks
@@ -38,32 +38,24 @@ class SqlLeaseStore:
         return await retry_on_conflict(lambda: self._acquire(identity, lease.total_seconds()))
 
     async def _acquire(self, identity: ProcessedId, seconds: float) -> LeaseGrant | LeaseState:
+        key, running = key_of(identity), self._running(seconds)
+        query = select(table.c.token, table.c.done, table.c.result, (table.c.until - now_seconds()).label("left"))
         try:
             async with self._engine.begin() as connection:
-                query = select(
-                    table.c.token, table.c.done, table.c.result, (table.c.until - now_seconds()).label("left")
-                ).filter_by(**key_of(identity))
-                row = (await connection.execute(query.with_for_update())).one_or_none()
+                row = (await connection.execute(query.filter_by(**key).with_for_update())).one_or_none()
                 if row is None:
-                    return await self._start(connection, identity, seconds)
-                if row.done:
+                    token = next_token()
+                    await connection.execute(insert(table).values(**key, token=token, done=False, **running))
+                elif row.done:
                     return LeaseState(done=True, result=row.result)
-                if row.left > 0:
+                elif row.left > 0:
                     return LeaseState(done=False, busy_seconds=float(row.left))
-                token = next_token(row.token)
-                await connection.execute(
-                    update(table).filter_by(**key_of(identity)).values(token=token, **self._running(seconds))
-                )
+                else:
+                    token = next_token(row.token)
+                    await connection.execute(update(table).filter_by(**key).values(token=token, **running))
                 return LeaseGrant(identity, token, seconds)
         except IntegrityError:  # another worker has just inserted the row and has the lease
             return LeaseState(done=False, busy_seconds=seconds)
-
-    async def _start(self, connection: AsyncConnection, identity: ProcessedId, seconds: float) -> LeaseGrant:
-        token = next_token()
-        await connection.execute(
-            insert(table).values(**key_of(identity), token=token, done=False, **self._running(seconds))
-        )
-        return LeaseGrant(identity, token, seconds)
 
     async def extend(self, grant: LeaseGrant, *, lease: timedelta) -> bool:
         """See :meth:`reliamq.spi.IdempotencyStore.extend`."""

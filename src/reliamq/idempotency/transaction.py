@@ -17,20 +17,7 @@ from typing import Any, TypeAlias
 
 import anyio
 import anyio.to_thread
-from sqlalchemy import (
-    Connection,
-    Double,
-    Engine,
-    Integer,
-    Select,
-    String,
-    bindparam,
-    event,
-    func,
-    insert,
-    select,
-    text,
-)
+from sqlalchemy import Connection, Double, Engine, Integer, String, bindparam, event, func, insert, select, text
 from sqlalchemy.exc import DBAPIError, IntegrityError, TimeoutError as PoolTimeout
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
@@ -213,7 +200,7 @@ class _CommitFence:
     """Keeps a handler from ending its transaction, which reliamq commits together with the processed id."""
 
     def __init__(self, session: Session, identity: ProcessedId) -> None:
-        self._session, self._transaction, self._identity = session, session.get_transaction(), identity
+        self._transaction, self._identity = session.get_transaction(), identity
         self._lifted = False
         connection = session.connection()
         event.listen(session, "before_commit", self._check_session)
@@ -274,16 +261,11 @@ def _commit(session: Session, fence: _CommitFence, mark: Mark) -> None:
         raise error
 
 
-def _there(identity: ProcessedId) -> Select[tuple[str]]:
-    """Return a query that finds a row if the message is marked as processed."""
-    return select(processed.c.message_id).filter_by(**key_of(identity))
-
-
 def _is_open(connection: Connection, identity: ProcessedId) -> bool:
     """Return whether the connection is still in the transaction that inserted the message's processed id."""
     # After a deadlock MySQL ends it, and the next statement begins another, in which the processed id is missing
     if connection.dialect.name in MYSQL:
-        return connection.scalar(_there(identity)) is not None
+        return connection.scalar(select(processed.c.message_id).filter_by(**key_of(identity))) is not None
     driver: Any = connection.connection.driver_connection
     if connection.dialect.name == "sqlite":  # it ends a transaction by itself after some errors
         return bool(driver.in_transaction)
