@@ -12,14 +12,7 @@ from reliamq.spi import NOBODY_RECEIVES, Confirmation, Message, Outcome, Rejecti
 from reliamq_embedded.database import Database
 from reliamq_embedded.errors import StoreFailure
 from reliamq_embedded.opening import publishing_limit
-from reliamq_embedded.rows import (
-    BEHIND,
-    LARGEST_MESSAGE,
-    LEASED,
-    columns_of,
-    insert_messages,
-    number_in_topic,
-)
+from reliamq_embedded.rows import BEHIND, LARGEST_MESSAGE, LEASED, columns_of, insert_messages, number_in_topic
 
 __all__ = ["EmbeddedPublisher"]
 

@@ -7,18 +7,7 @@ from __future__ import annotations
 
 import time
 
-from sqlalchemy import (
-    BigInteger,
-    Boolean,
-    Column,
-    Connection,
-    Double,
-    Engine,
-    Index,
-    MetaData,
-    String,
-    Table,
-)
+from sqlalchemy import BigInteger, Boolean, Column, Connection, Double, Engine, Index, MetaData, String, Table
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import BY_BYTES, LARGE_BINARY, create_alone, create_missing_tables, lasting_faults
