@@ -233,6 +233,4 @@ def _take_from_log(
 
 def _fetch(connection: sqlite3.Connection, group: int, positions: Sequence[int]) -> list[list[Any]]:
     (found,) = connection.execute(FETCH, {"group": group, "positions": json.dumps(positions)}).fetchone()
-    rows: list[list[Any]] = json.loads(found)
-    rows.sort(key=itemgetter(0))
-    return rows
+    return sorted(json.loads(found), key=itemgetter(0))

@@ -7,22 +7,20 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationError
+from pydantic import Field
 
-from reliamq.parts.connecting import described
+from reliamq.parts.settings import CheckedSettings
 from reliamq.spi import ConfigurationError
 
 __all__ = ["EmbeddedSettings", "Location", "locate"]
 
 
-class EmbeddedSettings(BaseModel):
+class EmbeddedSettings(CheckedSettings):
     """Settings of the embedded broker, from its section of the configuration or the URL's query.
 
     max_bytes: a new message that would make the file larger than this is rejected.  None: only the disk is a limit.
     patience_seconds: how long an operation waits while another process has the file locked, before it fails.
     """
-
-    model_config = ConfigDict(extra="forbid", frozen=True)
 
     max_bytes: int | None = Field(default=None, ge=1_000_000)
     patience_seconds: float = Field(default=30.0, gt=0, le=3600)
@@ -55,11 +53,8 @@ def locate(url: str, settings: Mapping[str, object]) -> Location:
     """
     parts = urlsplit(url)
     plain = url.partition("?")[0]
-    try:
-        checked = EmbeddedSettings.model_validate({**settings, **dict(parse_qsl(parts.query, keep_blank_values=True))})
-    except ValidationError as error:
-        faults = described(error.errors(include_input=False, include_url=False))
-        raise ConfigurationError(f"{plain}: embedded broker settings: {faults}") from error
+    values = {**settings, **dict(parse_qsl(parts.query, keep_blank_values=True))}
+    checked = EmbeddedSettings.checked("the embedded broker", plain, values)
     if parts.scheme == "memory":
         if parts.path not in ("", "/"):
             raise ConfigurationError(f"{plain}: a broker in memory has a name and no path; write memory://name")

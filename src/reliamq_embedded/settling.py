@@ -109,8 +109,10 @@ def settle(
                 place = back if keep_order or delivery.message.key is None else away
                 place.append((position, now + delay.total_seconds(), int(counts), reason))
     touching = waiting or bool(back or away)
-    if touching:
-        _touch(connection, group, back, acked + [row[0] for row in away])
+    if back:
+        connection.execute(TOUCH_FROM, {"group": group, "positions": _json(row[0] for row in back)})
+    if touching and (ended := acked + [row[0] for row in away]):
+        connection.execute(TOUCH, {"group": group, "positions": _json(ended)})
     if acked:
         connection.execute(FINISH, {"group": group, "positions": _json(acked)})
     if back:
@@ -121,13 +123,6 @@ def settle(
     if touching:
         put_in_order(connection, group)
     return owned
-
-
-def _touch(connection: sqlite3.Connection, group: int, back: Sequence[Returned], ended: Sequence[int]) -> None:
-    if back:
-        connection.execute(TOUCH_FROM, {"group": group, "positions": _json(row[0] for row in back)})
-    if ended:
-        connection.execute(TOUCH, {"group": group, "positions": _json(ended)})
 
 
 def _give_way(connection: sqlite3.Connection, group: int, away: Sequence[Returned], now: float) -> None:

@@ -49,23 +49,21 @@ class EmbeddedStorage:
 
     async def audit(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
         """Return a finding for each thing that is unsafe; see :meth:`reliamq.spi.Storage.audit`."""
-        location = self._database.location
+        location, audit = self._database.location, audit_of(topics, self._durability)
 
-        def job(connection: sqlite3.Connection) -> list[Finding]:
-            audit = audit_of(topics, self._durability)
+        def job(connection: sqlite3.Connection) -> None:
             for spec in topics:
                 check_topic(audit, connection, spec)
             if location.path is not None:
                 check_file(audit, connection, location.path)
                 check_file_system(audit, location.path)
-            return audit.findings
 
         if self._database.is_missing:
-            audit = audit_of(topics, self._durability)
             check_missing_file(audit, location, topics)
-            return audit.findings
-        async with self._database.opened():
-            return await self._database.read(job)
+        else:
+            async with self._database.opened():
+                await self._database.read(job)
+        return audit.findings
 
 
 def _create(connection: sqlite3.Connection, spec: TopicSpec) -> None:

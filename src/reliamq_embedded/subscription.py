@@ -108,7 +108,10 @@ class EmbeddedSubscription:
         except (anyio.get_cancelled_exc_class(), BrokerUnavailable):
             # Nobody will see the deliveries that were, perhaps, claimed: release them right after the claim.  Until
             # their lease ended, this member would seem to have them, and get later messages of their keys first (C3).
-            self._release(lambda: number)
+            self._database.write_later(
+                lambda connection: release_owner(connection, self._member.group, self._member.owner, number),
+                wakes=frozenset({self._topic}),
+            )
             raise
         if taken is None:
             raise BrokerUnavailable(self._database.location.url, f"group '{self._group}' is gone from the file")
@@ -126,12 +129,6 @@ class EmbeddedSubscription:
             if taken is not None and not taken[1]:
                 raise  # so that somebody notices the full file
             return taken
-
-    def _release(self, claimed: Callable[[], int]) -> None:
-        self._database.write_later(
-            lambda connection: release_owner(connection, self._member.group, self._member.owner, claimed()),
-            wakes=frozenset({self._topic}),
-        )
 
     def _delivery(self, number: int, row: Sequence[Any]) -> Delivery:
         position, failures, crashes, handed_out, *columns = row
