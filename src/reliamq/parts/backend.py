@@ -1,0 +1,62 @@
+"""A backend that is made of the functions that open its storage, its publishers and its other parts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Generic, TypeVar
+
+from reliamq.parts.settings import NetworkSettings
+from reliamq.spi import ConfigurationError, DeadLetters, Publisher, StatusReader, Storage, Subscription
+
+__all__ = ["NetworkBackend"]
+
+Settings = TypeVar("Settings", bound=NetworkSettings)
+
+
+@dataclass(eq=False, repr=False)
+class NetworkBackend(Generic[Settings]):
+    """A :class:`~reliamq.spi.Backend`, to which a subclass adds ``name`` and ``capabilities``.
+
+    Each function gets ``settings``.  ``open_subscription`` also gets the topic, the group and the lease.
+    """
+
+    settings: Settings
+    open_storage: Callable[[Settings], AbstractAsyncContextManager[Storage]]
+    open_publisher: Callable[[Settings], AbstractAsyncContextManager[Publisher]]
+    open_subscription: Callable[[Settings, str, str, timedelta], AbstractAsyncContextManager[Subscription]]
+    open_dead_letters: Callable[[Settings], AbstractAsyncContextManager[DeadLetters]]
+    open_status: Callable[[Settings], AbstractAsyncContextManager[StatusReader]]
+
+    def __post_init__(self) -> None:
+        self.url = self.settings.url
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} {self.url}>"
+
+    def storage(self) -> AbstractAsyncContextManager[Storage]:
+        """Open the storage, which declares and audits topics; see :meth:`reliamq.spi.Backend.storage`."""
+        return self.open_storage(self.settings)
+
+    def publisher(self) -> AbstractAsyncContextManager[Publisher]:
+        """Open a publisher; see :meth:`reliamq.spi.Backend.publisher`."""
+        return self.open_publisher(self.settings)
+
+    def subscription(self, topic: str, group: str, *, lease: timedelta) -> AbstractAsyncContextManager[Subscription]:
+        """Join a declared group as a new member; see :meth:`reliamq.spi.Backend.subscription`.
+
+        Raises ConfigurationError if the lease is not above zero.
+        """
+        if lease <= timedelta():
+            raise ConfigurationError(f"group '{group}' on '{topic}': a lease of {lease} is over before it began")
+        return self.open_subscription(self.settings, topic, group, lease)
+
+    def dead_letters(self) -> AbstractAsyncContextManager[DeadLetters]:
+        """Open the dead letters of all topics; see :meth:`reliamq.spi.Backend.dead_letters`."""
+        return self.open_dead_letters(self.settings)
+
+    def status(self) -> AbstractAsyncContextManager[StatusReader]:
+        """Open a reader that tells how far groups are behind; see :meth:`reliamq.spi.TellsStatus.status`."""
+        return self.open_status(self.settings)
