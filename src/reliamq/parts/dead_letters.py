@@ -2,13 +2,30 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
+from typing import TypeVar
 
 from reliamq.spi.contracts import DeadLetterRecord
 from reliamq.spi.messages import Message
+from reliamq.spi.outcomes import Outcome, Rejection, RejectionReason
 
-__all__ = ["facts_of", "record_of"]
+__all__ = ["encode_each", "facts_of", "record_of"]
+
+T = TypeVar("T")
+
+
+def encode_each(
+    records: Sequence[DeadLetterRecord], encode: Callable[[DeadLetterRecord], T], why: str
+) -> tuple[dict[int, T], dict[int, Outcome]]:
+    """Return the encoded dead letters, and a rejection wherever ``encode`` raises ValueError, both by index."""
+    encoded, rejected = dict[int, T](), dict[int, Outcome]()
+    for index, record in enumerate(records):
+        try:
+            encoded[index] = encode(record)
+        except ValueError as error:
+            rejected[index] = Rejection(record.message.id, RejectionReason.INVALID, f"{why}: {error}", error)
+    return encoded, rejected
 
 
 def facts_of(record: DeadLetterRecord, *, longest: int) -> dict[str, str]:

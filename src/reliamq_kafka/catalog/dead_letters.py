@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from pydantic import TypeAdapter
 
-from reliamq.parts.dead_letters import facts_of, record_of
-from reliamq.spi import DeadLetterRecord, Outcome, Rejection, RejectionReason
+from reliamq.parts.dead_letters import encode_each, facts_of, record_of
+from reliamq.spi import DeadLetterRecord, Outcome
 from reliamq_kafka.catalog.own_topics import DEAD_LETTERS_TOPIC, LARGEST_RECORD
 from reliamq_kafka.catalog.tables import Row, Table, TableWriter, open_writer
 from reliamq_kafka.settings import KafkaSettings
@@ -60,14 +60,7 @@ class KafkaDeadLetters:
 
     async def add(self, records: Sequence[DeadLetterRecord], *, deadline: float) -> Sequence[Outcome]:
         """Store dead letters; see :meth:`reliamq.spi.DeadLetters.add`."""
-        rows: dict[int, Row] = {}
-        outcomes: dict[int, Outcome] = {}
-        for index, record in enumerate(records):
-            try:
-                rows[index] = _row(record)
-            except UnicodeEncodeError as error:
-                detail = f"a text of it cannot be stored: {error}"
-                outcomes[index] = Rejection(record.message.id, RejectionReason.INVALID, detail, error)
+        rows, outcomes = encode_each(records, _row, "a text of it cannot be stored")
         names = [records[index].message.id for index in rows]
         stored = await self._writer.write(list(rows.values()), names=names, deadline=deadline)
         outcomes |= dict(zip(rows, stored, strict=True))

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from aiormq.connection import Connection
 
-from reliamq.parts.dead_letters import facts_of, record_of
+from reliamq.parts.dead_letters import encode_each, facts_of, record_of
 from reliamq.spi import Confirmation, DeadLetterRecord, InDoubt, Outcome, Rejection, RejectionReason, rfc3339
 from reliamq_rabbitmq.catalog.names import DEAD_LETTERS
 from reliamq_rabbitmq.catalog.topology import open_topology
@@ -61,14 +61,8 @@ class RabbitmqDeadLetters:
     async def add(self, records: Sequence[DeadLetterRecord], *, deadline: float) -> Sequence[Outcome]:
         """Store dead letters; see :meth:`reliamq.spi.DeadLetters.add`."""
         channel = await self._link.get(deadline)
-        outcomes: dict[int, Outcome] = {}
-        outgoing: dict[int, Outgoing] = {}
-        for index, record in enumerate(records):
-            try:
-                outgoing[index] = _outgoing(record, channel.header_room)
-            except ValueError as error:
-                detail = f"a text of it cannot be stored: {error}"
-                outcomes[index] = Rejection(record.message.id, RejectionReason.INVALID, detail, error)
+        room = channel.header_room
+        outgoing, outcomes = encode_each(records, lambda one: _outgoing(one, room), "a text of it cannot be stored")
         fates = await channel.publish(list(outgoing.values()), deadline=deadline)
         if Fate.RETURNED in fates:
             logger.error("%s was deleted, with what was in it, and is declared again", DEAD_LETTERS)

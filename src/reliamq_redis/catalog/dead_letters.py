@@ -15,18 +15,8 @@ from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from reliamq.parts.dead_letters import facts_of, record_of
-from reliamq.spi import (
-    BrokerUnavailable,
-    Confirmation,
-    DeadLetterRecord,
-    Durability,
-    InDoubt,
-    Message,
-    Outcome,
-    Rejection,
-    RejectionReason,
-)
+from reliamq.parts.dead_letters import encode_each, facts_of, record_of
+from reliamq.spi import BrokerUnavailable, Confirmation, DeadLetterRecord, Durability, InDoubt, Message, Outcome
 from reliamq_redis.catalog.names import DEAD
 from reliamq_redis.catalog.topics import KnownTopics
 from reliamq_redis.scripts import script
@@ -71,14 +61,7 @@ class RedisDeadLetters:
 
     async def add(self, records: Sequence[DeadLetterRecord], *, deadline: float) -> Sequence[Outcome]:
         """Store dead letters; see :meth:`reliamq.spi.DeadLetters.add`."""
-        outcomes: dict[int, Outcome] = {}
-        calls: dict[int, tuple[Sequence[str], Sequence[Any]]] = {}
-        for index, record in enumerate(records):
-            try:
-                calls[index] = _name_of(record).keys, _arguments(record)
-            except ValueError as error:
-                detail = f"Redis cannot hold the dead letter: {error}"
-                outcomes[index] = Rejection(record.message.id, RejectionReason.INVALID, detail, error)
+        calls, outcomes = encode_each(records, _call, "Redis cannot hold the dead letter")
         if calls:
             outcomes |= await self._add({index: records[index].message for index in calls}, calls, deadline)
         return [outcomes[index] for index in range(len(records))]
@@ -177,13 +160,14 @@ def _microseconds(moment: datetime) -> int:
     return (moment - EPOCH) // timedelta(microseconds=1)
 
 
-def _arguments(record: DeadLetterRecord) -> Sequence[Any]:
-    """Return the arguments of the script that stores a dead letter.  Raises ValueError if Redis cannot hold it."""
+def _call(record: DeadLetterRecord) -> tuple[Sequence[str], Sequence[Any]]:
+    """Return the keys and arguments of the script that stores a dead letter.  ValueError: Redis cannot hold it."""
     fields = fields_of(record.message, facts_of(record, longest=LONGEST_TEXT))
     if len(fields) > MOST_FIELDS:
         raise ValueError(f"it has {len(fields) // 2} fields, and there is room for {MOST_FIELDS // 2}")
     encoded = [part.encode() if isinstance(part, str) else part for part in fields]
-    return str(_name_of(record)), _microseconds(record.died_at), *encoded
+    name = _name_of(record)
+    return name.keys, (str(name), _microseconds(record.died_at), *encoded)
 
 
 @asynccontextmanager
