@@ -3,24 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import AbstractAsyncContextManager
-from datetime import timedelta
+from functools import partial
 
-from reliamq.spi import (
-    Capabilities,
-    ConfigurationError,
-    DeadLetters,
-    Durability,
-    Publisher,
-    StatusReader,
-    Storage,
-    Subscription,
-)
+from reliamq.parts.backend import NetworkBackend
+from reliamq.spi import Capabilities, Durability
 from reliamq_kafka.catalog.dead_letters import open_dead_letters
 from reliamq_kafka.consuming.subscription import open_subscription
 from reliamq_kafka.delays.delays import SharedDelays
 from reliamq_kafka.publisher import open_publisher
-from reliamq_kafka.settings import read_settings
+from reliamq_kafka.settings import KafkaSettings, read_settings
 from reliamq_kafka.status import open_status
 from reliamq_kafka.storage.storage import open_storage
 
@@ -29,38 +20,13 @@ __all__ = ["CAPABILITIES", "KafkaBackend"]
 CAPABILITIES = Capabilities(durability=Durability.REPLICATED, networked=True)
 
 
-class KafkaBackend:
+class KafkaBackend(NetworkBackend[KafkaSettings]):
     """Opens publishers, subscriptions and so on for one Kafka cluster; see :class:`~reliamq.spi.Backend`."""
 
     name = "kafka"
     capabilities = CAPABILITIES
 
     def __init__(self, url: str, settings: Mapping[str, object] | None = None) -> None:
-        self._settings = read_settings(url, settings or {})
-        self.url = self._settings.url
-        self._delays = SharedDelays(self._settings)
-
-    def __repr__(self) -> str:
-        return f"<KafkaBackend {self.url}>"
-
-    def storage(self) -> AbstractAsyncContextManager[Storage]:
-        """Open the storage, which declares and audits topics; see :meth:`reliamq.spi.Backend.storage`."""
-        return open_storage(self._settings)
-
-    def publisher(self) -> AbstractAsyncContextManager[Publisher]:
-        """Open a publisher; see :meth:`reliamq.spi.Backend.publisher`."""
-        return open_publisher(self._settings)
-
-    def subscription(self, topic: str, group: str, *, lease: timedelta) -> AbstractAsyncContextManager[Subscription]:
-        """Join a declared group as a new member; see :meth:`reliamq.spi.Backend.subscription`."""
-        if lease <= timedelta():
-            raise ConfigurationError(f"group '{group}' on '{topic}': a lease of {lease} is over before it began")
-        return open_subscription(self._settings, self._delays, topic, group, lease)
-
-    def dead_letters(self) -> AbstractAsyncContextManager[DeadLetters]:
-        """Open the dead letters of all topics; see :meth:`reliamq.spi.Backend.dead_letters`."""
-        return open_dead_letters(self._settings)
-
-    def status(self) -> AbstractAsyncContextManager[StatusReader]:
-        """Open a reader that tells how far groups are behind; see :meth:`reliamq.spi.TellsStatus.status`."""
-        return open_status(self._settings)
+        checked = read_settings(url, settings or {})
+        subscribe = partial(open_subscription, shared=SharedDelays(checked))
+        super().__init__(checked, open_storage, open_publisher, subscribe, open_dead_letters, open_status)

@@ -19,7 +19,6 @@ from aiokafka.errors import KafkaError, TopicAuthorizationFailedError
 
 from reliamq.parts.chains import Chains, held_back, is_behind, too_large
 from reliamq.spi import NOBODY_RECEIVES, Message, Outcome, Rejection, RejectionReason
-from reliamq_kafka.catalog.groups import Groups
 from reliamq_kafka.catalog.permissions import Missing, not_permitted
 from reliamq_kafka.catalog.topics import KnownTopics, TopicFacts
 from reliamq_kafka.settings import KafkaSettings
@@ -160,9 +159,9 @@ class KafkaPublisher:
         if len(self._doubtful) > REMEMBERED:  # most outcomes are known by now, and nobody asked
             self._doubtful = {name: one for name, one in self._doubtful.items() if one.outcome is None}
 
-    async def close(self) -> None:
+    async def aclose(self) -> None:
         """Close the publisher within a limited time.  Messages without an outcome may still be stored."""
-        await self._queues.close()
+        await self._queues.aclose()
 
 
 def _name(message: Message) -> Name:
@@ -180,10 +179,7 @@ async def open_publisher(settings: KafkaSettings) -> AsyncIterator[KafkaPublishe
     async with (
         open_admin(settings) as admin,
         open_producers(settings) as producers,
-        aclosing(KnownTopics(admin, Groups(admin, settings))) as topics,
+        aclosing(KnownTopics(admin, settings)) as topics,
+        aclosing(KafkaPublisher(producers, topics, await topics.preload(), settings)) as publisher,
     ):
-        publisher = KafkaPublisher(producers, topics, await topics.preload(), settings)
-        try:
-            yield publisher
-        finally:
-            await publisher.close()
+        yield publisher

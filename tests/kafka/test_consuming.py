@@ -45,7 +45,7 @@ async def test_what_gives_way_for_long_leaves_its_partition_and_comes_back_with_
     broker: Broker, tmp_path: Path, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """C4 C6"""
-    monkeypatch.setattr("reliamq_kafka.consuming.subscription.LONG", timedelta(seconds=0.5))
+    monkeypatch.setattr("reliamq.parts.shares.LONG", timedelta(seconds=0.5))
     app = make_app(broker, tmp_path, shares=1)
     orders = app.topic(topic, Order, key=lambda order: order.account)
     attempts: list[tuple[int, int]] = []

@@ -217,7 +217,7 @@ async def test_a_closed_queue_sends_nothing_and_says_so() -> None:
     before, after = Sending("1", b"k", b"x", []), Sending("2", b"k", b"x", [])
     queue = queues.to("t", 0, 1_000)
     queue.add([before])
-    await queues.close()
+    await queues.aclose()
 
     queue.add([after])
 

@@ -73,7 +73,7 @@ async def test_what_gives_way_for_long_leaves_its_lane_and_comes_back_with_its_a
     broker: Broker, tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """C4 C6"""
-    monkeypatch.setattr("reliamq_rabbitmq.consuming.subscription.LONG", timedelta(seconds=0.5))
+    monkeypatch.setattr("reliamq.parts.shares.LONG", timedelta(seconds=0.5))
     app, attempts = attempts_app(broker, tmp_path, name, timedelta(seconds=3.5))
     async with app:
         async with working(app):
@@ -91,7 +91,7 @@ async def test_long_waits_do_not_wait_for_one_another(
     settings: RabbitmqSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """C6: a queue whose messages expire at different times would hand on the first one first."""
-    monkeypatch.setattr("reliamq_rabbitmq.consuming.subscription.LONG", timedelta(seconds=0.5))
+    monkeypatch.setattr("reliamq.parts.shares.LONG", timedelta(seconds=0.5))
     topic = await declare(settings, "g")
     waits = (60.0, 5.0, 3.2, 1.4)
     async with open_publisher(settings) as publisher:
@@ -119,7 +119,7 @@ async def test_a_retry_waits_no_longer_because_the_clock_of_who_asked_for_it_was
     settings: RabbitmqSettings, monkeypatch: pytest.MonkeyPatch, keep_order: bool
 ) -> None:
     """C6, also one that waits away from its lane."""
-    monkeypatch.setattr("reliamq_rabbitmq.consuming.subscription.LONG", timedelta(seconds=0.5))
+    monkeypatch.setattr("reliamq.parts.shares.LONG", timedelta(seconds=0.5))
     topic = await declare(settings, "g")
     async with open_publisher(settings) as publisher:
         await publisher.send([message(topic, "one")], deadline=time.monotonic() + 10)
@@ -200,7 +200,7 @@ async def test_late_retries_of_a_group_that_was_deleted_hold_up_no_other_and_bec
     settings: RabbitmqSettings, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """C6 C5: the broker has no more than 32 in hand that it cannot hand on."""
-    monkeypatch.setattr("reliamq_rabbitmq.consuming.subscription.LONG", timedelta(seconds=0.5))
+    monkeypatch.setattr("reliamq.parts.shares.LONG", timedelta(seconds=0.5))
     second, gone = timedelta(seconds=1), f"gone-{time.time_ns()}"
     async with open_link(settings, "test") as link:
         ladder = Ladder(await link.get(time.monotonic() + 10), settings)

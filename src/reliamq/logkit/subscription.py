@@ -1,6 +1,6 @@
 """Receives and settles the messages of one member's shares."""
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Sequence
 from datetime import timedelta
 
 from reliamq.logkit.member import SURE, Member, logger
@@ -20,12 +20,6 @@ class LogSubscription(ShareSubscription[Share, Message]):
 
     def message(self, share: Share, entry: Entry[Message]) -> tuple[Message, str]:
         return entry.content, f"{share.number}/{entry.position}"
-
-    def _open(self) -> Iterable[tuple[Share, Window[Message]]]:
-        return super()._open() if self._member.is_sure else ()
-
-    def may_start(self, delivery: Delivery) -> bool:
-        return self._member.is_sure and super().may_start(delivery)
 
     async def extend(self, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
         return await super().extend(deliveries) if self._member.is_sure else ()

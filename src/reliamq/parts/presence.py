@@ -68,6 +68,11 @@ class Presence(ABC):
     def unavailable(self, what: str, error: BaseException) -> BrokerUnavailable:
         """Make the error that callers get when the broker fails.  what: what failed, for the text."""
 
+    @property
+    def is_sure(self) -> bool:
+        """False while others may have taken all shares of this member.  Then nothing is delivered or started (C3)."""
+        return True
+
     # --- who asks --------------------------------------------------------------------------------------------------
 
     @contextmanager

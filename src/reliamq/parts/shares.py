@@ -12,21 +12,24 @@ import logging
 import time
 from abc import ABC, abstractmethod
 from collections import OrderedDict
-from collections.abc import AsyncIterator, Collection, Coroutine, Iterable, Sequence
+from collections.abc import AsyncIterator, Collection, Coroutine, Hashable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any, Generic, Protocol, TypeVar
 
+from reliamq.parts.attempts import Attempts
 from reliamq.parts.closing import running_beside
 from reliamq.parts.pause import wait_for_event
 from reliamq.parts.presence import Presence
 from reliamq.parts.window import Entry, Room, Window
 from reliamq.spi.messages import Delivery, Message
-from reliamq.spi.outcomes import Ack, Release, Settlement
+from reliamq.spi.outcomes import Ack, Release, Retry, Settlement
 
-__all__ = ["Share", "ShareSubscription", "present", "receipt_of"]
+__all__ = ["PostponingSubscription", "Share", "ShareSubscription", "foreign_message", "present", "receipt_of"]
 
 WATCH_SECONDS = 0.2
+LONG = timedelta(seconds=30)
+"""A message that gives way for longer than this waits outside its share."""
 REMEMBERED = 10_000  # settled receipts, so that settling twice is not reported as too late
 Receipt = tuple[int, int, int]
 """The share, the position in it, and the number of the delivery."""
@@ -116,7 +119,7 @@ class ShareSubscription(ABC, Generic[S, Content]):
 
     def _open(self) -> Iterable[tuple[S, Window[Content]]]:
         """Yield the shares from which messages may be delivered."""
-        for share in self._shares.values():
+        for share in self._shares.values() if self._presence.is_sure else ():
             if not share.retiring and (window := share.window) is not None:
                 yield share, window
 
@@ -167,7 +170,7 @@ class ShareSubscription(ABC, Generic[S, Content]):
         After True, the handler counts as started.
         """
         held = self._held(delivery)
-        if held is None or held[0].retiring:
+        if held is None or held[0].retiring or not self._presence.is_sure:
             return False
         held[2].started = True
         return True
@@ -237,6 +240,40 @@ class ShareSubscription(ABC, Generic[S, Content]):
                     self._logger.warning("group '%s': %d leases ran out; those come again", self._group, len(lost))
                     share.settled.set()
                     self._presence.abandon()
+
+
+class PostponingSubscription(ShareSubscription[S, Content]):
+    """A subscription whose backend stores a message outside its share if it gives way for over 30 seconds (C6)."""
+
+    @abstractmethod
+    async def postpone(self, leaving: Mapping[Hashable, tuple[S, Content, Attempts, timedelta]]) -> Collection[object]:
+        """Store messages that come back after their delays, by receipt.  Return the receipts of those stored."""
+
+    async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Settlement]:
+        """Postpone long retries, and then settle as the base class does.  A postponed message is finished here."""
+        leaving = {}
+        for one in settlements:
+            if not isinstance(one, Retry) or one.keep_order or one.delay <= LONG:
+                continue
+            if held := self._held(one.delivery):
+                share, _, entry = held
+                attempts = Attempts(entry.failures + one.counts, entry.crashes)
+                leaving[one.delivery.receipt] = share, entry.content, attempts, one.delay
+        if not leaving:
+            return await super().settle(settlements)
+        away = await self.postpone(leaving)  # after a crash or a cancellation, a message may come from both places
+        told = [Ack(one.delivery) if one.delivery.receipt in away else one for one in settlements]
+        late = {one.delivery.receipt for one in await super().settle(told)}
+        return [one for one in settlements if one.delivery.receipt in late]
+
+
+def foreign_message(topic: str, place: str, broker: str, body: bytes, headers: Mapping[str, str]) -> Message:
+    """Return the message for something that is no CloudEvent: it keeps its body, and its type is empty (C11).
+
+    place: names the message within its topic, in the same way for all its deliveries.
+    """
+    name, now, unknown = f"{topic}/{place}", datetime.now(UTC), "application/octet-stream"
+    return Message(topic, body, id=name, type="", source=broker, time=now, content_type=unknown, headers=headers)
 
 
 def receipt_of(delivery: Delivery) -> tuple[Any, ...]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
 
 from aiokafka import AIOKafkaConsumer, ConsumerRecord, TopicPartition
@@ -152,9 +152,6 @@ class TableWriter:
 @asynccontextmanager
 async def open_writer(table: Table, settings: KafkaSettings) -> AsyncIterator[TableWriter]:
     """Open a writer for a table, and close it at the end of the block.  Raises BrokerUnavailable, NotPermitted."""
-    async with open_producers(settings) as producers:
-        queues = PartitionQueues(producers, timeless=True)
-        try:
-            yield TableWriter(queues.to(table.name, 0, table.largest), settings)
-        finally:
-            await queues.close()  # rows without an outcome may still be stored after this
+    # Rows without an outcome may still be stored after the end
+    async with open_producers(settings) as producers, aclosing(PartitionQueues(producers, timeless=True)) as queues:
+        yield TableWriter(queues.to(table.name, 0, table.largest), settings)

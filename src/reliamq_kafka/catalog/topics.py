@@ -10,6 +10,7 @@ from math import inf
 
 from reliamq.parts.closing import end_tasks
 from reliamq_kafka.catalog.groups import Groups
+from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import HEARD_SECONDS, Admin
 from reliamq_kafka.wire.consumers import ANSWER_SECONDS
 
@@ -46,8 +47,8 @@ class TopicFacts:
 class KnownTopics:
     """Looks up facts about topics.  Facts older than a minute are still returned while they are looked up again."""
 
-    def __init__(self, admin: Admin, groups: Groups) -> None:
-        self._admin, self._groups = admin, groups
+    def __init__(self, admin: Admin, settings: KafkaSettings) -> None:
+        self._admin, self._groups = admin, Groups(admin, settings)
         self._known: dict[str, tuple[TopicFacts | None, float]] = {}  # with the monotonic time of the question
         self._asking: dict[str, tuple[asyncio.Task[TopicFacts | None], float]] = {}
 

@@ -9,18 +9,18 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Collection, Hashable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Hashable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from datetime import timedelta
 
-import anyio
 from aiokafka.errors import KafkaError
 
 from reliamq.parts.attempts import Attempts
-from reliamq.parts.closing import end_tasks
-from reliamq.parts.shares import ShareSubscription
-from reliamq.parts.window import Entry, Window
-from reliamq.spi import Ack, BrokerUnavailable, Confirmation, Delivery, Message, NotPermitted, Retry, Settlement
+from reliamq.parts.closing import running_beside
+from reliamq.parts.shares import PostponingSubscription, foreign_message, present
+from reliamq.parts.window import Entry
+from reliamq.spi import BrokerUnavailable, Confirmation, Delivery, Message, NotPermitted
 from reliamq_kafka.catalog.own_topics import DEAD_LETTERS_TOPIC, DELAYS_TOPIC
 from reliamq_kafka.catalog.permissions import Missing, lacking_to_use, not_permitted
 from reliamq_kafka.consuming.commits import NoLongerMember
@@ -35,13 +35,11 @@ from reliamq_kafka.wire.records import Record, message_of, readable, time_of
 __all__ = ["KafkaSubscription", "open_subscription"]
 
 logger = logging.getLogger("reliamq.kafka")
-LONG = timedelta(seconds=30)
-"""A message that gives way for longer than this waits outside its partition."""
 POSTPONE_SECONDS = 10.0
 FIRST_PARTITION = 0
 
 
-class KafkaSubscription(ShareSubscription[PartitionWindow, Record]):
+class KafkaSubscription(PostponingSubscription[PartitionWindow, Record]):
     """Receives messages as one member of a Kafka group, and stores how their deliveries ended."""
 
     def __init__(self, membership: Membership, delays: Delays, topic: str, group: str, lease: timedelta) -> None:
@@ -55,7 +53,8 @@ class KafkaSubscription(ShareSubscription[PartitionWindow, Record]):
         try:
             return message_of(self._topic, record.key, record.value, record.headers), place
         except (KeyError, ValueError):  # what cannot be read is delivered as it is (C11)
-            return _foreign_message(self._topic, place, record), place
+            message = foreign_message(self._topic, place, "kafka", record.value or b"", readable(record.headers))
+            return replace(message, key=record.key, time=time_of(record.timestamp)), place
 
     # --- receiving -------------------------------------------------------------------------------------------------
 
@@ -87,13 +86,6 @@ class KafkaSubscription(ShareSubscription[PartitionWindow, Record]):
                 self._membership.fail("the next messages cannot be delivered", error)
             self._membership.changed.set()
 
-    def _open(self) -> Iterable[tuple[PartitionWindow, Window[Record]]]:
-        return super()._open() if self._membership.is_sure else ()
-
-    def may_start(self, delivery: Delivery) -> bool:
-        """Return whether a delivery certainly still belongs to this member, so that its handler may start."""
-        return self._membership.is_sure and super().may_start(delivery)
-
     @property
     def withholds(self) -> bool:
         """Whether new messages are held back until the worker gives some of its messages back."""
@@ -101,16 +93,6 @@ class KafkaSubscription(ShareSubscription[PartitionWindow, Record]):
         return any(window.is_crowded for window in self._membership.windows.values())
 
     # --- settling --------------------------------------------------------------------------------------------------
-
-    async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Settlement]:
-        """Commit how deliveries ended, and return the settlements that came after the lease had ended (C12)."""
-        leaving = {one.delivery.receipt: move for one in settlements if (move := self._postponement(one))}
-        if not leaving:
-            return await super().settle(settlements)
-        away = await self._postpone(leaving)
-        told = [Ack(one.delivery) if one.delivery.receipt in away else one for one in settlements]
-        late = {one.delivery.receipt for one in await super().settle(told)}
-        return [one for one in settlements if one.delivery.receipt in late]
 
     async def write(self, shares: Collection[PartitionWindow]) -> Collection[PartitionWindow]:
         """Commit the progress of these partitions, and return those that this member had lost before."""
@@ -120,25 +102,18 @@ class KafkaSubscription(ShareSubscription[PartitionWindow, Record]):
                 await self._membership.commits.commit()
         return [window for window, version in versions if window.written < version]
 
-    async def _postpone(self, leaving: Mapping[Hashable, Postponement]) -> Collection[object]:
+    async def postpone(
+        self, leaving: Mapping[Hashable, tuple[PartitionWindow, Record, Attempts, timedelta]]
+    ) -> Collection[object]:
         """Store messages that wait long for a retry in a topic of their own.  Return the receipts of those stored."""
-        # So the committed offset can pass them (C6).  After a crash or a cancellation, one may be delivered twice
+        # So the committed offset can pass them (C6)
+        batch = [Postponement(self._topic, self._group, *retry[1:]) for retry in leaving.values()]
         try:
-            outcomes = await self._delays.postpone(list(leaving.values()), deadline=time.monotonic() + POSTPONE_SECONDS)
+            outcomes = await self._delays.postpone(batch, deadline=time.monotonic() + POSTPONE_SECONDS)
         except (BrokerUnavailable, NotPermitted) as error:
             logger.warning("group '%s': long retries wait in their partitions: %s", self._group, error)
             return ()
         return {receipt for receipt, one in zip(leaving, outcomes, strict=True) if isinstance(one, Confirmation)}
-
-    def _postponement(self, settlement: Settlement) -> Postponement | None:
-        if not isinstance(settlement, Retry) or settlement.keep_order or settlement.delay <= LONG:
-            return None
-        held = self._held(settlement.delivery)
-        if held is None:
-            return None
-        _, _, entry = held
-        attempts = Attempts(failures=entry.failures + settlement.counts, crashes=entry.crashes)
-        return Postponement(self._topic, self._group, entry.content, attempts, settlement.delay)
 
 
 async def trim_for_ever(membership: Membership, admin: Admin, settings: KafkaSettings, topic: str) -> None:
@@ -154,20 +129,6 @@ async def trim_for_ever(membership: Membership, admin: Admin, settings: KafkaSet
         else:
             if count := sum(removed.values()):
                 logger.info("topic %s: removed %d finished records", topic, count)
-
-
-def _foreign_message(topic: str, place: str, record: Record) -> Message:
-    return Message(
-        topic=topic,
-        body=record.value or b"",
-        id=f"{topic}/{place}",
-        type="",
-        source="kafka",
-        time=time_of(record.timestamp),
-        key=record.key,
-        content_type="application/octet-stream",
-        headers=readable(record.headers),
-    )
 
 
 async def _check_rights(admin: Admin, settings: KafkaSettings, topic: str, group: str) -> None:
@@ -193,7 +154,7 @@ async def _check_rights(admin: Admin, settings: KafkaSettings, topic: str, group
 
 @asynccontextmanager
 async def open_subscription(
-    settings: KafkaSettings, shared: SharedDelays, topic: str, group: str, lease: timedelta
+    settings: KafkaSettings, topic: str, group: str, lease: timedelta, *, shared: SharedDelays
 ) -> AsyncIterator[KafkaSubscription]:
     """Receive a topic's messages for a group while the block runs.  Raises BrokerUnavailable, NotPermitted.
 
@@ -204,18 +165,8 @@ async def open_subscription(
         await _check_rights(admin, settings, topic, group_id(topic, group))
         membership = Membership(admin, settings, topic, group)
         subscription = KafkaSubscription(membership, delays, topic, group, lease)
-        work = (
-            subscription.watch(),
-            subscription.raise_limits(),
-            trim_for_ever(membership, admin, settings, topic),
-            membership.stay(),  # in the group, while somebody receives
-            membership.commits.run(),
-        )
-        tasks = [asyncio.create_task(each, name=f"{group}@{topic}") for each in work]
-        try:
+        work = subscription.watch(), subscription.raise_limits(), trim_for_ever(membership, admin, settings, topic)
+        name = f"{group}@{topic}"
+        # In this order: the last commit is made while the member leaves
+        async with running_beside(membership.commits.run(), name=name), present(membership, *work, name=name):
             yield subscription
-        finally:
-            membership.stopping = True
-            with anyio.CancelScope(shield=True):
-                for task in tasks:  # in this order: the last commit is made while the member leaves
-                    await end_tasks({task})

@@ -15,13 +15,11 @@ from dataclasses import dataclass
 from datetime import timedelta
 from math import inf
 
-import anyio
 from aiokafka.errors import KafkaError
 
 from reliamq.parts.attempts import Attempts
-from reliamq.parts.closing import end_tasks
+from reliamq.parts.closing import running_beside
 from reliamq.spi import Confirmation, Outcome, Rejection, RejectionReason
-from reliamq_kafka.catalog.groups import Groups
 from reliamq_kafka.catalog.own_topics import DELAYS_TOPIC, create_delays
 from reliamq_kafka.catalog.topics import KnownTopics
 from reliamq_kafka.delays.delayed import first_wait, original
@@ -86,8 +84,7 @@ class Delays:
         async with bounded(self._settings, f"preparing {self._name}", deadline - time.monotonic()), self._preparing:
             if self._admin is None:
                 self._admin = await self._stack.enter_async_context(open_admin(self._settings))
-                topics = KnownTopics(self._admin, Groups(self._admin, self._settings))
-                self._topics = await self._stack.enter_async_context(aclosing(topics))
+                self._topics = await self._stack.enter_async_context(aclosing(KnownTopics(self._admin, self._settings)))
             self._partitions = self._partitions or await create_delays(self._admin, self._settings, self._name)
             return self._partitions
 
@@ -129,16 +126,8 @@ async def open_delays(settings: KafkaSettings, name: str = DELAYS_TOPIC) -> Asyn
     """
     lines = Lines(settings)  # nothing here connects before it is needed
     mover = Mover(settings, lines, name)
-    moving = asyncio.create_task(mover.move_for_ever(), name=f"moving {name}")
-    async with AsyncExitStack() as stack:
-        stack.push_async_callback(_end, moving, lines)
+    async with aclosing(lines), running_beside(mover.move_for_ever(), name=f"moving {name}"), AsyncExitStack() as stack:
         yield Delays(settings, name, mover, lines, stack)
-
-
-async def _end(moving: asyncio.Task[None], lines: Lines) -> None:
-    with anyio.CancelScope(shield=True):
-        await end_tasks({moving})
-        await lines.close()
 
 
 class SharedDelays:

@@ -21,7 +21,6 @@ from aiokafka.errors import KafkaError
 
 from reliamq.parts.pause import wait_for_event
 from reliamq.spi import BrokerUnavailable
-from reliamq_kafka.catalog.groups import Groups
 from reliamq_kafka.catalog.topics import KnownTopics
 from reliamq_kafka.delays.carrier import Carrier, Place
 from reliamq_kafka.delays.shift import goes_on_at, open_shift
@@ -115,7 +114,7 @@ class Mover:
         async with (
             open_admin(self._settings) as admin,
             open_consumer(self._settings) as looker,
-            aclosing(KnownTopics(admin, Groups(admin, self._settings))) as topics,
+            aclosing(KnownTopics(admin, self._settings)) as topics,
         ):
             carrier = Carrier(admin, self._settings, self._lines, topics, self._name, self._stored)
             while True:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from enum import Enum, auto
 
 from aiokafka import errors
-from aiokafka.errors import BrokerResponseError, KafkaError
+from aiokafka.errors import BrokerResponseError
 
 from reliamq.spi import RejectionReason
 
@@ -56,7 +56,6 @@ _FATES: tuple[tuple[type[BaseException], RejectionReason | Fate], ...] = (
     (errors.ProducerClosed, Fate.AGAIN),
     (errors.KafkaTimeoutError, Fate.AGAIN),  # no room in the client's buffer
     (errors.CorruptRecordException, Fate.AGAIN),  # damaged on its way: the broker checked and did not store
-    (KafkaError, Fate.UNKNOWN),
 )
 
 

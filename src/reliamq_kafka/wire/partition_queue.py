@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from reliamq.parts.chains import Place, fail, held_back, is_behind
-from reliamq.parts.closing import CLOSE_SECONDS
+from reliamq.parts.closing import CLOSE_SECONDS, to_its_end
 from reliamq.parts.pause import Pause
 from reliamq.spi import Confirmation, InDoubt, Message, Outcome, Rejection, RejectionReason
 from reliamq_kafka.settings import KafkaSettings
@@ -281,7 +281,7 @@ class PartitionQueues:
             self._queues[topic, partition] = queue
         return queue
 
-    async def close(self) -> None:
+    async def aclose(self) -> None:
         """Stop all queues within a limited time.  Records that are on their way may be stored."""
         tasks = {task for queue in self._queues.values() if (task := queue.cancel()) is not None}
         if tasks:
@@ -320,11 +320,13 @@ class Lines:
             self._queues.to(one.topic, one.partition, one.largest).add([one.sending])
         return await outcomes_of([one.sending for one in batch], deadline)  # if cancelled, any record may be stored
 
-    async def close(self) -> None:
-        """Stop within a limited time.  Records that are on their way may be stored."""
-        await self._queues.close()
-        if self._producers.are_connected:
-            await self._producers.stop()
+    async def aclose(self) -> None:
+        """Stop within a limited time, even in a cancelled task.  Records that are on their way may be stored."""
+        try:
+            await to_its_end(self._queues.aclose())
+        finally:
+            if self._producers.are_connected:
+                await self._producers.stop()
 
 
 def is_judged(outcome: Outcome | None) -> bool:

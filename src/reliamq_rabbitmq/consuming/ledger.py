@@ -44,7 +44,6 @@ class Ledger:
         self._seconds, self._member = seconds, member
         self._journal: Journal | None = None
         self._session = str(uuid.uuid4())
-        self._reading = True
         self._tags: dict[str, tuple[int, float]] = {}  # of each message's newest record, and when it came
         self._latest: dict[str, Attempts] = {}  # the attempts of each message that has a record
         self._old: list[int] = []  # tags of records to remove
@@ -67,7 +66,7 @@ class Ledger:
             logger.error("a ledger holds a record that reliamq did not write, and loses it: %r", error)
             self._old.append(received.tag)
             return
-        if self._reading:
+        if not self.is_open:
             self.restored[name] = self._latest[name] = attempts
         elif self._is_over(name, attempts, is_own=writer == self._session, again=received.redelivered):
             self._old.append(received.tag)
@@ -104,7 +103,7 @@ class Ledger:
     async def open(self, journal: Journal) -> None:
         """Write to the ledger that this member now has the share.  journal: has read the whole ledger."""
         await self._write_open(journal)
-        self._journal, self._reading = journal, False
+        self._journal = journal
 
     @property
     def is_open(self) -> bool:

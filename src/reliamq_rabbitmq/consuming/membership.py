@@ -69,11 +69,6 @@ class Membership(Presence):
         holdings = [Holding.of(number, window.entries()) for number, window in windows.items() if window is not None]
         return holdings, self.ladder is not None and self.ladder.is_declared
 
-    def _note_change(self) -> None:
-        """Wake whoever waits for messages, after one has come or a share was taken or lost."""
-        self.had_share = self.had_share or any(share.window is not None for share in self.shares.values())
-        self.changed.set()
-
     # --- in the group ----------------------------------------------------------------------------------------------
 
     async def join(self) -> None:
@@ -116,7 +111,7 @@ class Membership(Presence):
             if number not in numbers:
                 share.retire()
         for number in numbers - self.shares.keys():
-            self.shares[number] = share = Share(place, number, self._me.id, self._note_change)
+            self.shares[number] = share = Share(place, number, self._me.id, self)
             self._tasks[number] = asyncio.create_task(self._hold(place, share, count), name=f"{share} of {self.label}")
 
     async def _watch(self, roster: Roster) -> None:
@@ -154,7 +149,6 @@ class Membership(Presence):
     async def _leave(self) -> None:
         """Hand over all shares of this member."""
         for share in self.shares.values():
-            share.stopping = share.stopping or self.stopping
             share.retire()
         tasks = list(self._tasks.values())
         if tasks:  # if this is cancelled or slow, the broker takes the shares when the connection closes

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable
 from contextlib import suppress
-from datetime import UTC, datetime
 
 from aiormq.exceptions import ChannelNotFoundEntity
 
 from reliamq.parts.pause import wait_for_event
+from reliamq.parts.presence import Presence
+from reliamq.parts.shares import foreign_message
 from reliamq.spi import Message
 from reliamq_rabbitmq.consuming.ledger import Ledger, NotWritten
 from reliamq_rabbitmq.consuming.place import Place
@@ -41,18 +41,18 @@ class Share:
     number: the number of the share in its group, from 0.  settled: an event that is set whenever a delivery has ended.
     window: the messages that this member has; None while it does not have the share.
     retiring: whether this member must hand the share over, so that no more messages are delivered or started.
-    stopping: whether all handlers have stopped, so that nobody works on the deliveries.
+    presence: the member in its group.  The share tells it of new messages, and asks it whether handlers still run.
     """
 
-    def __init__(self, place: Place, number: int, member: str, changed: Callable[[], None]) -> None:
-        self.number, self._place, self._changed = number, place, changed
+    def __init__(self, place: Place, number: int, member: str, presence: Presence) -> None:
+        self.number, self._place, self._presence = number, place, presence
         self._ledger = Ledger(place.settings.request_timeout_seconds, member)
         self._channel: Channel | None = None
         self._writing = asyncio.Lock()
         self._writes = set[asyncio.Task[None]]()
         self._ended, self._woken = asyncio.Event(), asyncio.Event()
         self.window: ShareWindow | None = None
-        self.retiring = self.stopping = False
+        self.retiring = False
         self.settled = asyncio.Event()
 
     def __str__(self) -> str:
@@ -111,7 +111,8 @@ class Share:
         try:
             self.window = window  # from now on messages may come
             await self._consume()
-            self._changed()
+            self._presence.had_share = True
+            self._presence.changed.set()
             await self._tend(journal, window)
             if journal.lost.is_set():
                 raise journal.failure()
@@ -120,7 +121,7 @@ class Share:
             await self._hand_over(journal, window)
         finally:
             self.window = None
-            self._changed()
+            self._presence.changed.set()
             if self._channel is not None:
                 await close_channel(self._channel)
 
@@ -223,7 +224,7 @@ class Share:
         """Wait until each started handler is done or its lease ends, and up to 2 seconds for all other deliveries."""
         # If another member got the message earlier, it would handle it again, and count the first start as a crash
         began = time.monotonic()
-        while window.handed and not self.stopping:
+        while window.handed and not self._presence.stopping:
             left = began + SETTLE_SECONDS - time.monotonic()
             if left <= 0 and not window.started:
                 return
@@ -253,24 +254,16 @@ class Share:
         carried = attempts_in(received.headers)
         if self.window.take_in(received, self._message(received), carried, now=time.monotonic()) or self.retiring:
             self._woken.set()
-        self._changed()
+        self._presence.changed.set()
 
     def _message(self, received: Received) -> Message:
         """Make a message of what the broker delivered, even if it is no CloudEvent."""
         topic = self._place.topic
         try:
             return message_of(topic, received.content_type, received.body, received.headers)
-        except (KeyError, ValueError):  # it is no CloudEvent: it keeps its body, and its type is empty (C11)
-            return Message(
-                topic=topic,
-                body=received.body,
-                id=f"{topic}/{self.number}/{fingerprint(received)}",
-                type="",
-                source="rabbitmq",
-                time=datetime.now(UTC),
-                content_type="application/octet-stream",
-                headers=readable(received.headers),
-            )
+        except (KeyError, ValueError):
+            place = f"{self.number}/{fingerprint(received)}"
+            return foreign_message(topic, place, "rabbitmq", received.body, readable(received.headers))
 
     # --- to the broker ---------------------------------------------------------------------------------------------
 

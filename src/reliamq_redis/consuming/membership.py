@@ -15,8 +15,6 @@ import uuid
 from collections.abc import Sequence
 from contextlib import suppress
 
-from redis.exceptions import ResponseError
-
 from reliamq.parts.closing import end_tasks
 from reliamq.parts.presence import Presence
 from reliamq.spi import BrokerUnavailable, GroupSpec
@@ -194,7 +192,7 @@ class Membership(Presence):
                 await asyncio.wait(tasks, timeout=LEAVE_SECONDS)
             finally:  # also when cancelled: nobody may renew what is not handed over, so that its lease ends
                 await end_tasks(tasks)
-        with suppress(*FAILURES, BrokerUnavailable, ResponseError):
+        with suppress(*FAILURES, BrokerUnavailable):
             key = TopicKeys(self._topic).members(self._group)
             await servers.call(key, "ZREM", key, self._member)
 

@@ -12,11 +12,11 @@ import time
 from collections.abc import Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
 from typing import Any
 
 from reliamq.parts.pause import Pause, wait_for_event
 from reliamq.parts.presence import REJOIN_SECONDS, Presence
+from reliamq.parts.shares import foreign_message
 from reliamq.spi import BrokerUnavailable, Message, RejectionReason
 from reliamq_redis.consuming.lease import NEW, ShareLease, ShareLost
 from reliamq_redis.consuming.window import Grant, Held, StreamWindow, order_of
@@ -171,7 +171,7 @@ class StreamShare:
                 if window.passed_over >= MOST_FETCHED:  # else many entries of other groups pile up
                     await self.write()
                 return
-        await self._write(renew=not room)
+        await self.write(renew=not room)
         await self._pause(window, left)
 
     def _advance(self, position: str, entries: Sequence[tuple[bytes, Fields]]) -> None:
@@ -261,26 +261,16 @@ class StreamShare:
         try:
             return message_of(self._topic, fields), True
         except (KeyError, ValueError):  # it is delivered all the same (C11)
-            message = Message(
-                topic=self._topic,
-                body=dict(zip(fields[::2], fields[1::2], strict=False)).get(b"data", b""),
-                id=f"{self._topic}/{self.number}/{name}",
-                type="",
-                source="redis",
-                time=datetime.now(UTC),
-                content_type="application/octet-stream",
-                headers=readable(fields),
-            )
-            return message, False
+            body = dict(zip(fields[::2], fields[1::2], strict=False)).get(b"data", b"")
+            return foreign_message(self._topic, f"{self.number}/{name}", "redis", body, readable(fields)), False
 
     # --- telling the server ----------------------------------------------------------------------------------------
 
-    async def write(self) -> None:
-        """Write the changes in the window to the server.  Raises ShareLost, BrokerUnavailable and redis-py's errors."""
-        await self._write(renew=False)
+    async def write(self, *, renew: bool = False, last: bool = False) -> None:
+        """Write the changes in the window to the server.  Raises ShareLost, BrokerUnavailable and redis-py's errors.
 
-    async def _write(self, *, renew: bool, last: bool = False) -> None:
-        """Write the window's changes.  renew: renew the lease even without changes.  last: also give the share back."""
+        renew: renew the lease even without changes.  last: also give the share back.
+        """
         async with self._writing:
             window = self.window
             if window is None:
@@ -301,7 +291,7 @@ class StreamShare:
         """Wait for running handlers, write the last changes, and give the share back."""
         await self._wait_for_handlers(window)
         window.release_all()  # no handler has started on these, or will: may_start refuses
-        await self._write(renew=True, last=True)
+        await self.write(renew=True, last=True)
 
     async def _wait_for_handlers(self, window: StreamWindow) -> None:
         """Keep the lease until running handlers have ended, although another member wants the share."""
@@ -313,4 +303,4 @@ class StreamShare:
             self.settled.clear()
             await wait_for_event(self.settled, min(max(left, 0.1), self._lease.seconds / 3))
             with suppress(*FAILURES, BrokerUnavailable):  # the last write raises what is still wrong
-                await self._write(renew=True)
+                await self.write(renew=True)
