@@ -129,7 +129,7 @@ class RabbitmqPublisher:
                 outgoing.append((index, one))
         # One queue after another: a quorum queue writes and replicates at once what it gets at once, which costs the
         # broker a third less.  Messages of one key have one routing key, so that they stay in order.
-        outgoing.sort(key=_routing_key_of)
+        outgoing.sort(key=lambda item: item[1].routing_key)
         fates = await channel.publish([one for _, one in outgoing], deadline=deadline)
         if channel.closed_for == NOT_FOUND:  # an exchange is gone
             self._topics.forget()
@@ -168,10 +168,6 @@ def _routing_key(message: Message) -> str:
     if key is None:
         return routing_key(message.id.encode())
     return remembered_routing_key(key) if len(key) <= LONGEST_REMEMBERED else routing_key(key)
-
-
-def _routing_key_of(item: tuple[int, Outgoing]) -> str:
-    return item[1].routing_key
 
 
 def _outgoing(message: Message, limit: int | Rejection | None, room: int) -> Outgoing | Rejection:

@@ -9,13 +9,11 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from typing import Any
 
-from redis.exceptions import ResponseError
-
 from reliamq.spi import GroupStatus, MemberStatus, TopicSpec
 from reliamq_redis.audit.questions import together
 from reliamq_redis.catalog.dead_letters import ORDER
 from reliamq_redis.catalog.names import ShareKeys, TopicKeys
-from reliamq_redis.catalog.topics import read_facts
+from reliamq_redis.catalog.topics import groups_on, read_facts
 from reliamq_redis.settings import Deployment, RedisSettings
 from reliamq_redis.wire.errors import FAILURES
 from reliamq_redis.wire.records import order_of, pairs_of, read_attempts
@@ -114,7 +112,7 @@ class RedisStatus:
 
     async def _share(self, keys: ShareKeys) -> _Share | None:
         """Return the status of one share; None if its stream does not exist or does not have the group."""
-        info = await self._info(keys)
+        info = (await groups_on(self._servers, keys.stream)).get(keys.group)
         if info is None:
             return None
         now, fetched = await self._now(keys.stream), info["last-delivered-id"].decode()
@@ -133,15 +131,6 @@ class RedisStatus:
             member=member and member.decode(),
             is_exact=is_exact,
         )
-
-    async def _info(self, keys: ShareKeys) -> dict[str, Any] | None:
-        try:
-            groups = map(pairs_of, await self._ask("XINFO GROUPS", keys.stream))
-        except ResponseError as error:
-            if "no such key" not in str(error):
-                raise
-            return None
-        return next((info for info in groups if info["name"].decode() == keys.group), None)
 
     async def _waiting_since(self, keys: ShareKeys, following: Sequence[bytes], now: float) -> float | None:
         """Return the Unix time in milliseconds since which the share has had work waiting, or None if it has none.

@@ -16,7 +16,7 @@ from aiormq.connection import Connection, TCPTransportFactory, TLSTransportFacto
 from aiormq.exceptions import AMQPError
 from yarl import URL
 
-from reliamq.parts.closing import close_in_time
+from reliamq.parts.closing import close_in_time, end_tasks
 from reliamq.spi import BrokerUnavailable, NotPermitted
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost, open_channel
@@ -62,16 +62,11 @@ async def answered(awaitable: Awaitable[T], seconds: float) -> T:
             await asyncio.wait({asking})
     finally:
         if not asking.done():  # it is late, or the caller was cancelled: the request ends first
-            await close_in_time(_end(asking), "a question to the broker")
+            await close_in_time(end_tasks({asking}), "a question to the broker")
     try:
         return asking.result()
     except asyncio.CancelledError as error:  # aiormq raises it when a connection dies, though nobody cancelled anything
         raise ConnectionLost(f"the connection ended: {error!r}") from error
-
-
-async def _end(asking: asyncio.Task[Any]) -> None:
-    asking.cancel()
-    await asyncio.wait({asking})
 
 
 def _hear(asking: asyncio.Task[Any]) -> None:

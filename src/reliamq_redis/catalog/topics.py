@@ -18,13 +18,20 @@ from reliamq_redis.wire.errors import FAILURES
 from reliamq_redis.wire.records import pairs_of
 from reliamq_redis.wire.servers import Servers
 
-__all__ = ["KnownTopics", "TopicFacts", "declare_topic", "differences", "groups_of", "make_groups", "read_facts"]
+__all__ = ["KnownTopics", "TopicFacts", "declare_topic", "differences", "groups_of", "groups_on", "make_groups"]
+__all__ += ["read_facts"]
 
 DECLARE = script("declare_topic")
 KEPT_SECONDS = 5.0
 """The age at which the facts of a topic are asked for again, because it can be deleted and declared anew."""
 LESS = "It was declared with less before, and stays so for everybody."
 OTHERWISE = "It was declared otherwise before, and declaring never lowers anything; nothing is lost."
+COMPARED = (  # each setting, the attribute of TopicFacts with its value, and what too low a value costs
+    ("max_message_bytes", "max_message_bytes", "What is larger is rejected."),
+    ("retention", "retention_seconds", "A new group gets less of the past."),
+    ("durability", "durability", "A confirmation promises less."),
+    ("lanes", "lanes", ""),
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,12 +83,17 @@ async def declare_topic(servers: Servers, topic: str, facts: TopicFacts, groups:
 async def make_groups(servers: Servers, topic: str, lanes: int, groups: Sequence[GroupSpec]) -> None:
     """Create the missing streams of a topic, and the missing groups on each of its streams."""
     for stream in (stream_of(topic, lane) for lane in range(lanes)):
-        told = await _call(servers, "no such key", "XINFO GROUPS", stream)
-        there = {pairs_of(one)["name"].decode() for one in told}
+        there = await groups_on(servers, stream)
         for group in groups:
             if group.name not in there:
                 start = "0" if group.start == "earliest" else "$"
                 await _call(servers, "BUSYGROUP", "XGROUP CREATE", stream, group.name, start, "MKSTREAM")
+
+
+async def groups_on(servers: Servers, stream: str) -> dict[str, dict[str, Any]]:
+    """Return what Redis tells of each group of a stream, by the group's name; nothing if the stream is missing."""
+    told = await _call(servers, "no such key", "XINFO GROUPS", stream)
+    return {info["name"].decode(): info for info in map(pairs_of, told)}
 
 
 async def _call(servers: Servers, unless: str, command: str, stream: str, *more: str) -> Any:
@@ -112,27 +124,12 @@ async def groups_of(servers: Servers, topic: str) -> frozenset[str]:
 def differences(topic: str, facts: TopicFacts, asked: TopicFacts) -> Iterator[Finding]:
     """Yield a finding for each value that differs between the stored ``facts`` and the ``asked`` ones."""
     key, fields = quote(TopicKeys(topic).facts), asked.fields()
-    bytes_found, seconds_found = facts.max_message_bytes, facts.retention_seconds
-    rows = (
-        ("max_message_bytes", "max-message-bytes", bytes_found, asked.max_message_bytes, "What is larger is rejected."),
-        (
-            "retention",
-            "retention-seconds",
-            seconds_found,
-            asked.retention_seconds,
-            "A new group gets less of the past.",
-        ),
-        ("durability", "durability", facts.durability, asked.durability, "A confirmation promises less."),
-        ("lanes", "lanes", facts.lanes, asked.lanes, ""),
-    )
-    for setting, field, found, wanted, loss in rows:
+    for setting, name, loss in COMPARED:
+        found, wanted, field = getattr(facts, name), getattr(asked, name), name.replace("_", "-")
         severity, why, fix = Severity.NOTE, OTHERWISE, "Declare it with what every user of it needs."
         if loss and found < wanted:
-            severity, why, fix = (
-                Severity.RISKS,
-                f"{LESS} {loss}",
-                f"Run on its server: HSET {key} {field} {fields[field]}",
-            )
+            severity, why = Severity.RISKS, f"{LESS} {loss}"
+            fix = f"Run on its server: HSET {key} {field} {fields[field]}"
         if found != wanted:
             yield Finding(severity, f"topic {topic}", setting, _shown(found), _shown(wanted), why, fix, "S1")
 

@@ -13,7 +13,7 @@ from reliamq_redis.audit.audit import audit_servers
 from reliamq_redis.audit.questions import Questions
 from reliamq_redis.audit.rules import words_of
 from reliamq_redis.leases.lock import RedisLock
-from reliamq_redis.leases.steps import Connections, LeaseSteps
+from reliamq_redis.leases.steps import LeaseSteps
 from reliamq_redis.leases.store import RedisLeaseStore
 from reliamq_redis.settings import read_settings
 from reliamq_redis.wire.errors import FAILURES
@@ -57,7 +57,7 @@ class RedisLeases:
     async def _steps(self, remember: timedelta) -> AsyncIterator[LeaseSteps]:
         async with open_pipes(self._settings, RIGHTS) as pipes:
             await self._check(pipes.servers)
-            yield LeaseSteps(Connections(self._settings, pipes, self._durability), remember=remember)
+            yield LeaseSteps(self._settings, pipes, self._durability, remember=remember)
 
     async def _check(self, servers: Servers) -> None:
         """Refuse servers that would lose leases, unless ``durability`` is development, and log smaller faults.

@@ -24,7 +24,7 @@ from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.errors import FAILURES, explained, said
 from reliamq_redis.wire.pipe import Pipe, Pipes, Unfinished, in_words
 
-__all__ = ["BUSY", "DONE", "GRANTED", "Connections", "LeaseSteps"]
+__all__ = ["BUSY", "DONE", "GRANTED", "LeaseSteps"]
 
 GRANT, RENEW, COMPLETE = script("grant"), script("renew"), script("complete")
 GRANTED, BUSY, DONE = b"granted", b"busy", b"done"
@@ -38,15 +38,20 @@ class Unsafe(Exception):
     """Raised when a lease was changed, but the change is not stored as safely as ``durability`` asks for."""
 
 
-class Connections:
-    """Lends the connections of one store of leases or locks, each to one caller at a time."""
+class LeaseSteps:
+    """Changes leases on the server.  remember: how long the server remembers a lease after its end.
+    Each method takes the Redis key of a lease.  If one raises StoreUnavailable, the lease may have been changed.
+    """
 
-    def __init__(self, settings: RedisSettings, pipes: Pipes, durability: Durability) -> None:
+    def __init__(self, settings: RedisSettings, pipes: Pipes, durability: Durability, *, remember: timedelta) -> None:
         self._settings, self._pipes, self._replicas = settings, pipes, settings.waits_for(durability)
         self._free, self._free_for_prompt = asyncio.Semaphore(MOST), asyncio.Semaphore(MOST)
+        self._remember = _milliseconds(remember)
+        self._name, self._numbers = secrets.token_hex(4), itertools.count()
+        self._lost: dict[str, tuple[str, ...]] = {}
 
     @asynccontextmanager
-    async def to(self, key: str, *, prompt: bool = False) -> AsyncIterator[Pipe]:
+    async def _pipe(self, key: str, *, prompt: bool = False) -> AsyncIterator[Pipe]:
         """Lend a connection to the server that holds a key, for the ``with`` block.
 
         prompt: the caller will not wait for replicas, and need not queue behind callers that do.
@@ -62,7 +67,7 @@ class Connections:
                 detail = error.detail if isinstance(error, BrokerUnavailable) else explained(self._settings, error)
                 raise StoreUnavailable(self._settings.url, detail) from error
 
-    async def be_safe(self, pipe: Pipe, seconds: float = math.inf) -> None:
+    async def _be_safe(self, pipe: Pipe, seconds: float = math.inf) -> None:
         """Wait up to ``seconds`` until the pipe's last write is stored safely enough; else raise Unsafe, Unfinished."""
         if self._replicas is None:
             return
@@ -71,17 +76,6 @@ class Connections:
             raise Unsafe(f"not kept safely: {said(reached)}") from reached
         if reached < self._replicas:
             raise Unsafe(f"not kept safely: {in_words(reached, self._replicas)}")
-
-
-class LeaseSteps:
-    """Changes leases on the server.  remember: how long the server remembers a lease after its end.
-    Each method takes the Redis key of a lease.  If one raises StoreUnavailable, the lease may have been changed.
-    """
-
-    def __init__(self, connections: Connections, *, remember: timedelta) -> None:
-        self._connections, self._remember = connections, _milliseconds(remember)
-        self._name, self._numbers = secrets.token_hex(4), itertools.count()
-        self._lost: dict[str, tuple[str, ...]] = {}
 
     async def grant(self, key: str, lease: timedelta) -> tuple[bytes, Any]:
         """Grant a lease.  Return GRANTED and the fencing token, or why not: BUSY and the milliseconds for which another
@@ -97,13 +91,13 @@ class LeaseSteps:
         return answer
 
     async def _grant(self, key: str, lease: timedelta, *claims: str) -> tuple[bytes, Any]:
-        async with self._connections.to(key) as pipe:
+        async with self._pipe(key) as pipe:
             said, value = await pipe.run_once(GRANT, key, _milliseconds(lease), self._remember, *claims)
             if said == BUSY:
                 return said, value
             try:
                 # A lease of which less than half is left is hardly worth having
-                await self._connections.be_safe(pipe, max(LEAST_WAIT, lease / 2).total_seconds())
+                await self._be_safe(pipe, max(LEAST_WAIT, lease / 2).total_seconds())
             except Unsafe:
                 if said == GRANTED:  # after a failover somebody else could get it, too
                     await pipe.run_once(RENEW, key, value, 0, self._remember)
@@ -123,7 +117,7 @@ class LeaseSteps:
         Return False if a later caller got the lease, or if the effect is done.
         """
         # This does not wait for replicas: a failover that forgets a renewal only shortens the lease
-        async with self._connections.to(key, prompt=True) as pipe:
+        async with self._pipe(key, prompt=True) as pipe:
             return bool(await pipe.run_once(RENEW, key, token, _milliseconds(lease), self._remember))
 
     async def complete(self, key: str, token: int, result: bytes | None, keep: timedelta, *, again: bool) -> bool:
@@ -133,10 +127,10 @@ class LeaseSteps:
         again: the answer to an earlier call was lost; if that call set the mark, this one returns True.
         """
         results = () if result is None else (result,)
-        async with self._connections.to(key) as pipe:
+        async with self._pipe(key) as pipe:
             done = await pipe.run_once(COMPLETE, key, token, _milliseconds(keep), int(again), *results)
             if done:
-                await self._connections.be_safe(pipe)
+                await self._be_safe(pipe)
             return bool(done)
 
 

@@ -129,18 +129,19 @@ class Servers:
         return str(state["ip"]), int(state["port"])
 
     async def _find_slots(self) -> list[Address | None]:
+        """Return the primary of each slot of the Cluster; None stands for a slot that has none."""
         async with self._asking:
             if self._slots is None:
-                self._slots = await self._ask_cluster()
+                named = set(self._settings.addresses)  # any node can answer, also one that was found since
+                self._slots = await self._first_answer([*named, *(self._clients.keys() - named)], self._ask_node)
             return self._slots
 
-    async def _ask_cluster(self) -> list[Address | None]:
-        """Return the primary of each slot of the Cluster; None stands for a slot that has none."""
-        named = set(self._settings.addresses)  # any node can answer, also one that was found since
-        return await self._first_answer([*named, *(self._clients.keys() - named)], self._ask_node)
-
     async def _ask_node(self, address: Address) -> list[Address | None]:
-        return _slots(await self.client(address).execute_command("CLUSTER SLOTS"), address)
+        slots: list[Address | None] = [None] * SLOTS
+        for first, last, primary, *_ in await self.client(address).execute_command("CLUSTER SLOTS"):
+            host = primary[0].decode() if isinstance(primary[0], bytes) else primary[0]
+            slots[first : last + 1] = [(host or address[0], primary[1])] * (last + 1 - first)
+        return slots
 
     async def _first_answer(self, addresses: Sequence[Address], ask: Callable[[Address], Awaitable[Answer]]) -> Answer:
         """Call ``ask`` for one server after another, and return the first answer.  Raises BrokerUnavailable."""
@@ -161,14 +162,6 @@ class Servers:
         """Close all connections within a limited time."""
         clients, self._clients = self._clients, {}
         await close_clients(list(clients.values()))
-
-
-def _slots(answer: Any, asked: Address) -> list[Address | None]:
-    slots: list[Address | None] = [None] * SLOTS
-    for first, last, primary, *_ in answer:
-        host = primary[0].decode() if isinstance(primary[0], bytes) else primary[0]
-        slots[first : last + 1] = [(host or asked[0], primary[1])] * (last + 1 - first)
-    return slots
 
 
 def unavailable(settings: RedisSettings, what: str, error: BaseException) -> BrokerUnavailable:
