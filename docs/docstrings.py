@@ -39,6 +39,12 @@ def to_markdown(text: str) -> str:
 class Docstrings(griffe.Extension):
     """Rewrites every docstring that is loaded."""
 
+    def on_class_members(self, *, cls: griffe.Class, **_: Any) -> None:
+        """Let a class with the decorator ``value`` count as a dataclass, so that its fields are shown."""
+        for decorator in cls.decorators:
+            if str(decorator.value) == "value":
+                decorator.value = griffe.ExprName("dataclasses.dataclass")
+
     def on_object(self, *, obj: griffe.Object, **_: Any) -> None:
         """Called for each module, class, function and attribute."""
         if obj.docstring is not None:

@@ -16,7 +16,7 @@ from reliamq_nats.connection import Connection
 ATTRIBUTE, KEY, NEXT = "ce-", "ce-partitionkey", "$JS.API.CONSUMER.MSG.NEXT"
 BATCH, ATTEMPTS, NANOSECONDS = 500, 10, 10**9
 _quoted = lru_cache(maxsize=1000)(quote)
-_is_plain = re.compile("[!#$&-~]*").fullmatch  # CloudEvents percent-encodes every other character in a header
+_is_plain = re.compile("[!#$&->@-~]*").fullmatch  # others are percent-encoded; "=?" would mislead a mail parser
 
 
 def headers_of(record: Record) -> dict[str, str]:

@@ -26,7 +26,9 @@ from tests.servers.rabbitmq import RabbitmqCluster
 from tests.servers.redis import RedisServers, ValkeyServers
 
 Kind = type[Cluster]
-KINDS: dict[str, Kind] = {kind.name: kind for kind in (KafkaCluster, NatsCluster, RabbitmqCluster, RedisServers, ValkeyServers)}
+KINDS: dict[str, Kind] = {
+    kind.name: kind for kind in (KafkaCluster, NatsCluster, RabbitmqCluster, RedisServers, ValkeyServers)
+}
 
 
 def main() -> None:

@@ -11,8 +11,8 @@ from reliamq.spi.values import value
 class Record:
     """One message in the log of one share.
 
-    attributes: any text.  position: above 0, and set by the broker.  It grows within a log, perhaps with gaps.  It must
-    never be used twice, not even after the broker lost data, because groups skip the positions that they have finished.
+    key: None differs from empty.  attributes: any texts, by name.  position: above 0, and set by the broker.  It grows
+    within a log, perhaps with gaps.  It must never come twice, even after a loss of data, or groups would skip records.
     """
 
     share: int
@@ -73,7 +73,7 @@ class Log(Protocol):
 
     @property
     def largest(self) -> int:
-        """The most bytes that a record or a note may have; at least 512 KiB.  A class attribute will do."""
+        """The most bytes of a whole record or note; at least 512 KiB.  A class attribute will do."""
 
     async def create(self, topics: Sequence[str]) -> None:
         """Create what the notes and these topics need, unless it exists.  Several processes may do this at once."""
@@ -104,7 +104,7 @@ class Log(Protocol):
         """Remove the records up to and including a position, if they were stored before a time (Unix seconds)."""
 
     async def notes(self, pattern: str, limit: int) -> Sequence[Note]:
-        """Return up to ``limit`` notes whose places match, in the order of their last writing.  ``*`` is any name.
+        """Return the first ``limit`` notes whose places match, oldest write first.  ``*`` is any name.
 
         You may let ``*`` match dots too: the kit chooses its places so that this makes no difference.
         The notes must include every confirmed write.  If :meth:`create` was never called, there are none.
