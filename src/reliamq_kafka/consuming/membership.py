@@ -29,7 +29,7 @@ from reliamq_kafka.consuming.window import PartitionWindow, now
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin, group_id
 from reliamq_kafka.wire.consumers import log_bounds, open_consumer
-from reliamq_kafka.wire.members import answered_in_time, fetch, join_group, leave, new_member
+from reliamq_kafka.wire.members import answered_in_time, fetch, fetch_only, join_group, leave, new_member
 from reliamq_kafka.wire.private import generation_of, known_positions, note_heartbeats
 from reliamq_kafka.wire.progress import Progress, decode, reach
 
@@ -131,7 +131,8 @@ class Membership(Presence):
         while not self.is_idle():
             if self._missing is not None and time.monotonic() >= self._restore_at:
                 await self._restore(consumer, self._missing)
-            self._keep_bounds(consumer)
+            # Fetch nothing from a partition while enough of its records wait in memory (C10)
+            fetch_only(consumer, self._topic, {number: one.wants_more() for number, one in self.windows.items()})
             # Only this task fetches, and it is not cancelled while the consumer is in use: see answered_in_time
             fetched = await fetch(consumer, self._settings, self._group, POLL_SECONDS, RECORDS_AT_ONCE)
             for part, records in fetched.items():
@@ -172,17 +173,6 @@ class Membership(Presence):
         # The old window would skip the new records, up to the offset that it had come to
         window = self.windows[number] = self._window(number, Progress(offset, offset, offset))
         return window
-
-    def _keep_bounds(self, consumer: AIOKafkaConsumer) -> None:
-        """Fetch nothing from a partition while enough of its records wait in memory (C10)."""
-        paused = consumer.paused()
-        for number, window in self.windows.items():
-            part, wanted = TopicPartition(self._topic, number), window.wants_more()
-            with suppress(IllegalStateError):  # the partition is changing hands
-                if wanted and part in paused:
-                    consumer.resume(part)
-                elif not wanted and part not in paused:
-                    consumer.pause(part)
 
     async def _leave(self, consumer: AIOKafkaConsumer, listener: _Listener) -> None:
         self.recalled, self._missing = True, None

@@ -25,7 +25,7 @@ from reliamq_kafka.delays.delayed import due_at
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin
 from reliamq_kafka.wire.consumers import ANSWER_SECONDS, bounded, log_bounds
-from reliamq_kafka.wire.members import fetch, join_group, leave, new_member
+from reliamq_kafka.wire.members import fetch, fetch_only, join_group, leave, new_member
 
 __all__ = ["Shift", "goes_on_at", "open_shift"]
 
@@ -54,7 +54,7 @@ class Shift(aiokafka.ConsumerRebalanceListener):  # type: ignore[misc]  # the cl
         # One task calls this.  After a cancellation, the shift must be closed, and some records may be moved once more
         if self._assigned and time.monotonic() >= self._restore_at:
             await self._restore()
-        self._pause_and_resume()
+        fetch_only(self._consumer, self._name, {number: not held for number, held in self._held.items()})
         fetched = await fetch(self._consumer, self._settings, self._name, self._until_due())
         for part, records in fetched.items():
             if part.partition in self._held:  # else it is not restored yet, and these are fetched again
@@ -64,15 +64,6 @@ class Shift(aiokafka.ConsumerRebalanceListener):  # type: ignore[misc]  # the cl
     def _until_due(self) -> float:
         heads = [due_at(number, held[0].timestamp) for number, held in self._held.items() if held]
         return min(POLL_SECONDS, max(SHORTEST_POLL_SECONDS, min(heads, default=float("inf")) - time.time()))
-
-    def _pause_and_resume(self) -> None:
-        paused = self._consumer.paused()
-        for number, held in self._held.items():
-            part = TopicPartition(self._name, number)
-            if held and part not in paused:
-                self._consumer.pause(part)
-            elif not held and part in paused:
-                self._consumer.resume(part)
 
     # --- moving ----------------------------------------------------------------------------------------------------
 

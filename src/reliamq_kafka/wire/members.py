@@ -9,14 +9,14 @@ from typing import Any, TypeVar
 
 import aiokafka
 from aiokafka import AIOKafkaConsumer, ConsumerRecord, TopicPartition
-from aiokafka.errors import KafkaError
+from aiokafka.errors import IllegalStateError, KafkaError
 
 from reliamq.spi import BrokerUnavailable
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.consumers import SAFE_READING, start, stop
 from reliamq_kafka.wire.private import check_fetching, client_of, leave_group, make_no_topics, subscribe
 
-__all__ = ["answered_in_time", "fetch", "join_group", "leave", "new_member"]
+__all__ = ["answered_in_time", "fetch", "fetch_only", "join_group", "leave", "new_member"]
 
 T = TypeVar("T")
 HEARTBEATS_PER_SESSION = 20
@@ -82,6 +82,18 @@ async def fetch(
     reading = consumer.getmany(timeout_ms=int(seconds * 1000) + 1, max_records=limit)
     found: Mapping[TopicPartition, Sequence[ConsumerRecord]] = await answered_in_time(settings, group, reading)
     return found
+
+
+def fetch_only(consumer: AIOKafkaConsumer, topic: str, wanted: Mapping[int, bool]) -> None:
+    """Pause and resume partitions of a topic.  wanted: whether to fetch from a partition, by its number."""
+    paused = consumer.paused()
+    for number, is_wanted in wanted.items():
+        part = TopicPartition(topic, number)
+        with suppress(IllegalStateError):  # the partition is changing hands
+            if is_wanted and part in paused:
+                consumer.resume(part)
+            elif not is_wanted and part not in paused:
+                consumer.pause(part)
 
 
 async def answered_in_time(settings: KafkaSettings, group: str, call: Coroutine[Any, Any, T]) -> T:

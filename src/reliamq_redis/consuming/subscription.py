@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
 
-from reliamq.parts.shares import ShareSubscription, present
+from reliamq.parts.shares import LONG, ShareSubscription, present
 from reliamq.parts.window import Entry, Window
 from reliamq.spi import BrokerUnavailable, Message, Retry, Settlement
 from reliamq_redis.consuming.lease import ShareLost
@@ -32,8 +32,6 @@ RIGHTS = (
     *("XREAD STREAMS _ 0", "XREADGROUP GROUP a b STREAMS _ >", "XACK _ a 0", "XADD _ NOMKSTREAM * a b"),
     *("XPENDING _ a", "XREVRANGE _ + -", "XTRIM _ MAXLEN 0"),
 )
-LONG = timedelta(seconds=30)
-"""A message that gives way for longer leaves its stream meanwhile."""
 
 
 class RedisSubscription(ShareSubscription[StreamShare, Held]):
