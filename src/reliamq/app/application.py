@@ -20,8 +20,9 @@ from pydantic import BaseModel
 from reliamq.app.departure import open_publisher, relay_from
 from reliamq.app.findings import log_findings
 from reliamq.app.guards import check_effects
-from reliamq.app.leases import DEFAULT_LEASE, check_lock, check_place, database_of, open_locks
+from reliamq.app.leases import check_place, database_of, open_locks
 from reliamq.app.lifespan import check_lifespan, lifespan_of
+from reliamq.app.locks import DEFAULT_LEASE, check_lock
 from reliamq.app.lookout import look_out
 from reliamq.app.registry import Registry
 from reliamq.app.status import Status, asking_all

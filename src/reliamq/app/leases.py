@@ -4,25 +4,12 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from datetime import timedelta
 
 from reliamq.backends import open_leases
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, DistributedLock, Durability, IdempotencyStore, Leases
-from reliamq.spi.arguments import check_time, need
 
-__all__ = ["DEFAULT_LEASE", "check_lock", "check_place", "database_of", "open_lease_store", "open_locks"]
-
-DEFAULT_LEASE = timedelta(seconds=30)
-MAX_NAME_CHARACTERS = 255  # the column's width
-
-
-def check_lock(name: str, lease: timedelta, wait: timedelta) -> None:
-    """Raise ConfigurationError if an argument of ``Reliamq.lock`` is wrong (I4).  The error names the argument."""
-    fine = isinstance(name, str) and name.isprintable() and 0 < len(name) <= MAX_NAME_CHARACTERS
-    need(fine, "lock: name", f"1 to {MAX_NAME_CHARACTERS} printable characters", name)
-    check_time(f"lock '{name}': lease", lease)
-    check_time(f"lock '{name}': wait", wait, may_be_zero=True)
+__all__ = ["check_place", "database_of", "open_lease_store", "open_locks"]
 
 
 def database_of(settings: Settings, what: str) -> str:
