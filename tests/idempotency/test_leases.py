@@ -447,7 +447,7 @@ async def _end(store: IdempotencyStore, one: ProcessedId) -> None:
 
 
 async def change(store: RedisLeaseStore, key: str, *fields: str | int) -> None:
-    await store._steps._connections._pipes.servers.call(key, "HSET", key, *fields)
+    await store._steps._pipes.servers.call(key, "HSET", key, *fields)
 
 
 class StoreThatGoesAway(MemoryLeaseStore):

@@ -121,7 +121,7 @@ class LeasesOnRedis(Leases):
     def call(self, function: Any, *arguments: Any, **named: Any) -> Any:
         async def awaited() -> Any:
             assert isinstance(self.store, RedisLeaseStore)
-            await self.store._steps._connections._pipes.servers.call(self.clock, "SET", self.clock, self.now)
+            await self.store._steps._pipes.servers.call(self.clock, "SET", self.clock, self.now)
             return await function(*arguments, **named)
 
         return self.loop.call(awaited)
