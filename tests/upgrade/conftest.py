@@ -151,10 +151,10 @@ class Surroundings:
 
 BROKERS = {
     "kafka": "?partitions=4&session_timeout_seconds=6&rebalance_timeout_seconds=10",
-    "rabbitmq": "?lanes=2",
+    "rabbitmq": "?lanes=4",
     "redis": "?lanes=4&member_timeout_seconds=3",
 }
-"""The settings of each: few shares, and killed members are known soon."""
+"""The settings of each: a share for each of the four processes that may run, and killed members are known soon."""
 
 
 @pytest.fixture(
