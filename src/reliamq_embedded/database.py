@@ -135,4 +135,7 @@ def database_at(location: Location, clock: Callable[[], float]) -> Database:
     """Return the database that callers with the same file, settings and clock, or the same name in memory, share."""
     key = location.name if location.path is None else (location.path, location.settings, clock)
     with _mutex:
-        return _databases.setdefault(key, Database(location, clock))
+        database = _databases.get(key)
+        if database is None:
+            database = _databases[key] = Database(location, clock)
+        return database

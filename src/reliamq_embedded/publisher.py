@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 import sqlite3
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any
 
-from reliamq.parts.chains import Chains, fail, held_back, is_behind
+from reliamq.parts.chains import behind_rejected
 from reliamq.spi import NOBODY_RECEIVES, Confirmation, Message, Outcome, Rejection, RejectionReason
 from reliamq_embedded.database import Database
 from reliamq_embedded.errors import StoreFailure
@@ -106,12 +106,12 @@ def _append_to_topic(
     allocated = connection.execute(ALLOCATE, {"name": topic, "count": len(messages)}).fetchone()
     if allocated is None:
         unroutable = {n: _unroutable(one, "is not declared, or has no group") for n, one in enumerate(messages)}
-        return list({**unroutable, **(_behind(messages, unroutable) if chained else {})}.values())
+        return list({**unroutable, **(behind_rejected(messages, unroutable) if chained else {})}.values())
     topic_id, last, limit = allocated
     first = last - len(messages) + 1
     refused |= _refusals(connection, topic, messages, min(limit, LARGEST_MESSAGE))
     if refused and chained:
-        refused |= _behind(messages, refused)
+        refused |= behind_rejected(messages, refused)
     numbered = {seq: row for seq, row in enumerate(rows, first) if seq - first not in refused}
     stored = insert_messages(connection, topic_id, numbered)
     if stored == len(messages):  # else some were refused, or stored before with the same id (P4)
@@ -138,18 +138,6 @@ def _refusals(
             detail = f"{message.size} bytes are over the limit of {limit} of topic '{topic}'"
             refused[index] = Rejection(message.id, RejectionReason.TOO_LARGE, detail)
     return refused
-
-
-def _behind(messages: Sequence[Message], refused: Mapping[int, Rejection]) -> dict[int, Rejection]:
-    """Return, by index, a rejection for each message that comes after a refused one of the same key."""
-    chains, behind = Chains(), dict[int, Rejection]()
-    for index, message in enumerate(messages):
-        place = chains.join(message)
-        if is_behind(place):
-            behind[index] = held_back(message.id)
-        elif index in refused:
-            fail(place)
-    return behind
 
 
 def _unroutable(message: Message, why: str) -> Rejection:

@@ -18,6 +18,7 @@ from reliamq_nats.records import Reader, headers_of
 from reliamq_nats.settings import NatsSettings
 
 NOTES, NOTE, TOPIC = "reliamq-notes", "reliamq.note.", "reliamq-topic-"
+_subject_of = "reliamq.topic.{}.{}".format  # of a topic and a share
 NO_STREAM, NO_MESSAGE, EXISTS, CHANGED = 10059, 10037, 10058, (10071, 10164, 10043, 10057)
 FULL, TOO_LARGE = re.compile("maximum (bytes|messages)|insufficient|resource limits"), re.compile("exceeds maximum")
 
@@ -25,9 +26,11 @@ FULL, TOO_LARGE = re.compile("maximum (bytes|messages)|insufficient|resource lim
 class NatsLog:
     """See :class:`reliamq.logkit.Log`."""
 
+    atomic = False
+
     def __init__(self, settings: NatsSettings) -> None:
         self._settings, self._nats = settings, Connection(settings)
-        self._reader, self.atomic = Reader(self._nats), False
+        self._reader = Reader(self._nats)
 
     @property
     def largest(self) -> int:
@@ -37,7 +40,7 @@ class NatsLog:
         # The numbers begin at the present microsecond, so that a stream which is made anew repeats none
         config = {"first_seq": time.time_ns() // 1000, "num_replicas": self._settings.replicas, "allow_direct": True}
         limit = {"max_bytes": self._settings.max_bytes or -1, "discard": "new"}
-        streams = {TOPIC + topic: {"subjects": [f"reliamq.topic.{topic}.*"], **limit} for topic in topics}
+        streams = {TOPIC + topic: {"subjects": [_subject_of(topic, "*")], **limit} for topic in topics}
         for name, own in {NOTES: {"subjects": [f"{NOTE}>"], "max_msgs_per_subject": 1}, **streams}.items():
             if not await self._nats.call(f"STREAM.INFO.{name}", NO_STREAM):
                 await self._nats.call(f"STREAM.CREATE.{name}", EXISTS, name=name, storage="file", **config, **own)
@@ -48,16 +51,16 @@ class NatsLog:
         return streams | await audit.servers_of(self._settings)
 
     async def append(self, topic: str, records: Sequence[Record]) -> Sequence[int | Exception]:
-        requests = [(f"reliamq.topic.{topic}.{one.share}", one.body, headers_of(one)) for one in records]
+        requests = [(_subject_of(topic, one.share), one.body, headers_of(one)) for one in records]
         return [_position_in(answer) for answer in await self._nats.ask_all(requests)]
 
     async def read(self, topic: str, share: int, after: int) -> Sequence[Record]:
-        return await self._reader.read(TOPIC + topic, f"reliamq.topic.{topic}.{share}", after)
+        return await self._reader.read(TOPIC + topic, _subject_of(topic, share), after)
 
     async def measure(self, topic: str, share: int, after: int) -> Extent:
         info = await self._nats.call(f"STREAM.INFO.{TOPIC}{topic}")
         end, now = info["state"]["last_seq"], datetime.fromisoformat(info["ts"]).timestamp()
-        first = await self._first(TOPIC + topic, f"reliamq.topic.{topic}.{share}", after) if after < end else (0, None)
+        first = await self._first(TOPIC + topic, _subject_of(topic, share), after) if after < end else (0, None)
         return Extent(*first, end, now)
 
     async def _first(self, stream: str, subject: str, after: int) -> tuple[int, float | None]:
@@ -72,7 +75,7 @@ class NatsLog:
         return 0, None
 
     async def trim(self, topic: str, share: int, position: int, stored_before: float) -> None:
-        stream, subject = TOPIC + topic, f"reliamq.topic.{topic}.{share}"
+        stream, subject = TOPIC + topic, _subject_of(topic, share)
         since = datetime.fromtimestamp(max(1, stored_before), UTC).isoformat()
         young = await self._nats.call(f"STREAM.MSG.GET.{stream}", NO_MESSAGE, next_by_subj=subject, start_time=since)
         first_kept = min(position + 1, young["message"]["seq"]) if young else position + 1

@@ -24,7 +24,7 @@ class Unanswered(BrokerUnavailable):
 
 
 class Line:
-    """One connection.  direct: no pool such as PgBouncer is in between, so it can prepare statements and listen."""
+    """Wraps one connection.  direct: no pool such as PgBouncer is in between, so it can prepare and listen."""
 
     def __init__(self) -> None:
         self.connection: Any = None

@@ -50,4 +50,5 @@ def script() -> str:
     creating = (CreateTable(table, if_not_exists=True) for table in metadata.sorted_tables)
     dialect = make_url("postgresql+asyncpg://").get_dialect()()
     statements = ";".join(str(one.compile(dialect=dialect)) for one in creating)
+    # The lock is the one under which reliamq.database creates its tables
     return f"DO $$ BEGIN PERFORM pg_advisory_xact_lock(7236832001); {statements}; END $$"

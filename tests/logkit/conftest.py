@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -43,7 +44,7 @@ def backend_on(url: str, fails: Fails = lambda *_: None, **settings: object) -> 
 @pytest.fixture
 def short_periods(monkeypatch: pytest.MonkeyPatch) -> None:
     """A retry of more than 0.3 seconds is a long one, and readers look at least that often."""
-    monkeypatch.setattr(subscription, "LONG", 0.3)
+    monkeypatch.setattr(subscription, "LONG", timedelta(seconds=0.3))
     for module in (share, ownership):
         monkeypatch.setattr(module, "PERIOD", 0.2)
     monkeypatch.setattr(ownership, "EARLY", 0.1)

@@ -38,7 +38,7 @@ async def progress_of(log: Log, topic: str, group: str, shares: Collection[int])
     """Return the note with a group's progress in each share; revision 0 if there is none.  group: as in places."""
     # Each is read by itself, because a broker may never finish listing notes that keep changing
     places = [f"progress.{name_of(topic)}.{group}.{share}" for share in shares]
-    return [next(iter(await log.notes(place, 1)), Note(place, Progress().packed(), 0)) for place in places]
+    return [note for place in places for note in await log.notes(place, 1) or [Note(place, Progress().packed(), 0)]]
 
 
 async def trim(log: Log, topic: str, shares: Collection[int], now: float) -> None:

@@ -9,7 +9,7 @@ from reliamq.spi.values import value
 
 @value
 class Record:
-    """One message in the log of one share.
+    """Holds one message in the log of one share.
 
     key: None differs from empty.  attributes: any texts, by name.  position: above 0, and set by the broker.  It grows
     within a log, perhaps with gaps.  It must never come twice, even after a loss of data, or groups would skip records.

@@ -20,11 +20,11 @@ class LogDeadLetters:
         self._log = log
 
     async def add(self, records: Sequence[DeadLetterRecord], *, deadline: float) -> Sequence[Outcome]:
-        notes = {_place(one): Note(_place(one), _content(one)) for one in records}
+        contents = {_place(one): _content(one) for one in records}  # of two for one place, the later one counts
         try:
             async with asyncio.timeout(deadline - time.monotonic()):
                 await self._log.create([])
-                await self._log.write(list(notes.values()))
+                await self._log.write([Note(place, content) for place, content in contents.items()])
         except (BrokerUnavailable, ConfigurationError, TimeoutError) as error:
             return [InDoubt(one.message.id, f"it is not confirmed: {error!r}", error) for one in records]
         return [Confirmation(one.message.id) for one in records]

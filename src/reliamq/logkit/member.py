@@ -38,7 +38,7 @@ def members_in(note: Note, now: float) -> Members:
 
 
 class Member(Presence):
-    """One member of a group.  url: of the broker, for errors."""
+    """Keeps one member in its group.  url: the broker's URL, for errors."""
 
     def __init__(self, log: Log, url: str, topic: str, group: str, settings: LogSettings) -> None:
         super().__init__(f"group '{group}' on '{topic}'", logger, ())

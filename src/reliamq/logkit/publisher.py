@@ -9,7 +9,7 @@ from zlib import crc32
 from reliamq.logkit.catalog import Declared, declared
 from reliamq.logkit.codec import name_of, record_of
 from reliamq.logkit.contract import Log, Record, Refused
-from reliamq.parts.chains import Chains, fail, held_back, is_behind, send_in_waves, unroutable
+from reliamq.parts.chains import behind_rejected, send_in_waves, unroutable
 from reliamq.parts.closing import end_tasks
 from reliamq.spi import (
     BrokerUnavailable,
@@ -53,7 +53,8 @@ class LogPublisher:
         """Send the messages of one topic that pass the checks."""
         checked = await self._checked(topic, batch, deadline)
         if chained:
-            checked = _without_those_behind(batch, checked)
+            behind = behind_rejected(batch, {index for index, one in enumerate(checked) if isinstance(one, Rejection)})
+            checked = [behind.get(index, one) for index, one in enumerate(checked)]
         pairs = [(message, one) for message, one in zip(batch, checked, strict=True) if isinstance(one, Record)]
         records, going = {id(message): record for message, record in pairs}, [message for message, _ in pairs]
 
@@ -116,17 +117,6 @@ class LogPublisher:
     async def aclose(self) -> None:
         """End the calls for which nobody waits any more.  Their messages may be stored."""
         await end_tasks(self._appending.values())
-
-
-def _without_those_behind(batch: Sequence[Message], checked: Sequence[Record | Rejection]) -> list[Record | Rejection]:
-    """Reject each message that comes after a rejected one of its key (O3)."""
-    chains, kept = Chains(), list[Record | Rejection]()
-    for message, one in zip(batch, checked, strict=True):
-        place = chains.join(message)
-        kept.append(held_back(message.id) if is_behind(place) else one)
-        if isinstance(one, Rejection):
-            fail(place)
-    return kept
 
 
 def _not_sent(message: Message, error: Exception) -> Rejection:

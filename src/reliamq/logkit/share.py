@@ -21,17 +21,17 @@ from reliamq.spi import Message, Retry
 STRIDE = 1_000
 """An owner delivers at most this many messages beyond its stored progress.  After a crash, these are the suspects."""
 READ_AHEAD, MOST_MESSAGES, MOST_BYTES = 250, 5_000, 8 * 2**20
-LONG, PERIOD, EARLY = 30, 20, 10
-"""In seconds.  A retry that gives way for more than LONG waits in a note, filed under the PERIOD in which it is due.
+PERIOD, EARLY = 20, 10
+"""A long retry waits in a note, filed under the period of PERIOD seconds in which it is due.
 
-Such notes return to the log EARLY before their period begins.  LONG must be at least PERIOD + EARLY, so that no note is
-added to a period that is returning.
+Such notes return to the log EARLY seconds before their period begins.  PERIOD + EARLY must not exceed
+``reliamq.parts.shares.LONG``, so that no note is added to a period that is returning.
 """
 
 
 @dataclass(slots=True)
 class Progress:
-    """What a group has stored about one share.
+    """Holds what a group has stored about one share.
 
     owner: who has the share; empty after a clean hand-over.
     top: every record up to this position is finished, except those in ``open``.  No later record is finished.
@@ -75,7 +75,7 @@ class Progress:
 
 
 class Share(Window[Message]):
-    """One share for as long as a member has it, and the window of its messages.
+    """Keeps the window of a share's messages for as long as a member has the share.
 
     place, revision: of the note with its progress.  written: the ``version`` of the window that this note holds.
     progress: kept up to date, except ``open`` and ``top``, which :meth:`packed` works out.  owner: as it was taken.

@@ -4,8 +4,8 @@ from collections.abc import Collection, Sequence
 from datetime import timedelta
 
 from reliamq.logkit.member import SURE, Member, logger
-from reliamq.logkit.share import LONG, Share
-from reliamq.parts.shares import ShareSubscription
+from reliamq.logkit.share import Share
+from reliamq.parts.shares import LONG, ShareSubscription
 from reliamq.parts.window import Entry, Window
 from reliamq.spi import ConfigurationError, Delivery, Message, Retry, Settlement
 
@@ -27,7 +27,7 @@ class LogSubscription(ShareSubscription[Share, Message]):
     def apply(self, settlement: Settlement, window: Window[Message], entry: Entry[Message]) -> None:
         if isinstance(settlement, Retry) and isinstance(window, Share):
             gives_way = entry.key is None or not settlement.keep_order
-            if gives_way and settlement.delay.total_seconds() > LONG:
+            if gives_way and settlement.delay > LONG:
                 return window.put_off(entry, settlement)
         return super().apply(settlement, window, entry)
 

@@ -9,14 +9,15 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
 from dataclasses import dataclass
 
 from reliamq.spi.errors import BrokerUnavailable
 from reliamq.spi.messages import Message
 from reliamq.spi.outcomes import NOBODY_RECEIVES, Confirmation, Outcome, Rejection, RejectionReason
 
-__all__ = ["Chain", "Chains", "Place", "fail", "held_back", "is_behind", "send_in_waves", "too_large", "unroutable"]
+__all__ = ["Chain", "Chains", "Place", "fail", "held_back", "is_behind", "send_in_waves"]
+__all__ += ["behind_rejected", "too_large", "unroutable"]
 
 Send = Callable[[Sequence[Message]], Awaitable[Sequence[Outcome]]]
 
@@ -77,6 +78,21 @@ def fail(place: Place | None) -> None:
 def held_back(message_id: str, why: str = "one before it with its key is not confirmed") -> Rejection:
     """Return the outcome of a message that was not sent.  why: the reason, in words for people."""
     return Rejection(message_id, RejectionReason.BEHIND, f"not sent: {why}")
+
+
+def behind_rejected(batch: Sequence[Message], rejected: Container[int]) -> dict[int, Rejection]:
+    """Return, by index, a rejection for each message that comes after a rejected one of its key.
+
+    rejected: the indexes of the messages that were rejected before anything was sent.
+    """
+    chains, behind = Chains(), dict[int, Rejection]()
+    for index, message in enumerate(batch):
+        place = chains.join(message)
+        if is_behind(place):
+            behind[index] = held_back(message.id)
+        elif index in rejected:
+            fail(place)
+    return behind
 
 
 def unroutable(message: Message) -> Rejection:
