@@ -42,7 +42,8 @@ Table(
 
 def create_tables(engine: Engine) -> None:
     """Create the tables that are missing, for applications whose own user may not create any."""
-    metadata.create_all(engine)
+    with engine.begin() as connection:
+        connection.exec_driver_sql(script())
 
 
 def script() -> str:

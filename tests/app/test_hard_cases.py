@@ -630,3 +630,31 @@ async def test_a_thread_that_hangs_under_a_lease_ends_as_a_dead_letter(app: Reli
         release.set()
 
     assert [one.attempts for one in given_up] == [3]
+
+
+async def test_a_backend_that_times_out_while_it_records_a_start_does_not_end_the_worker(
+    app: Reliamq, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """C4: the attempt does not count."""
+    monkeypatch.setattr(pipeline, "OUTAGE_PAUSE", timedelta(milliseconds=10))
+    orders, attempts, begin = app.topic("orders", Order), list[int](), EmbeddedSubscription.begin
+
+    async def silent_once(*_: object) -> None:
+        monkeypatch.setattr(EmbeddedSubscription, "begin", begin)
+        raise TimeoutError
+
+    @app.handler(orders, group="g", effects="repeatable")
+    async def handle(order: Order, delivery: Delivery) -> None:
+        attempts.append(delivery.attempt)
+
+    async with app, app.backend.subscription("orders", "g", lease=timedelta(seconds=0.1)) as dying:
+        await orders.publish(Order(number=0))
+        await dying.receive(1, max_bytes=1000, wait=timedelta(seconds=5))
+        await anyio.sleep(0.3)
+        monkeypatch.setattr(EmbeddedSubscription, "begin", silent_once)
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(app.run_worker, stop := anyio.Event())
+            await eventually(lambda: attempts == [1])
+            stop.set()
+
+    assert EmbeddedSubscription.begin is begin

@@ -6,7 +6,7 @@ import random
 import time
 from collections import defaultdict
 from contextlib import AsyncExitStack, aclosing, suppress
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 
 import anyio
 import pytest
@@ -17,7 +17,9 @@ from reliamq.logkit.share import PERIOD, STRIDE, Progress
 from reliamq.spi import (
     Ack,
     BrokerUnavailable,
+    ConfigurationError,
     Confirmation,
+    DeadLetterRecord,
     Delivery,
     InDoubt,
     Rejection,
@@ -256,3 +258,22 @@ async def test_a_worker_that_is_cut_off_ends_its_handler_before_another_starts_t
         cut = False
 
     assert events == ["first starts", "first ends", "second starts", "second ends"]
+
+
+async def test_a_dead_letter_that_utf8_cannot_hold_is_rejected_and_its_neighbour_is_stored(postgresql_url: str) -> None:
+    """C5"""
+    stage = Stage(lambda: backend_on(postgresql_url))
+    messages = stage.message(b"bad", headers={"a": "\ud800"}), stage.message(b"good")
+    records = [DeadLetterRecord(one, "g", "h", "why", "", 1, datetime.now(UTC), "0/1") for one in messages]
+
+    async with backend_on(postgresql_url).dead_letters() as dead_letters:
+        outcomes = await dead_letters.add(records, deadline=time.monotonic() + 10)
+
+        assert [type(one) for one in outcomes] == [Rejection, Confirmation]
+        assert [one.message.body for one in await dead_letters.find()] == [b"good"]
+
+
+async def test_a_lease_of_no_time_is_refused(postgresql_url: str) -> None:
+    with pytest.raises(ConfigurationError, match="is over before it began"):
+        async with backend_on(postgresql_url).subscription("orders", "g", lease=timedelta(0)):
+            pass

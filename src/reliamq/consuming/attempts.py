@@ -30,6 +30,8 @@ class Attempts:
         held.limit = limit
         try:
             conclusion = await (self._handle_suspect if held.delivery.crashes else self._handle)(held, limit)
+        except TimeoutError as error:  # a backend's ``begin`` let it through; the message comes again, uncounted
+            logger.debug("the start of message %s was not recorded in time: %r", held.delivery.message.id, error)
         except asyncio.CancelledError:
             if is_stopped():
                 raise

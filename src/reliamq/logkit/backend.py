@@ -15,6 +15,7 @@ from reliamq.logkit.publisher import LogPublisher
 from reliamq.logkit.settings import LogSettings
 from reliamq.logkit.status import LogStatus
 from reliamq.logkit.subscription import LogSubscription
+from reliamq.parts.backend import check_lease
 from reliamq.parts.closing import close_in_time
 from reliamq.parts.rules import Rule
 from reliamq.parts.shares import present
@@ -67,6 +68,7 @@ class LogBackend:
 
     @asynccontextmanager
     async def subscription(self, topic: str, group: str, *, lease: timedelta) -> AsyncIterator[Subscription]:
+        check_lease(topic, group, lease)
         async with self._log() as log:
             member = Member(log, self.url, topic, group, self.settings)
             subscription = LogSubscription(member, group, lease, self.settings.member_timeout_seconds)

@@ -3,7 +3,7 @@
 import json
 import re
 from collections.abc import Mapping
-from datetime import UTC, datetime
+from dataclasses import replace
 from functools import lru_cache
 from hashlib import sha256
 from typing import Any
@@ -11,6 +11,7 @@ from typing import Any
 from pydantic import TypeAdapter
 
 from reliamq.logkit.contract import Note, Record
+from reliamq.parts.shares import foreign_message
 from reliamq.spi import Message, cloudevent_attributes, message_from_attributes
 
 HEADER, RETRY = "header-", "reliamq-retry"
@@ -51,8 +52,8 @@ def message_of(topic: str, record: Record) -> Message:
     try:
         return message_from_attributes(topic, record.body, record.key, attributes, headers)
     except (KeyError, ValueError):
-        place = f"{topic}/{record.share}/{record.position}"
-        return Message(topic, record.body, place, "", "unknown", datetime.now(UTC), record.key, headers=attributes)
+        unreadable = foreign_message(topic, f"{record.share}/{record.position}", "unknown", record.body, attributes)
+        return replace(unreadable, key=record.key)
 
 
 def carried_by(record: Record) -> tuple[str, int, int, float] | None:

@@ -20,14 +20,15 @@ class LogDeadLetters:
         self._log = log
 
     async def add(self, records: Sequence[DeadLetterRecord], *, deadline: float) -> Sequence[Outcome]:
-        contents = {_place(one): _content(one) for one in records}  # of two for one place, the later one counts
+        encoded, rejected = dead_letters.encode_each(records, _content, "UTF-8 cannot hold its text")
+        contents = {_place(records[index]): encoded[index] for index in encoded}  # of two, the later one counts
         try:
             async with asyncio.timeout(deadline - time.monotonic()):
                 await self._log.create([])
                 await self._log.write([Note(place, content) for place, content in contents.items()])
         except (BrokerUnavailable, ConfigurationError, TimeoutError) as error:
             return [InDoubt(one.message.id, f"it is not confirmed: {error!r}", error) for one in records]
-        return [Confirmation(one.message.id) for one in records]
+        return [rejected.get(index) or Confirmation(one.message.id) for index, one in enumerate(records)]
 
     async def find(
         self, *, topic: str | None = None, group: str | None = None, message_id: str | None = None, limit: int = 100

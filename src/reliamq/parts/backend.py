@@ -11,7 +11,7 @@ from typing import Generic, TypeVar
 from reliamq.parts.settings import NetworkSettings
 from reliamq.spi import ConfigurationError, DeadLetters, Publisher, StatusReader, Storage, Subscription
 
-__all__ = ["NetworkBackend"]
+__all__ = ["NetworkBackend", "check_lease"]
 
 Settings = TypeVar("Settings", bound=NetworkSettings)
 
@@ -49,8 +49,7 @@ class NetworkBackend(Generic[Settings]):
 
         Raises ConfigurationError if the lease is not above zero.
         """
-        if lease <= timedelta():
-            raise ConfigurationError(f"group '{group}' on '{topic}': a lease of {lease} is over before it began")
+        check_lease(topic, group, lease)
         return self.open_subscription(self.settings, topic, group, lease)
 
     def dead_letters(self) -> AbstractAsyncContextManager[DeadLetters]:
@@ -60,3 +59,9 @@ class NetworkBackend(Generic[Settings]):
     def status(self) -> AbstractAsyncContextManager[StatusReader]:
         """Open a reader that tells how far groups are behind; see :meth:`reliamq.spi.TellsStatus.status`."""
         return self.open_status(self.settings)
+
+
+def check_lease(topic: str, group: str, lease: timedelta) -> None:
+    """Raise ConfigurationError if the lease of a subscription is not above zero."""
+    if lease <= timedelta():
+        raise ConfigurationError(f"group '{group}' on '{topic}': a lease of {lease} is over before it began")
