@@ -37,6 +37,9 @@ nav:
   - Handle:
       - Handle a message: handlers.md
       - What ends a delivery: arrival.md
+      - Change a message: versions.md
+  - Fit it in:
+      - Messages of other programs: foreign.md
   - Test: testing.md
   - Deploy:
       - Processes: deploying.md

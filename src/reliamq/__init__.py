@@ -32,7 +32,14 @@ if TYPE_CHECKING:
         Unconfirmed as Unconfirmed,
         Unroutable as Unroutable,
     )
-    from reliamq.topics import Topic as Topic
+    from reliamq.topics import (
+        CloudEvents as CloudEvents,
+        InBody as InBody,
+        InHeader as InHeader,
+        Plain as Plain,
+        Topic as Topic,
+        message as message,
+    )
 
     metadata: MetaData
     """All tables of reliamq, for ``target_metadata`` of Alembic."""
@@ -40,6 +47,7 @@ if TYPE_CHECKING:
 _HOME = {
     "Backoff": "reliamq.handlers",
     "BrokerUnavailable": "reliamq.spi",
+    "CloudEvents": "reliamq.topics",
     "ConfigurationError": "reliamq.spi",
     "Confirmation": "reliamq.spi",
     "DeadLetter": "reliamq.handlers",
@@ -48,8 +56,11 @@ _HOME = {
     "DurabilityError": "reliamq.spi",
     "FencingToken": "reliamq.spi",
     "GroupSpec": "reliamq.spi",
+    "InBody": "reliamq.topics",
+    "InHeader": "reliamq.topics",
     "InvalidMessage": "reliamq.spi",
     "Message": "reliamq.spi",
+    "Plain": "reliamq.topics",
     "Rejected": "reliamq.spi",
     "Reliamq": "reliamq.app",
     "ReliamqError": "reliamq.spi",
@@ -61,6 +72,7 @@ _HOME = {
     "Topic": "reliamq.topics",
     "Unconfirmed": "reliamq.spi",
     "Unroutable": "reliamq.spi",
+    "message": "reliamq.topics",
     "metadata": "reliamq",
     "outbox": "reliamq",
 }
@@ -68,6 +80,7 @@ _HOME = {
 __all__ = [  # in the order of the table above, which a test compares
     "Backoff",
     "BrokerUnavailable",
+    "CloudEvents",
     "ConfigurationError",
     "Confirmation",
     "DeadLetter",
@@ -76,8 +89,11 @@ __all__ = [  # in the order of the table above, which a test compares
     "DurabilityError",
     "FencingToken",
     "GroupSpec",
+    "InBody",
+    "InHeader",
     "InvalidMessage",
     "Message",
+    "Plain",
     "Rejected",
     "Reliamq",
     "ReliamqError",
@@ -89,6 +105,7 @@ __all__ = [  # in the order of the table above, which a test compares
     "Topic",
     "Unconfirmed",
     "Unroutable",
+    "message",
     "metadata",
     "outbox",
 ]

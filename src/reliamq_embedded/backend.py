@@ -32,7 +32,9 @@ from reliamq_embedded.subscription import EmbeddedSubscription, join
 
 __all__ = ["FILE", "MEMORY", "EmbeddedBackend"]
 
-FILE = Capabilities(durability=Durability.FSYNCED, networked=False, deduplicates=True, drains_when_full=True)
+FILE = Capabilities(
+    durability=Durability.FSYNCED, networked=False, deduplicates=True, drains_when_full=True, only_own_topics=True
+)
 MEMORY = Capabilities(
     durability=Durability.DEVELOPMENT,
     networked=False,
@@ -40,6 +42,7 @@ MEMORY = Capabilities(
     shared_between_processes=False,
     deduplicates=True,
     drains_when_full=True,
+    only_own_topics=True,
 )
 
 

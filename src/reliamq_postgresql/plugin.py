@@ -10,7 +10,9 @@ from reliamq_postgresql.log import PostgresqlLog
 from reliamq_postgresql.settings import read_settings
 
 # By default, messages need to be only as safe as the other data in the database
-CAPABILITIES = Capabilities(Durability.REPLICATED, networked=True, default_durability=Durability.FSYNCED)
+CAPABILITIES = Capabilities(
+    Durability.REPLICATED, networked=True, default_durability=Durability.FSYNCED, only_own_topics=True
+)
 
 
 @hookimpl

@@ -304,25 +304,6 @@ async def test_several_handlers_share_a_topic_by_type(app: Reliamq) -> None:
     assert sorted(seen) == ["cancelled 1", "order 1"]
 
 
-async def test_a_type_without_a_handler_is_never_acknowledged_away(
-    app: Reliamq, caplog: pytest.LogCaptureFixture
-) -> None:
-    """C11"""
-    events = app.topic("events", Order, Cancelled)
-
-    @app.handler(events, group="g", effects="repeatable")
-    async def on_order(order: Order) -> None: ...
-
-    async with working(app):
-        await events.publish(Cancelled(number=1))
-        await eventually(lambda: "has no handler for type" in caplog.text)
-    async with app.backend.subscription("events", "g", lease=timedelta(seconds=5)) as subscription:
-        (waiting,) = await subscription.receive(10, max_bytes=10_000, wait=timedelta(seconds=5))
-
-    assert waiting.message.type == "Cancelled"
-    assert waiting.failures == 1
-
-
 async def test_a_middleware_that_swallows_a_failure_does_not_acknowledge_it(app: Reliamq) -> None:
     """C1"""
     orders = app.topic("orders", Order)

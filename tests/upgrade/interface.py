@@ -113,6 +113,8 @@ def _parameters(called: Any) -> list[Described] | None:
 
 
 def _plain(default: object) -> str:
+    if isinstance(default, BaseModel):  # a section of the settings, whose fields are compared one by one
+        return type(default).__name__
     return ADDRESS.sub("", repr(default))
 
 

@@ -19,7 +19,8 @@ from pydantic import BaseModel
 
 from reliamq.app.departure import open_publisher, relay_from
 from reliamq.app.findings import log_findings
-from reliamq.app.guards import check_effects
+from reliamq.app.foreign import joining, specs_on
+from reliamq.app.guards import OwnStores, check_effects
 from reliamq.app.leases import check_place, database_of, open_locks
 from reliamq.app.lifespan import check_lifespan, lifespan_of
 from reliamq.app.locks import DEFAULT_LEASE, check_lock
@@ -41,6 +42,7 @@ from reliamq.spi import (
     DistributedLock,
     Durability,
     DurabilityError,
+    EffectGuard,
     FencingToken,
     Finding,
     GroupSpec,
@@ -54,7 +56,15 @@ from reliamq.spi import (
 from reliamq.spi.arguments import check_time, need
 from reliamq.telemetry import otel
 from reliamq.telemetry.health import Health, Pulse
-from reliamq.topics import DEFAULT_DEADLINE, DEFAULT_MAX_MESSAGE_BYTES, DEFAULT_RETENTION, Topic
+from reliamq.topics import (
+    DEFAULT_DEADLINE,
+    DEFAULT_MAX_MESSAGE_BYTES,
+    DEFAULT_RETENTION,
+    CloudEvents,
+    Plain,
+    Topic,
+    Unknown,
+)
 
 __all__ = ["Reliamq"]
 
@@ -74,6 +84,8 @@ class Reliamq:
     settings: if None, they are read from the environment and from files.
     backend: used instead of the broker that ``settings.broker`` names, for example in a test.
     lease_store: keeps the leases of ``effects="lease"``; None: the server in ``settings.leases``, or the database does.
+    transactions: opens the guard for ``effects="transaction"``, for a library other than SQLAlchemy, such as Django.
+        Handlers then get no session, and the guard removes old processed ids itself.
     lifespan: a function that takes the application and returns an async context manager.  It is entered before
         everything else opens, and left after everything else is closed.
     Raises ConfigurationError that names the wrong argument or setting.
@@ -85,13 +97,14 @@ class Reliamq:
         *,
         backend: Backend | None = None,
         lease_store: IdempotencyStore | None = None,
+        transactions: Callable[[], AbstractAsyncContextManager[EffectGuard]] | None = None,
         lifespan: Callable[[Reliamq], AbstractAsyncContextManager[object]] | None = None,
     ) -> None:
         wanted = "Settings, such as Settings(broker='embedded:///app.db')"
         need(settings is None or isinstance(settings, Settings), "Reliamq: settings", wanted, settings)
         check_lifespan(lifespan)
         self.settings = Settings() if settings is None else settings
-        self._backend, self._lease_store, self._lifespan = backend, lease_store, lifespan
+        self._backend, self._stores, self._lifespan = backend, OwnStores(lease_store, transactions), lifespan
         self._registry = Registry()
         self._vitals = Vitals(lambda pulse: look_out(self.backend, self.specs(), self.settings.database, pulse))
         self._publisher: ConfirmingPublisher | None = None
@@ -134,6 +147,8 @@ class Reliamq:
         durability: Durability | str | None = None,
         retention: timedelta = DEFAULT_RETENTION,
         max_message_bytes: int = DEFAULT_MAX_MESSAGE_BYTES,
+        foreign: CloudEvents | Plain | None = None,
+        unknown: Unknown = "wait",
     ) -> Topic[M]:
         """Make a topic of this application.  The parameters are those of :class:`reliamq.topics.Topic`."""
         topic = Topic(
@@ -145,6 +160,8 @@ class Reliamq:
             retention=retention,
             max_message_bytes=max_message_bytes,
             source=self.settings.source,
+            foreign=foreign,
+            unknown=unknown,
         )
         self.include(topic)
         return topic
@@ -193,6 +210,7 @@ class Reliamq:
                 timeout=timeout,
                 retry=Backoff() if retry is None else retry,
                 provided=tuple(self._registry.providers),
+                has_session=self._stores.transactions is None,
             )
             self._registry.add(handler)
             return function
@@ -227,7 +245,7 @@ class Reliamq:
         """
         if self._stack is not None:
             raise ConfigurationError("the application is open already")
-        check_effects(self.settings, self._registry.all_handlers(), self._lease_store)
+        check_effects(self.settings, self._registry.all_handlers(), self._stores)
         self._stack = AsyncExitStack()  # nobody else can open it meanwhile
         try:
             self._stack = await self._open()
@@ -248,9 +266,8 @@ class Reliamq:
                 if self.settings.database is not None:
                     await self.create_tables()
                 self._locks = await wait(lambda: stack.enter_async_context(open_locks(self.settings)))
-                self._publisher = await wait(
-                    lambda: stack.enter_async_context(open_publisher(self.backend, self.settings.publisher))
-                )
+                opening = partial(open_publisher, joining(self.backend, self.topics.values()), self.settings.publisher)
+                self._publisher = await wait(lambda: stack.enter_async_context(opening()))
             return stack.pop_all()
 
     async def __aexit__(
@@ -292,10 +309,9 @@ class Reliamq:
 
     def specs(self) -> Sequence[TopicSpec]:
         """Return what the broker must have for each topic: its groups, its durability and its limits."""
-        return [
-            topic.spec(durability=self.required_durability, groups=self._registry.groups_of(topic.name))
-            for topic in self.topics.values()
-        ]
+        durability, groups_of = self.required_durability, self._registry.groups_of
+        own = [(one, one.spec(durability=durability, groups=groups_of(one.name))) for one in self.topics.values()]
+        return [spec for topic, wanted in own for spec in specs_on(self.backend, topic, wanted)]
 
     async def declare(self) -> Sequence[Finding]:
         """Create missing topics and groups on the broker (S1).  Return which existing ones are not as declared."""
@@ -361,7 +377,7 @@ class Reliamq:
                 store = await stack.enter_async_context(self.outbox_store())
             if self.settings.relay.listen:
                 await stack.enter_async_context(listening(database_of(self.settings, "the outbox")))
-            await relay_from(store, self.backend, self.settings, pulse, stop)
+            await relay_from(store, joining(self.backend, self.topics.values()), self.settings, pulse, stop)
 
     # --- locks -----------------------------------------------------------------------------------------------------
 
@@ -391,7 +407,7 @@ class Reliamq:
         """
         if not self._registry.handlers:
             raise ConfigurationError("there is nothing to run: the application has no handlers")
-        await Worker(self.settings, self.backend, self._registry, self._lease_store, stop).run(self._vitals)
+        await Worker(self.settings, self.backend, self._registry, self._stores, stop).run(self._vitals)
 
     @asynccontextmanager
     async def dead_letters(self) -> AsyncIterator[DeadLetterDesk]:

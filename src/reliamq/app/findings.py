@@ -17,7 +17,10 @@ logger = logging.getLogger("reliamq")
 def log_findings(findings: Sequence[Finding], durability: Durability) -> None:
     """Log what the audit found, and warn if messages may be lost.  Of several workers only the first does that."""
     if os.environ.get(WORKER_NUMBER, "0") == "0":
-        _sum_up(findings)
+        for finding in findings:
+            if finding.promise == "C13":  # the user cannot mend another program's topic, and must know
+                logger.log(logging.INFO if finding.severity is Severity.NOTE else logging.WARNING, "%s", finding)
+        _sum_up([finding for finding in findings if finding.promise != "C13"])
         if durability is Durability.DEVELOPMENT:
             logger.warning("durability = development: messages on this broker can be lost")
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING
@@ -21,7 +22,7 @@ if TYPE_CHECKING:  # reliamq.idempotency loads SQLAlchemy, which an application 
     from reliamq.idempotency import TransactionGuard
     from reliamq.idempotency.cleaning import Cleanable
 
-__all__ = ["check_effects", "open_guards"]
+__all__ = ["OwnStores", "check_effects", "open_guards"]
 
 PATIENCE, FOR_THREADS, LONGEST_IDLE = timedelta(seconds=90), timedelta(minutes=15), timedelta(days=20)
 """How much longer than a handler its transaction may stand still on PostgreSQL, and the most that can be set there.
@@ -30,20 +31,25 @@ Threads have more time, because they run on after their timeout and may still co
 CLEAN_EVERY = timedelta(minutes=1)
 
 
-def check_effects(settings: Settings, handlers: Sequence[Handler], lease_store: IdempotencyStore | None) -> None:
-    """Raise ConfigurationError if the settings name no store for the handlers, or keep processed ids too briefly.
+@dataclass(frozen=True, slots=True)
+class OwnStores:
+    """What the user has given an application in place of the stores that its settings name; see ``Reliamq``."""
 
-    lease_store: the store for ``effects="lease"``; None: the settings must say where it is.
-    """
+    leases: IdempotencyStore | None = None
+    transactions: Callable[[], AbstractAsyncContextManager[EffectGuard]] | None = None
+
+
+def check_effects(settings: Settings, handlers: Sequence[Handler], own: OwnStores) -> None:
+    """Raise ConfigurationError if the settings name no store for the handlers, or keep processed ids too briefly."""
     longest = [handler.retry.longest() for handler in handlers if handler.effects != "repeatable"]
     if not longest:
         return
     from reliamq.idempotency import check_window
 
     effects = {handler.effects for handler in handlers}
-    if "transaction" in effects:
+    if "transaction" in effects and own.transactions is None:
         database_of(settings, 'effects="transaction"')
-    if "lease" in effects and lease_store is None:
+    if "lease" in effects and own.leases is None:
         check_place(settings, 'effects="lease"')
     # A message can come again by a retry, as a replayed dead letter (I5), or as a sent row that is replayed (O7)
     worker, keep = settings.worker, settings.outbox.keep
@@ -60,13 +66,10 @@ def check_effects(settings: Settings, handlers: Sequence[Handler], lease_store: 
 
 @asynccontextmanager
 async def open_guards(
-    settings: Settings, handlers: Sequence[Handler], lease_store: IdempotencyStore | None
+    settings: Settings, handlers: Sequence[Handler], own: OwnStores
 ) -> AsyncIterator[Mapping[str, EffectGuard]]:
-    """Open the guards that the handlers need, and yield a mapping from their values of ``effects`` to the guards.
-
-    lease_store: the store for ``effects="lease"``; None: the settings say where it is.
-    """
-    check_effects(settings, handlers, lease_store)
+    """Open the guards that the handlers need, and yield a mapping from their values of ``effects`` to the guards."""
+    check_effects(settings, handlers, own)
     effects = {handler.effects for handler in handlers}
     guards: dict[str, EffectGuard] = {"repeatable": RepeatableGuard()}
     async with AsyncExitStack() as stack:
@@ -76,11 +79,13 @@ async def open_guards(
         from reliamq.idempotency import LeaseGuard, run_cleaning
 
         marked: list[Cleanable] = []
-        if "transaction" in effects:
+        if "transaction" in effects and own.transactions is not None:
+            guards["transaction"] = await stack.enter_async_context(own.transactions())
+        elif "transaction" in effects:
             guards["transaction"] = guard = await _transaction_guard(settings, handlers, stack)
             marked.append(guard)
         if "lease" in effects:
-            store = lease_store or await stack.enter_async_context(open_lease_store(settings))
+            store = own.leases or await stack.enter_async_context(open_lease_store(settings))
             worker = settings.worker
             lease_guard = LeaseGuard(store, lease=worker.lease, keep=worker.processed_window)
             guards["lease"] = await stack.enter_async_context(lease_guard)

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from functools import partial
 
 import anyio
 
-from reliamq.app.guards import open_guards
+from reliamq.app.foreign import is_joined, joining
+from reliamq.app.guards import OwnStores, open_guards
 from reliamq.app.registry import GroupKey, Registry
 from reliamq.app.vitals import Vitals
 from reliamq.app.waiting import once_open
@@ -18,7 +19,7 @@ from reliamq.consuming import GroupMember, Pipeline
 from reliamq.consuming.observing import Observer
 from reliamq.consuming.suspects import Suspects
 from reliamq.settings import Settings
-from reliamq.spi import Backend, DeadLetters, EffectGuard, IdempotencyStore
+from reliamq.spi import Backend, DeadLetters, EffectGuard, return_topic
 from reliamq.telemetry import otel
 from reliamq.telemetry.health import STUCK_SECONDS, Pulse
 
@@ -29,59 +30,81 @@ logger = logging.getLogger("reliamq")
 
 @dataclass
 class Worker:
-    """Handles messages until ``stop`` is set.  lease_store: None if the settings say where leases are kept."""
+    """Handles messages until ``stop`` is set."""
 
     settings: Settings
     backend: Backend
     registry: Registry
-    lease_store: IdempotencyStore | None
+    stores: OwnStores
     stop: anyio.Event
     _suspects: Suspects = field(default_factory=Suspects)
 
     async def run(self, vitals: Vitals) -> None:
         """Open what the handlers need, and run all members; see :meth:`reliamq.Reliamq.run_worker`."""
-        pulses, backend = {key: self._pulse(key) for key in self.registry.handlers}, self.backend
+        backend = joining(self.backend, self.registry.topics.values())
+        sources = {(name, key[1]): key for key in self.registry.handlers for name in self._sources_of(key[0])}
+        pulses = {source: self._pulse(source, key) for source, key in sources.items()}
         async with AsyncExitStack() as stack:
             vitals.expect(list(pulses.values()))
             providers = await stack.enter_async_context(self.registry.open_providers())  # this may block for a while
             await stack.enter_async_context(vitals.running(list(pulses.values()), self.stop))
-            guarding = partial(open_guards, self.settings, self.registry.all_handlers(), self.lease_store)
+            guarding = partial(open_guards, self.settings, self.registry.all_handlers(), self.stores)
             guards = await stack.enter_async_context(once_open(backend, guarding, stop=self.stop))
             # Open the guards first, because SQLAlchemy's instrumentation skips engines that are made inside ``quiet``
             stack.enter_context(otel.quiet())
             dead_letters = await stack.enter_async_context(once_open(backend, backend.dead_letters, stop=self.stop))
-            members = [self._member(key, pulse, guards, providers, dead_letters) for key, pulse in pulses.items()]
-            groups = ", ".join(f"'{topic}' for '{group}'" for topic, group in pulses)
-            logger.info("consuming from %s: %s", backend.url, groups)
+            members = [
+                self._member(backend, source[0], key, pulses[source], guards, providers, dead_letters)
+                for source, key in sources.items()
+            ]
+            self._announce()
             async with anyio.create_task_group() as working:
                 for member in members:
                     working.start_soon(member.run, self.stop)
 
-    def _pulse(self, key: GroupKey) -> Pulse:
+    def _sources_of(self, topic: str) -> Sequence[str]:
+        """Return the topics on the broker from which the messages of a topic come."""
+        return [topic, return_topic(topic)] if is_joined(self.backend, self.registry.topics[topic]) else [topic]
+
+    def _announce(self) -> None:
+        """Log what the worker consumes, and which types each group passes over (C14)."""
+        groups = ", ".join(f"'{topic}' for '{group}'" for topic, group in self.registry.handlers)
+        logger.info("consuming from %s: %s", self.backend.url, groups)
+        for (topic, group), handlers in self.registry.handlers.items():
+            wanted = {handler.message_type for handler in handlers}
+            if others := [name for name in self.registry.topics[topic].reader.by_type if name not in wanted]:
+                logger.info("topic '%s': group '%s' has no handler for %s, and passes them over", topic, group, others)
+
+    def _pulse(self, source: GroupKey, key: GroupKey) -> Pulse:
         longest = max(handler.timeout for handler in self.registry.handlers[key])
-        return Pulse("topic '{}', group '{}'".format(*key), STUCK_SECONDS + longest.total_seconds())
+        return Pulse("topic '{}', group '{}'".format(*source), STUCK_SECONDS + longest.total_seconds())
 
     def _member(
         self,
+        backend: Backend,
+        source: str,
         key: GroupKey,
         pulse: Pulse,
         guards: Mapping[str, EffectGuard],
         providers: Mapping[type, object],
         dead_letters: DeadLetters,
     ) -> GroupMember:
-        (topic, group), handlers, backend = key, self.registry.handlers[key], self.backend
-        types, continues = [handler.message_type for handler in handlers], self.settings.traces == "continue"
-        observer = Observer(backend.name, topic, group, types, pulse, continues=continues)
+        """Return a member of a group.  source: the topic on the broker.  key: the topic and group of its handlers."""
+        topic, group = self.registry.topics[key[0]], key[1]
+        continues = self.settings.traces == "continue"
+        observer = Observer(backend.name, source, group, topic.reader.by_type, pulse, continues=continues)
         pipeline = Pipeline(
-            self.registry.topics[topic],
+            topic,
             group,
-            handlers,
+            self.registry.handlers[key],
             guards=guards,
             providers=providers,
             middleware=self.registry.middleware,
             note_error=observer.failed,
+            unknown_patience=self.settings.worker.unknown_patience,
+            is_foreign=is_joined(backend, topic),
         )
-        subscribe = partial(backend.subscription, topic, group, lease=self.settings.worker.lease)
+        subscribe = partial(backend.subscription, source, group, lease=self.settings.worker.lease)
         return GroupMember(
             once_open(backend, subscribe, stop=self.stop),
             dead_letters,

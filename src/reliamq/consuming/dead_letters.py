@@ -5,14 +5,16 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 
-from reliamq.spi import Confirmation, DeadLetterRecord, DeadLetters, Message
+from reliamq.spi import Confirmation, DeadLetterRecord, DeadLetters, Message, return_topic
 
-__all__ = ["DeadLetterDesk"]
+__all__ = ["FOREIGN", "DeadLetterDesk"]
 
 TOGETHER, PARTS = 100, 20
 """Dead letters are removed in batches of at least 100, and in 20 batches at most, because a broker may read all dead
 letters to find one.
 """
+FOREIGN = "reliamq-foreign"
+"""The header of a dead letter from another program's topic, to which no replay may write (C13)."""
 Publish = Callable[[Message], Awaitable[Confirmation]]
 
 
@@ -44,7 +46,7 @@ class DeadLetterDesk:
             confirmed: list[DeadLetterRecord] = []
             try:
                 for record in records[start : start + size]:
-                    await self._publish(replace(record.message, only_group=record.group))
+                    await self._publish(_to_replay(record))
                     confirmed.append(record)
             finally:
                 await self._dead_letters.remove(confirmed)
@@ -53,3 +55,11 @@ class DeadLetterDesk:
     async def drop(self, records: Sequence[DeadLetterRecord]) -> int:
         """Remove dead letters for good, without a replay.  Return how many of them still existed."""
         return await self._dead_letters.remove(records)
+
+
+def _to_replay(record: DeadLetterRecord) -> Message:
+    message = replace(record.message, only_group=record.group)
+    if FOREIGN not in message.headers:
+        return message
+    headers = {name: value for name, value in message.headers.items() if name != FOREIGN}
+    return replace(message, topic=return_topic(message.topic), headers=headers)

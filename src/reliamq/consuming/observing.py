@@ -20,9 +20,10 @@ if TYPE_CHECKING:
 
 __all__ = ["Observer"]
 
-DONE, SKIPPED, RETRIED, POSTPONED, DEAD, RELEASED = OUTCOMES = (
+DONE, SKIPPED, PASSED, RETRIED, POSTPONED, DEAD, RELEASED = OUTCOMES = (
     "done",
     "skipped",
+    "passed",
     "retried",
     "postponed",
     "dead",
@@ -46,7 +47,7 @@ class _Attempts:
 class Observer:
     """Observes one member of a group.
 
-    system: the name of the backend.  types: the message types that the group has handlers for.
+    system: the name of the backend.  types: the message types that the topic knows.
     continues: whether an attempt continues the trace of its message, instead of linking to it.
     counts: whether anybody reads metrics.  If not, the caller skips :meth:`count`.
     traces: whether anybody reads spans.  If not, the caller skips :meth:`enter_trace`.
@@ -134,7 +135,7 @@ class Observer:
 def _outcome(conclusion: Conclusion, limit: TimeLimit) -> str:
     """Return the word that describes the outcome of an attempt."""
     if isinstance(conclusion, Ack):
-        return DONE if limit.handler_ran else SKIPPED
+        return DONE if limit.handler_ran else PASSED if limit.passed_over else SKIPPED
     if isinstance(conclusion, Retry):
         return RETRIED if conclusion.counts else POSTPONED
     return DEAD if isinstance(conclusion, GivenUp) else RELEASED

@@ -9,19 +9,22 @@ import asyncio
 import inspect
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import Any
 
 from pydantic import BaseModel
 
+from reliamq.consuming.dead_letters import FOREIGN
 from reliamq.consuming.failure_log import FailureLog
 from reliamq.consuming.retry import Conclusion, after_crashes, after_failure, describe
 from reliamq.consuming.time_limit import HANDLER, MIDDLEWARE, TimeLimit
+from reliamq.consuming.unknown import UnknownTypes
 from reliamq.handlers import Backoff, Handler
 from reliamq.handlers.plan import Arguments
 from reliamq.spi import Ack, Delivery, EffectGuard, Message, ProcessedId, ReliamqError, Retry, Undecodable
-from reliamq.spi.messages import why_unreadable
 from reliamq.topics import Topic
 
 __all__ = ["Middleware", "Pipeline"]
@@ -50,6 +53,8 @@ class Pipeline:
     guards: for each value of ``effects=``, the object that keeps an effect from happening twice.
     providers: objects that handlers can ask for, by their types.
     note_error: is called with each error that ends an attempt, and with its message.
+    unknown_patience: how long messages of a type that the topic does not know wait for a newer version.
+    is_foreign: whether the broker keeps the topic for another program, so that no replay may write to it.
     """
 
     def __init__(
@@ -62,6 +67,8 @@ class Pipeline:
         providers: Mapping[type, object],
         middleware: Sequence[Middleware] = (),
         note_error: Callable[[Message, Exception], None] = lambda message, error: None,
+        unknown_patience: timedelta = timedelta(minutes=10),
+        is_foreign: bool = False,
     ) -> None:
         self._topic, self._group, self._middleware = topic, group, tuple(middleware)
         self._log, self._note_error = FailureLog(), note_error
@@ -69,26 +76,40 @@ class Pipeline:
             handler.message_type: _Station(handler, guards[handler.effects], handler.arguments(providers))
             for handler in handlers
         }
+        self._reader, self._is_foreign = topic.reader, is_foreign
+        self._unknown = UnknownTypes(unknown_patience, keep_order=topic.unknown == "wait")
+        # Most messages need nothing but the topic's own ``decode``
+        self._direct = {
+            name: station
+            for name, station in self._stations.items()
+            if name not in topic.reader.upcasts
+            and topic.reader.by_model[station.handler.model] is topic.reader.by_type[name]
+        }
 
     def verdict_on_crashes(self, delivery: Delivery) -> Conclusion | None:
         """Give a message up if it has killed its process too often, or return None if it may be tried again (C4)."""
-        policy, name = self._policy_of(delivery)
-        return after_crashes(delivery, policy, handler=name)
+        seen, policy, name = self._policy_of(delivery)
+        verdict = after_crashes(seen, policy, handler=name)
+        return None if verdict is None else replace(verdict, delivery=delivery)
 
     async def conclude(self, delivery: Delivery, limit: TimeLimit) -> Conclusion:
         """Handle a message, unless it is for another group, and return what happens to it next."""
         message = delivery.message
         if message.only_group is not None and message.only_group != self._group:
             return Ack(delivery)  # it is for another group, but the broker delivers it to all
-        station = self._stations.get(message.type)
-        if station is None:
-            return self._unhandled(delivery)
         try:
-            model = self._topic.decode(message)
-            if self._middleware:
-                await self._run_around(partial(self._run, station, model, delivery, limit), delivery, limit)
+            if (station := self._direct.get(message.type)) is not None and message.topic == self._topic.name:
+                seen, model = delivery, self._topic.decode(message)
             else:
-                await self._run(station, model, delivery, limit)
+                seen = self._as_seen(delivery)
+                current = self._reader.update(seen.message)
+                if (station := self._stations.get(current.type)) is None:
+                    return self._without_handler(delivery, current.type, limit)
+                model = self._reader.read(current, station.handler.model)
+            if self._middleware:
+                await self._run_around(partial(self._run, station, model, seen, limit), seen, limit)
+            else:
+                await self._run(station, model, seen, limit)
         except Exception as error:
             return self.failed(delivery, error)
         except (asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):
@@ -107,20 +128,49 @@ class Pipeline:
 
     def failed(self, delivery: Delivery, error: Exception) -> Conclusion:
         """Log the error that ended an attempt, and return what happens to the message next."""
-        policy, name = self._policy_of(delivery)
+        seen, policy, name = self._policy_of(delivery)
         try:
-            conclusion = after_failure(delivery, error, policy, handler=name)
+            conclusion = after_failure(seen, error, policy, handler=name)
         except Exception as fault:  # for example a subclass of RetryAfter without a delay
             fault.__cause__ = error
-            conclusion = after_failure(delivery, fault, policy, handler=name)
-        self._log.write(delivery, error, conclusion)
-        self._note_error(delivery.message, error)
-        return conclusion
+            conclusion = after_failure(seen, fault, policy, handler=name)
+        self._log.write(seen, error, conclusion)
+        self._note_error(seen.message, error)
+        return replace(conclusion, delivery=delivery)  # the backend gets back what it gave
 
-    def _policy_of(self, delivery: Delivery) -> tuple[Backoff, str]:
-        """Return the retry policy and the name of the handler for this message."""
-        station = self._stations.get(delivery.message.type)
-        return (station.handler.retry, station.handler.name) if station else (UNHANDLED, "")
+    def _as_seen(self, delivery: Delivery) -> Delivery:
+        """Return a delivery as a handler sees it: with its type and id, and from this topic.  Raises Undecodable.
+
+        Its type stays the one that was published, even if an upcast changes it, because processed ids have the type.
+        """
+        message = self._reader.identify(delivery.message)
+        if message.topic != self._topic.name:  # it came through the return topic
+            message = replace(message, topic=self._topic.name)
+        return delivery if message is delivery.message else replace(delivery, message=message)
+
+    def _policy_of(self, delivery: Delivery) -> tuple[Delivery, Backoff, str]:
+        """Return a delivery as its dead letter would have it, its retry policy, and the name of its handler."""
+        station = None
+        with suppress(Undecodable):  # then no handler was chosen
+            delivery = self._as_seen(delivery)
+            station = self._stations.get(self._reader.update(delivery.message).type)
+        if self._is_foreign:
+            headers = {**delivery.message.headers, FOREIGN: "yes"}
+            delivery = replace(delivery, message=replace(delivery.message, topic=self._topic.name, headers=headers))
+        return (delivery, station.handler.retry, station.handler.name) if station else (delivery, UNHANDLED, "")
+
+    def _without_handler(self, delivery: Delivery, message_type: str, limit: TimeLimit) -> Conclusion:
+        """Pass over a message that the group does not want, or let one of an unknown type wait (C14).
+
+        Raises Undecodable if it has waited long enough.
+        """
+        if self._topic.knows(message_type) or self._topic.unknown == "pass":
+            limit.passed_over = True
+            return Ack(delivery)
+        if (waiting := self._unknown.wait(delivery, message_type)) is not None:
+            return waiting
+        why = f"the topic does not know type '{message_type}', and no newer worker came in {self._unknown.patience}"
+        raise Undecodable(self._group, delivery.message.id, f"{why}; add its model, then replay the message")
 
     async def _run(self, station: _Station, model: BaseModel, delivery: Delivery, limit: TimeLimit) -> None:
         function = station.handler.function
@@ -172,15 +222,6 @@ class Pipeline:
             raise ReliamqError("a middleware returned without awaiting call_next(), so the handler did not run")
         if results[0] is not None:
             raise results[0]  # a middleware swallowed it
-
-    def _unhandled(self, delivery: Delivery) -> Conclusion:
-        if not delivery.message.type:
-            why = f"{why_unreadable(delivery.message.headers)}; reliamq did not write it"
-            return self.failed(delivery, Undecodable(self._group, delivery.message.id, why))
-        # During a deployment an old worker may get a new type.  A retry lets a new worker handle it.
-        known = "the topic knows it" if self._topic.knows(delivery.message.type) else "the topic does not know it"
-        error = ReliamqError(f"group '{self._group}' has no handler for type '{delivery.message.type}' ({known})")
-        return self.failed(delivery, error)
 
 
 def _refuse_unfinished(result: object) -> None:

@@ -95,9 +95,11 @@ class Handler:
         timeout: timedelta,
         retry: Backoff,
         provided: Sequence[type],
+        has_session: bool = True,
     ) -> Handler:
         """Make a handler from a function and its signature.  provided: the types of which the application has a value.
 
+        has_session: whether ``effects="transaction"`` hands out a session of SQLAlchemy.
         Raises HandlerSignatureError if the function cannot be a handler, for example because a parameter cannot be
         filled, and ConfigurationError if an option is wrong.
         """
@@ -106,8 +108,11 @@ class Handler:
         check_options(f"handler {label}", group, effects, concurrency, timeout, retry)
         reader = _SignatureReader(label, function, topic, effects, provided)
         slots, constants, model = reader.read()
-        if effects == "transaction" and all(index != _RESOURCE for _, index in slots):
+        session = next((name for name, index in slots if index == _RESOURCE and effects == "transaction"), None)
+        if effects == "transaction" and has_session and session is None:
             logger.warning(NO_SESSION, label)
+        if session is not None and not has_session:
+            raise HandlerSignatureError(label, session, "is a session, but this application's transactions have none")
         return cls(function, label, topic, group, model, effects, concurrency, timeout, retry, slots, constants)
 
 

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager
+from copy import copy
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Generic, TypeVar
+from functools import partial
+from typing import Any, Generic, TypeVar
 
 from reliamq.parts.settings import NetworkSettings
-from reliamq.spi import ConfigurationError, DeadLetters, Publisher, StatusReader, Storage, Subscription
+from reliamq.spi import ConfigurationError, DeadLetters, Foreign, Publisher, StatusReader, Storage, Subscription
 
 __all__ = ["NetworkBackend", "check_lease"]
 
@@ -20,13 +22,14 @@ Settings = TypeVar("Settings", bound=NetworkSettings)
 class NetworkBackend(Generic[Settings]):
     """A :class:`~reliamq.spi.Backend`, to which a subclass adds ``name`` and ``capabilities``.
 
-    Each function gets ``settings``.  ``open_subscription`` also gets the topic, the group and the lease.
+    Each function gets ``settings``.  ``open_subscription`` also gets the topic, the group and the lease.  After
+    :meth:`with_foreign`, it and ``open_publisher`` also get the keyword ``foreign``.
     """
 
     settings: Settings
     open_storage: Callable[[Settings], AbstractAsyncContextManager[Storage]]
-    open_publisher: Callable[[Settings], AbstractAsyncContextManager[Publisher]]
-    open_subscription: Callable[[Settings, str, str, timedelta], AbstractAsyncContextManager[Subscription]]
+    open_publisher: Callable[..., AbstractAsyncContextManager[Publisher]]
+    open_subscription: Callable[..., AbstractAsyncContextManager[Subscription]]
     open_dead_letters: Callable[[Settings], AbstractAsyncContextManager[DeadLetters]]
     open_status: Callable[[Settings], AbstractAsyncContextManager[StatusReader]]
 
@@ -35,6 +38,13 @@ class NetworkBackend(Generic[Settings]):
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.url}>"
+
+    def with_foreign(self, topics: Mapping[str, Foreign]) -> Any:
+        """Return a backend that knows topics of other programs; see :meth:`reliamq.spi.JoinsForeign.with_foreign`."""
+        joined = copy(self)
+        joined.open_publisher = partial(self.open_publisher, foreign=topics)
+        joined.open_subscription = partial(self.open_subscription, foreign=topics)
+        return joined
 
     def storage(self) -> AbstractAsyncContextManager[Storage]:
         """Open the storage, which declares and audits topics; see :meth:`reliamq.spi.Backend.storage`."""

@@ -53,6 +53,7 @@ class WorkerSettings(_Section):
     stop_deadline: how long handlers may take to finish when the worker stops (C8).
     processed_window: how long processed ids stay (I5): at least ``replay_horizon`` + ``outbox.keep`` + all retries.
     replay_horizon: how old a dead letter may be when you replay it.  An older one is not refused.
+    unknown_patience: how long messages of a type that their topic does not know wait for a newer version (C14).
     """
 
     lease: Duration = Field(default=timedelta(seconds=30), ge=SHORTEST_LEASE, le=DAY)
@@ -61,6 +62,7 @@ class WorkerSettings(_Section):
     stop_deadline: Duration = Field(default=timedelta(seconds=30), ge=timedelta(0), le=DAY)
     processed_window: Duration = Field(default=timedelta(days=14), gt=timedelta(0), le=YEARS)
     replay_horizon: Duration = Field(default=timedelta(days=7), ge=timedelta(0), le=YEARS)
+    unknown_patience: Duration = Field(default=timedelta(minutes=10), ge=timedelta(0), le=YEARS)
 
 
 class PublisherSettings(_Section):

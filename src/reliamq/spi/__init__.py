@@ -1,7 +1,8 @@
 """The contracts between reliamq and its backends, which each connect it to one kind of broker.
 
-Read the modules in this order: messages, outcomes, contracts, stores, durability, capabilities, errors, hooks, status.
-Code that most backends need is in :mod:`reliamq.parts`.  This package loads only pluggy and the standard library.
+Read the modules in this order: messages, outcomes, contracts, stores, durability, capabilities, errors, hooks, status,
+foreign.  Code that most backends need is in :mod:`reliamq.parts`.  This package loads only pluggy and the standard
+library.
 """
 
 from reliamq.spi.capabilities import Capabilities as Capabilities
@@ -46,6 +47,12 @@ from reliamq.spi.errors import (
     UnknownScheme as UnknownScheme,
     Unroutable as Unroutable,
     publish_error as publish_error,
+)
+from reliamq.spi.foreign import (
+    NO_FOREIGN as NO_FOREIGN,
+    Foreign as Foreign,
+    JoinsForeign as JoinsForeign,
+    return_topic as return_topic,
 )
 from reliamq.spi.hooks import (
     ENTRY_POINT_GROUP as ENTRY_POINT_GROUP,

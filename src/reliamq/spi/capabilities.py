@@ -26,6 +26,7 @@ class Capabilities:
     waits_in_order: ``Retry(keep_order=True)`` keeps the order of the key for delays of any length (C6).
     default_durability: what an application requires unless it says otherwise; None: ``networked`` decides.
     drains_when_full: members can finish messages while the broker is full, and then it takes new messages again (C9).
+    only_own_topics: no other program makes topics on this broker, so a foreign topic is like any other there (C13).
     """
 
     durability: Durability
@@ -37,3 +38,4 @@ class Capabilities:
     waits_in_order: bool = True
     default_durability: Durability | None = None
     drains_when_full: bool = False
+    only_own_topics: bool = False

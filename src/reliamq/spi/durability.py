@@ -12,6 +12,7 @@ from enum import IntEnum, StrEnum
 from typing import Literal
 
 from reliamq.spi.arguments import check_name, need
+from reliamq.spi.foreign import Foreign
 
 __all__ = ["Durability", "Finding", "GroupSpec", "Severity", "TopicSpec"]
 
@@ -61,6 +62,7 @@ class TopicSpec:
     retention: how long messages that all groups have finished are kept for new groups.  Others are always kept.
     max_message_bytes: the largest :attr:`~reliamq.spi.Message.size` that is accepted (P6).
     keyed: messages have keys, so their order matters.
+    foreign: how to use the topic, if another program made it (C13).  Only a :class:`JoinsForeign` gets such topics.
     """
 
     name: str
@@ -69,6 +71,7 @@ class TopicSpec:
     retention: timedelta = timedelta(days=7)
     max_message_bytes: int = 1_048_576
     keyed: bool = True
+    foreign: Foreign | None = None
 
 
 class Severity(StrEnum):

@@ -3,11 +3,14 @@
 A topic can be made without an application, so that modules with topics need not import the application.
 """
 
+from reliamq.topics.foreign import CloudEvents as CloudEvents, InBody as InBody, InHeader as InHeader, Plain as Plain
 from reliamq.topics.kinds import type_name as type_name
 from reliamq.topics.topic import (
     DEFAULT_DEADLINE as DEFAULT_DEADLINE,
     DEFAULT_MAX_MESSAGE_BYTES as DEFAULT_MAX_MESSAGE_BYTES,
     DEFAULT_RETENTION as DEFAULT_RETENTION,
     Topic as Topic,
+    Unknown as Unknown,
     new_message_id as new_message_id,
 )
+from reliamq.topics.versions import message as message

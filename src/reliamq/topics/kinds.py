@@ -15,7 +15,7 @@ from pydantic_core import PydanticSerializationError
 from reliamq.spi.arguments import need
 from reliamq.topics.round_trip import Traits, first_loss
 
-__all__ = ["Kind", "type_name"]
+__all__ = ["Kind", "check_type", "type_name"]
 
 TYPE_CHARACTERS = 255  # the width of the outbox column
 # A value of one of these types is right if its field declares the type.  Other types may hold values that are wrong.
@@ -29,8 +29,14 @@ LOSSES = (
 
 
 def type_name(model: type[BaseModel]) -> str:
-    """Return the type that messages of a model have: its ``__message_type__``, or the name of the class."""
+    """Return the type that messages of a model have: its ``__message_type__`` or ``@message``, else its name."""
     return getattr(model, "__message_type__", model.__name__)
+
+
+def check_type(what: str, name: object) -> None:
+    """Raise ConfigurationError unless ``name`` can be the type of messages.  what: the parameter's name."""
+    printable = isinstance(name, str) and name.isprintable() and 0 < len(name) <= TYPE_CHARACTERS
+    need(printable, what, f"1 to {TYPE_CHARACTERS} printable characters", name)
 
 
 class Kind:
@@ -40,9 +46,7 @@ class Kind:
 
     def __init__(self, model: type[BaseModel]) -> None:
         self.name = type_name(model)
-        printable = isinstance(self.name, str) and self.name.isprintable() and 0 < len(self.name) <= TYPE_CHARACTERS
-        wanted = f"1 to {TYPE_CHARACTERS} printable characters"
-        need(printable, f"{model.__name__}: __message_type__", wanted, self.name)
+        check_type(f"{model.__name__}: __message_type__", self.name)
         self._by_alias = _writes_aliases(model)
         self._adapter: TypeAdapter[BaseModel] = TypeAdapter(model)
         self._fields = frozenset(model.model_fields)

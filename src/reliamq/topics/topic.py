@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import builtins
 import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Generic, Literal, Protocol, TypeVar, get_args
 
 import uuid_utils
 from pydantic import BaseModel
@@ -19,15 +20,19 @@ from reliamq.spi import (
     Message,
     TooLarge,
     TopicSpec,
-    Undecodable,
 )
 from reliamq.spi.arguments import check_name, check_time, check_whole_number, need, shown
 from reliamq.spi.messages import JSON, MAX_ID_CHARACTERS, NO_HEADERS
-from reliamq.topics.kinds import Kind
+from reliamq.topics.foreign import CloudEvents, Plain
+from reliamq.topics.kinds import check_type, type_name
+from reliamq.topics.reading import Reader
+from reliamq.topics.versions import Upcast
 
 __all__ = ["DEFAULT_DEADLINE", "DEFAULT_MAX_MESSAGE_BYTES", "DEFAULT_RETENTION", "Topic", "new_message_id"]
 
 M = TypeVar("M", bound=BaseModel)
+U = TypeVar("U", bound=Upcast)
+Unknown = Literal["wait", "give way", "pass"]
 DEFAULT_DEADLINE = timedelta(seconds=30)
 DEFAULT_MAX_MESSAGE_BYTES = 1_048_576
 DEFAULT_RETENTION = timedelta(days=7)
@@ -54,6 +59,11 @@ class Topic(Generic[M]):
     retention: how long a message is kept for new groups after all groups have finished it.
     max_message_bytes: larger messages are rejected before they are sent (P6).
     source: a URI reference that names the publisher (CloudEvents ``source``).
+    foreign: says that another program made the topic, and how its messages look: ``CloudEvents()`` or ``Plain(…)``.
+        reliamq then changes nothing on it, and ``retention`` has no meaning (C13).
+    unknown: what becomes of a message whose type is none of the topic's (C14).  ``"wait"``: it waits, with the later
+        messages of its key, for a version that knows the type, and is a dead letter after ``worker.unknown_patience``.
+        ``"give way"``: the same, but its key goes on.  ``"pass"``: it is passed over for good.
     Raises ConfigurationError that names the wrong parameter.
     """
 
@@ -67,6 +77,8 @@ class Topic(Generic[M]):
         retention: timedelta = DEFAULT_RETENTION,
         max_message_bytes: int = DEFAULT_MAX_MESSAGE_BYTES,
         source: str = "reliamq",
+        foreign: CloudEvents | Plain | None = None,
+        unknown: Unknown = "wait",
     ) -> None:
         check_name("topic name", name)
         self.name, self.models, self.source = name, models, source
@@ -75,12 +87,11 @@ class Topic(Generic[M]):
         self.durability = None if durability is None else Durability.named(f"topic '{name}': durability", durability)
         self.retention, self.max_message_bytes = retention, max_message_bytes
         self._check_limits()
-        self._by_model: dict[type[BaseModel], Kind] = {}
-        self._by_name: dict[str, Kind] = {}
-        for model in models:
-            self._register(model)
-        if not models:
-            raise ConfigurationError(f"topic '{name}' needs at least one pydantic model")
+        need(unknown in get_args(Unknown), f"topic '{name}': unknown", f"one of {get_args(Unknown)}", unknown)
+        self.foreign, self.unknown = foreign, unknown
+        self.reader = Reader(name, models, foreign, None if key is None else self._key_of)
+        self._by_model, self._by_name = self.reader.by_model, self.reader.by_type
+        self._plain = foreign if isinstance(foreign, Plain) else None
         self._publish: PublishCall | None = None
 
     def __repr__(self) -> str:
@@ -112,14 +123,6 @@ class Topic(Generic[M]):
         wanted = f"1 to {MAX_SOURCE_CHARACTERS} printable characters"
         need(fine and self.source != "", f"topic '{self.name}': source", wanted, self.source)
 
-    def _register(self, model: Any) -> None:
-        if not (isinstance(model, type) and issubclass(model, BaseModel)):
-            raise ConfigurationError(f"topic '{self.name}': {shown(model)} is not a pydantic model class")
-        kind = Kind(model)
-        if kind.name in self._by_name:
-            raise ConfigurationError(f"topic '{self.name}' has two models named '{kind.name}'; set __message_type__")
-        self._by_model[model] = self._by_name[kind.name] = kind
-
     # --- model to message ------------------------------------------------------------------------------------------
 
     def message(
@@ -131,7 +134,7 @@ class Topic(Generic[M]):
     ) -> Message:
         """Make a message from a model.
 
-        id: 1 to 200 printable characters; None: a new id is made.
+        id: 1 to 200 printable characters; None: a new id is made.  A plain topic whose ids are in the body takes that.
         Raises TooLarge, and InvalidMessage if the model, its key, the id or a header cannot be sent.
         If a program changed the model after its validation, two mistakes are not noticed: a value that breaks a rule of
         its field (``gt=0``, ``Literal``), and None inside a field's value, such as a list.  Such a message becomes a
@@ -151,10 +154,18 @@ class Topic(Generic[M]):
         message = Message(
             self.name, body, message_id, kind.name, self.source, datetime.now(UTC), key, JSON, None, None, headers
         )
+        if self._plain is not None:
+            message = self._as_plain(self._plain, message)
         if message.size > self.max_message_bytes:
             what = f"{message.size} bytes are over the topic's limit of {self.max_message_bytes}"
             raise TooLarge(self.name, message_id, what)
         return message
+
+    def _as_plain(self, plain: Plain, message: Message) -> Message:
+        try:
+            return plain.prepare(message)
+        except ValueError as error:
+            raise InvalidMessage(self.name, message.id, str(error)) from error
 
     def _checked_id(self, id: Any) -> str:
         if isinstance(id, str) and 0 < len(id) <= MAX_ID_CHARACTERS and id.isprintable():
@@ -194,14 +205,27 @@ class Topic(Generic[M]):
         return message_type in self._by_name
 
     def decode(self, message: Message) -> M:
-        """Return the model in a message.  Raises Undecodable if its type is unknown or its body is wrong (C11)."""
-        kind = self._by_name.get(message.type)
-        if kind is None:
-            raise Undecodable("", message.id, f"type '{message.type}' is none of {list(self._by_name)}")
-        try:
-            return kind.read(message.body)  # type: ignore[return-value]  # the kind's model is an M
-        except ValueError as error:
-            raise Undecodable("", message.id, f"body is no valid {kind.name}: {error}") from error
+        """Return the model in a message, after its upcasts.  Raises Undecodable for a wrong type or body (C11)."""
+        if not message.type or self.reader.upcasts:
+            message = self.reader.update(self.reader.identify(message))
+        return self.reader.read(message)  # type: ignore[no-any-return]  # each of its models is an M
+
+    def upcast(self, type: str | builtins.type[M]) -> Callable[[U], U]:
+        """Register the decorated function, unchanged, to bring messages of a type up to date before a model reads them.
+
+        type: its name, which no model needs to have any more, or its model.
+        The function gets the JSON of every such message, old or new, as a dict.  It returns the dict for the model, or
+        another type and a dict: ``return OrderPaid, body``.  If it raises, the message becomes a dead letter.
+        Raises ConfigurationError if the type has an upcast already.
+        """
+        name = type_name(type) if inspect.isclass(type) else type
+        check_type(f"topic '{self.name}': the type of an upcast", name)
+
+        def register(function: U) -> U:
+            self.reader.upcasts.add(self.name, str(name), function)
+            return function
+
+        return register
 
     def parse(self, body: bytes, message_type: str | None = None) -> M:
         """Read a model from JSON that is not a message, such as a line of a file.
