@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from reliamq.parts.backend import NetworkBackend
 from reliamq.spi import Capabilities, Durability
 from reliamq_redis.catalog.dead_letters import open_dead_letters
-from reliamq_redis.consuming.subscription import open_subscription
+from reliamq_redis.consuming.foreign import open_any_subscription
 from reliamq_redis.publisher import open_publisher
 from reliamq_redis.settings import RedisSettings, read_settings
 from reliamq_redis.status import open_status
@@ -26,4 +26,4 @@ class RedisBackend(NetworkBackend[RedisSettings]):
 
     def __init__(self, url: str, settings: Mapping[str, object] | None = None) -> None:
         checked = read_settings(url, settings or {})
-        super().__init__(checked, open_storage, open_publisher, open_subscription, open_dead_letters, open_status)
+        super().__init__(checked, open_storage, open_publisher, open_any_subscription, open_dead_letters, open_status)

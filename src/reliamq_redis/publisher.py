@@ -18,20 +18,23 @@ from redis.exceptions import ResponseError
 from reliamq.parts.chains import Chains, Place, fail, held_back, is_behind, too_large, unroutable
 from reliamq.parts.closing import running_beside
 from reliamq.spi import (
+    NO_FOREIGN,
     BrokerUnavailable,
     Confirmation,
     Durability,
+    Foreign,
     InDoubt,
     Message,
     Outcome,
     Rejection,
     RejectionReason,
 )
-from reliamq_redis.catalog.names import slot_of, stream_of
+from reliamq_redis.catalog.names import foreign_facts, slot_of, stream_of
 from reliamq_redis.catalog.topics import KnownTopics, TopicFacts
 from reliamq_redis.scripts import script
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.errors import FAILURES, is_elsewhere, not_sent, refused, said
+from reliamq_redis.wire.foreign import foreign_fields_of
 from reliamq_redis.wire.pipe import ANSWER_SECONDS, Pipe, Pipes, Unfinished, in_words, open_pipes
 from reliamq_redis.wire.records import fields_of
 from reliamq_redis.wire.servers import Address
@@ -42,6 +45,8 @@ PUBLISH = script("publish")
 RIGHTS = ("EVAL return 0", "EVALSHA 0 0", "EXISTS _", "XADD _ NOMKSTREAM * a b")
 NOT_TRIED = 0
 """The script's answer for a message that it did not store because an earlier one of the same key was not stored."""
+NO_GROUP_NEEDED = b" "
+"""Tells the script that the stream is another program's, whose readers may have no group."""
 ROUTES = 2
 """How many batches are under way at once: while one waits for replicas, another is made.  More would be smaller, and so
 cost more.
@@ -65,8 +70,11 @@ class RedisPublisher:
 
     gathering_rounds = 1
 
-    def __init__(self, settings: RedisSettings, pipes: Pipes, topics: KnownTopics) -> None:
+    def __init__(
+        self, settings: RedisSettings, pipes: Pipes, topics: KnownTopics, foreign: Mapping[str, Foreign] = NO_FOREIGN
+    ) -> None:
         self._settings, self._servers, self._pipes, self._topics = settings, pipes.servers, pipes, topics
+        self._foreign = dict(foreign)
         self._locks: dict[tuple[int, Address], asyncio.Lock] = {}
         self._lacking: set[Address] = set()  # servers whose replicas were away at the last write
 
@@ -94,7 +102,7 @@ class RedisPublisher:
                 continue
             try:
                 stream, facts = await self._destination(message, holders, deadline)
-                arguments = _arguments(message, place)
+                arguments = _arguments(message, place, self._foreign.get(message.topic))
             except _NotSentError as error:
                 outcomes[index] = error.outcome
                 fail(place)
@@ -115,11 +123,13 @@ class RedisPublisher:
         """Return the stream for a message, and how its topic was declared.  Raises _NotSentError if it cannot be sent.
         holders: the server of each stream that was found before; this adds the server of the message's stream.
         """
-        facts = self._topics.known.get(message.topic)
+        is_foreign = message.topic in self._foreign
+        declared = foreign_facts(message.topic) if is_foreign else message.topic
+        facts = self._topics.known.get(declared)
         if facts is None or message.size > facts.max_message_bytes:  # somebody may have raised the limit
             try:
                 async with asyncio.timeout(max(0.0, deadline - time.monotonic())):
-                    facts = await self._topics.ask(message.topic)
+                    facts = await self._topics.ask(declared)
             except (*FAILURES, BrokerUnavailable, ValueError, KeyError) as error:
                 what = f"topic '{message.topic}' cannot be looked up"
                 raise _NotSentError(not_sent(self._settings, message.id, what, error)) from error
@@ -127,7 +137,7 @@ class RedisPublisher:
             raise _NotSentError(unroutable(message))
         if message.size > facts.max_message_bytes:
             raise _NotSentError(too_large(message, facts.max_message_bytes))
-        stream = stream_of(message.topic, self._slot(message) % facts.lanes)
+        stream = message.topic if is_foreign else stream_of(message.topic, self._slot(message) % facts.lanes)
         if stream not in holders:
             try:
                 async with asyncio.timeout(max(0.0, deadline - time.monotonic())):
@@ -286,23 +296,26 @@ class _Part:
         return refused(self._settings, message.id, answer)
 
 
-def _arguments(message: Message, place: Place | None) -> Sequence[Any]:
+def _arguments(message: Message, place: Place | None, foreign: Foreign | None) -> Sequence[Any]:
     """Return the arguments with which the script stores a message.  Raises _NotSentError if no stream can hold it."""
     try:
-        fields = fields_of(message)
+        fields = fields_of(message) if foreign is None else foreign_fields_of(message, foreign)
         if len(fields) > MOST_FIELDS:
             raise ValueError(f"it has {len(fields) // 2} fields, and there is room for {MOST_FIELDS // 2}")
         encoded = [part.encode() if isinstance(part, str) else part for part in fields]
     except ValueError as error:
         detail = f"Redis cannot hold it: {error}"
         raise _NotSentError(Rejection(message.id, RejectionReason.INVALID, detail, error)) from error
-    return (message.only_group or "").encode(), 0 if place is None else place.chain.number, len(encoded), *encoded
+    group = (message.only_group or "").encode() if foreign is None else NO_GROUP_NEEDED
+    return group, 0 if place is None else place.chain.number, len(encoded), *encoded
 
 
 @asynccontextmanager
-async def open_publisher(settings: RedisSettings) -> AsyncIterator[RedisPublisher]:
+async def open_publisher(
+    settings: RedisSettings, foreign: Mapping[str, Foreign] = NO_FOREIGN
+) -> AsyncIterator[RedisPublisher]:
     """Open a publisher for a ``with`` block.  Raises BrokerUnavailable, or ConfigurationError if waiting is useless."""
     async with open_pipes(settings, RIGHTS) as pipes:
         topics = KnownTopics(pipes.servers)
         async with running_beside(topics.keep_up(), name="looking how topics are declared"):
-            yield RedisPublisher(settings, pipes, topics)
+            yield RedisPublisher(settings, pipes, topics, foreign)

@@ -12,7 +12,7 @@ from typing import Any
 from reliamq.spi import GroupStatus, MemberStatus, TopicSpec
 from reliamq_redis.audit.questions import together
 from reliamq_redis.catalog.dead_letters import ORDER
-from reliamq_redis.catalog.names import ShareKeys, TopicKeys
+from reliamq_redis.catalog.names import ShareKeys, TopicKeys, foreign_facts
 from reliamq_redis.catalog.topics import groups_on, read_facts
 from reliamq_redis.settings import Deployment, RedisSettings
 from reliamq_redis.wire.errors import FAILURES
@@ -55,7 +55,7 @@ class RedisStatus:
         try:
             dead_letters, is_exact = await self._dead_letters()
             found = [
-                await self._group(spec.name, group.name, dead_letters[spec.name, group.name], is_exact)
+                await self._group(spec, group.name, dead_letters[spec.name, group.name], is_exact)
                 for spec in topics
                 for group in spec.groups
             ]
@@ -81,10 +81,11 @@ class RedisStatus:
             return counts, True
         return Counter({name: round(count * total / len(names)) for name, count in counts.items()}), False
 
-    async def _group(self, topic: str, group: str, dead_letters: int, all_counted: bool) -> GroupStatus | None:
-        facts = await read_facts(self._servers, topic)
+    async def _group(self, spec: TopicSpec, group: str, dead_letters: int, all_counted: bool) -> GroupStatus | None:
+        topic, foreign = spec.name, spec.foreign is not None
+        facts = await read_facts(self._servers, foreign_facts(topic) if foreign else topic)
         lanes = range(0 if facts is None else facts.lanes)
-        found = await together(self._share(ShareKeys(topic, lane, group)) for lane in lanes)
+        found = await together(self._share(ShareKeys(topic, lane, group, foreign=foreign)) for lane in lanes)
         shares = {lane: share for lane, share in enumerate(found) if share is not None}
         if not shares:
             return None
@@ -112,7 +113,7 @@ class RedisStatus:
 
     async def _share(self, keys: ShareKeys) -> _Share | None:
         """Return the status of one share; None if its stream does not exist or does not have the group."""
-        info = (await groups_on(self._servers, keys.stream)).get(keys.group)
+        info = (await groups_on(self._servers, keys.stream)).get(keys.consumers)
         if info is None:
             return None
         now, fetched = await self._now(keys.stream), info["last-delivered-id"].decode()
@@ -139,7 +140,7 @@ class RedisStatus:
 
         following: the id of the next entry that the group will fetch, if there is one.
         """
-        pending = (await self._ask("XPENDING", keys.stream, keys.group))["min"]
+        pending = (await self._ask("XPENDING", keys.stream, keys.consumers))["min"]
         times = [float(order_of(name)[0]) for name in (pending, *following) if name]
         # Redis answers with a flat list or a list of pairs, depending on the version of the protocol
         if due := await self._ask("ZRANGEBYSCORE", keys.delayed, "-inf", now, "WITHSCORES", "LIMIT", 0, 1):

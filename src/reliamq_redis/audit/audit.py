@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from reliamq.parts.rules import Audit
 from reliamq.spi import Durability, Finding, Severity, TopicSpec
 from reliamq_redis.audit.finders import audit_cluster, audit_sentinels
+from reliamq_redis.audit.foreign import audit_foreign
 from reliamq_redis.audit.questions import Questions
 from reliamq_redis.audit.rules import AFTER_FAILOVER, CLIENT, ROLE, SERVER, WAIT, rules_for_copies, words_of
 from reliamq_redis.audit.servers import Server, ask_server, copies_of, name_of, states_of, values_for_failover
@@ -54,7 +55,10 @@ async def _look(servers: Servers, settings: RedisSettings, topics: Sequence[Topi
     primaries = await audit_servers(audit, questions, holders)
     await _audit_copies(audit, questions, settings, primaries, replicas)
     for spec in topics:
-        await audit_topic(audit, questions, settings, spec)
+        if spec.foreign is None:
+            await audit_topic(audit, questions, settings, spec)
+        else:
+            audit.findings += await audit_foreign(questions, spec)
     await audit_keys(audit, questions, "dead letters", {ORDER: "zset"})
     if durability is Durability.REPLICATED:
         audit.check([CLIENT], {"this client": {"replicas": settings.replicas}})

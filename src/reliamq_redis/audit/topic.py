@@ -21,7 +21,7 @@ from reliamq_redis.catalog.topics import TopicFacts, differences
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.records import order_of, pairs_of
 
-__all__ = ["Stream", "audit_keys", "audit_topic", "unread_entries"]
+__all__ = ["GONE", "Stream", "audit_keys", "audit_topic", "read_stream", "unread_entries"]
 
 GONE, FOR_EVER = -2, -1
 """Answers of ``PTTL`` for a key that is not there, and for one that never expires."""
@@ -131,7 +131,7 @@ async def _audit_groups(
     names = [stream_of(spec.name, lane) for lane in range(lanes)]
     states = await audit_keys(audit, questions, subject, _kinds(spec.name, names, {*wanted, *declared}))
     there = [name for name in names if states[name] == "there"]
-    told = dict(zip(there, await together(_read_stream(questions, name) for name in there), strict=True))
+    told = dict(zip(there, await together(read_stream(questions, name) for name in there), strict=True))
     streams = [stream for stream in told.values() if stream is not None]
     others = declared.union(*(stream.groups for stream in streams)) - {*wanted}
     if wanted or others:
@@ -160,7 +160,7 @@ def _kinds(topic: str, streams: Sequence[str], groups: Iterable[str]) -> dict[st
     return kinds
 
 
-async def _read_stream(questions: Questions, name: str) -> Stream | None:
+async def read_stream(questions: Questions, name: str) -> Stream | None:
     """Ask about a stream and its groups; None if the server refuses."""
     info = await questions.of_key(name, "XINFO", "STREAM", name)
     # Only now, because entries that are added in between would make the groups seem too far behind

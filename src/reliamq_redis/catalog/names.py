@@ -8,12 +8,14 @@ braces.  So a Cluster keeps them on one node, and one script can change them in 
 from __future__ import annotations
 
 import json
+import re
 from functools import lru_cache
 from hashlib import blake2b
 
 from reliamq.spi import ProcessedId
 
-__all__ = ["DEAD", "LANE_COUNTS", "ShareKeys", "TopicKeys", "lease_of", "lock_of", "slot_of", "stream_of"]
+__all__ = ["DEAD", "LANE_COUNTS", "ShareKeys", "TopicKeys"]
+__all__ += ["foreign_facts", "lease_of", "lock_of", "slot_of", "stream_of"]
 
 PREFIX = "reliamq:"
 DEAD = PREFIX + "{dead-letters}"
@@ -46,15 +48,28 @@ class ShareKeys:
     stream: the messages, which all groups read.  state: a hash that says which member has the share.
     attempts: a hash with the attempts at each message.
     delayed: when each message that waits outside the stream is due for its retry.  waiting: these messages.
+    consumers: the name of the group on the stream.  foreign: the topic is the key of another program's stream.
     """
 
-    def __init__(self, topic: str, lane: int, group: str) -> None:
+    def __init__(self, topic: str, lane: int, group: str, *, foreign: bool = False) -> None:
         self.topic, self.lane, self.group = topic, lane, group
-        self.stream = stream_of(topic, lane)
-        self.state = f"{self.stream}:state:{group}"
-        self.attempts = f"{self.stream}:attempts:{group}"
-        self.delayed = f"{self.stream}:delayed:{group}"
-        self.waiting = f"{self.stream}:waiting:{group}"
+        self.stream = topic if foreign else stream_of(topic, lane)
+        self.consumers = PREFIX + group if foreign else group  # the other program may have a group of the same name
+        beside = _beside(topic) if foreign else self.stream
+        self.state = f"{beside}:state:{group}"
+        self.attempts = f"{beside}:attempts:{group}"
+        self.delayed = f"{beside}:delayed:{group}"
+        self.waiting = f"{beside}:waiting:{group}"
+
+
+def _beside(stream: str) -> str:
+    """Return how keys of reliamq begin that a Cluster keeps on the same node as another program's stream."""
+    return f"{PREFIX}foreign:{stream}" if re.search("{.+}", stream) else f"{PREFIX}foreign:{{{stream}}}"
+
+
+def foreign_facts(topic: str) -> str:
+    """Return the name under which the values of a foreign topic are declared.  No topic can have that name."""
+    return f"foreign/{topic}"
 
 
 @lru_cache(maxsize=10_000)  # a publisher asks for every message

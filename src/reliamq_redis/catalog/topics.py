@@ -19,7 +19,7 @@ from reliamq_redis.wire.records import pairs_of
 from reliamq_redis.wire.servers import Servers
 
 __all__ = ["KnownTopics", "TopicFacts", "declare_topic", "differences", "groups_of", "groups_on", "make_groups"]
-__all__ += ["read_facts"]
+__all__ += ["make_groups_on", "read_facts"]
 
 DECLARE = script("declare_topic")
 KEPT_SECONDS = 5.0
@@ -82,12 +82,17 @@ async def declare_topic(servers: Servers, topic: str, facts: TopicFacts, groups:
 
 async def make_groups(servers: Servers, topic: str, lanes: int, groups: Sequence[GroupSpec]) -> None:
     """Create the missing streams of a topic, and the missing groups on each of its streams."""
-    for stream in (stream_of(topic, lane) for lane in range(lanes)):
-        there = await groups_on(servers, stream)
-        for group in groups:
-            if group.name not in there:
-                start = "0" if group.start == "earliest" else "$"
-                await _call(servers, "BUSYGROUP", "XGROUP CREATE", stream, group.name, start, "MKSTREAM")
+    for lane in range(lanes):
+        await make_groups_on(servers, stream_of(topic, lane), groups)
+
+
+async def make_groups_on(servers: Servers, stream: str, groups: Sequence[GroupSpec]) -> None:
+    """Create the missing groups on one stream, and the stream if it is missing."""
+    there = await groups_on(servers, stream)
+    for group in groups:
+        if group.name not in there:
+            start = "0" if group.start == "earliest" else "$"
+            await _call(servers, "BUSYGROUP", "XGROUP CREATE", stream, group.name, start, "MKSTREAM")
 
 
 async def groups_on(servers: Servers, stream: str) -> dict[str, dict[str, Any]]:

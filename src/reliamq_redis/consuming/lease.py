@@ -51,7 +51,7 @@ class ShareLease:
         """Take the share, and return what the server knows of it.  None: another member has the share."""
         keys = [self.keys.stream, self.keys.state, self.keys.attempts]
         asked = time.monotonic()
-        token, *rest = await self._servers.run(ACQUIRE, keys, [self.keys.group, self._member, self._milliseconds])
+        token, *rest = await self._servers.run(ACQUIRE, keys, [self.keys.consumers, self._member, self._milliseconds])
         if not token:
             return None
         is_new, died, position, suspect, attempts, now = rest
@@ -67,7 +67,7 @@ class ShareLease:
         outside the stream, or -1.
         """
         keys = [self.keys.stream, self.keys.state, self.keys.delayed, self.keys.waiting]
-        arguments = [self.keys.group, self._token, self._milliseconds, self._written, start, count]
+        arguments = [self.keys.consumers, self._token, self._milliseconds, self._written, start, count]
         asked = time.monotonic()
         # If the answer is lost, the entries are among the unfinished ones
         answer = await self._servers.run(FETCH, keys, arguments)
@@ -88,7 +88,7 @@ class ShareLease:
         keys = self.keys
         names = [keys.stream, keys.state, keys.attempts, keys.delayed, keys.waiting]
         milliseconds = 0 if last else self._milliseconds
-        arguments = [keys.group, self._token, milliseconds, self._written, *_arguments(changes)]
+        arguments = [keys.consumers, self._token, milliseconds, self._written, *_arguments(changes)]
         asked = time.monotonic()
         written = await self._servers.run(WRITE, names, arguments)
         if not written:

@@ -17,7 +17,7 @@ from contextlib import suppress
 
 from reliamq.parts.closing import end_tasks
 from reliamq.parts.presence import Presence
-from reliamq.spi import BrokerUnavailable, GroupSpec
+from reliamq.spi import BrokerUnavailable, Foreign, GroupSpec
 from reliamq_redis.catalog.names import ShareKeys, TopicKeys
 from reliamq_redis.catalog.topics import TopicFacts, declare_topic, groups_of, make_groups, read_facts
 from reliamq_redis.consuming.lease import ShareLease, ShareLost
@@ -46,6 +46,8 @@ SHORTEST_LEASE_SECONDS = 3.0
 class Membership(Presence):
     """Takes and hands over the shares of one member.  shares: the shares that it has or waits for, by number."""
 
+    foreign: Foreign | None = None
+
     def __init__(self, settings: RedisSettings, topic: str, group: str, lease: float) -> None:
         super().__init__(f"group '{group}' on '{topic}'", logger, FAILURES)
         self._settings, self._topic, self._group = settings, topic, group
@@ -55,6 +57,7 @@ class Membership(Presence):
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self._memories: dict[int, Memory] = {}
         self._facts: TopicFacts | None = None
+        self._trimming: Trimming | None = None
         self._groups: frozenset[str] = frozenset()
         self._beat = BEAT_SECONDS
 
@@ -71,12 +74,22 @@ class Membership(Presence):
     async def join(self) -> None:
         """Be in the group, with a part of its shares, until the worker asks for no messages and has none."""
         async with open_servers(self._settings) as servers:
-            facts = await self._read_facts(servers)
-            trimming = Trimming(servers, self._settings, self._topic, facts)
+            lanes = await self._prepare(servers)
             try:
-                await self._stay_in(servers, facts, trimming)
+                await self._stay_in(servers, lanes)
             finally:
                 await self._leave(servers)
+
+    async def _prepare(self, servers: Servers) -> int:
+        """Get ready to join, and return how many shares the topic has."""
+        facts = await self._read_facts(servers)
+        self._trimming = Trimming(servers, self._settings, self._topic, facts)
+        return facts.lanes
+
+    async def _check_topic(self, servers: Servers) -> None:
+        """Declare the topic again if it is gone.  This is called at each beat."""
+        if await read_facts(servers, self._topic) is None:
+            await self._read_facts(servers)
 
     async def _read_facts(self, servers: Servers) -> TopicFacts:
         """Return how the topic was declared, and declare it again if somebody has deleted it since the last call."""
@@ -94,7 +107,7 @@ class Membership(Presence):
         self._facts, self._groups = facts, await groups_of(servers, self._topic)
         return facts
 
-    async def _stay_in(self, servers: Servers, facts: TopicFacts, trimming: Trimming) -> None:
+    async def _stay_in(self, servers: Servers, lanes: int) -> None:
         """Take and hand over shares until the worker asks for no messages and has none.
 
         Raises BrokerUnavailable and redis-py's errors if the server is away for longer than a lease.
@@ -111,14 +124,15 @@ class Membership(Presence):
                 logger.warning("%s: the server is away, trying again: %s", self.label, said(error))
                 await self._pause(AWAY_SECONDS, time.monotonic())
                 continue
-            own = range(members.index(self._member), facts.lanes, len(members))
+            own = range(members.index(self._member), lanes, len(members))
             for number, share in self.shares.items():
                 if number not in own:
                     share.retire()
             for number in set(own) - self.shares.keys():
                 self._take(servers, number)
             self._beat = BEAT_SECONDS * max(1.0, len(members) / MEMBERS_PER_BEAT)
-            await self._trim(trimming)
+            if self._trimming is not None:
+                await self._trim(self._trimming)
             await self._pause(self._beat if len(self.shares) == len(own) else 0.1, began)
 
     async def _trim(self, trimming: Trimming) -> None:
@@ -132,8 +146,7 @@ class Membership(Presence):
         key = TopicKeys(self._topic).members(self._group)
         milliseconds = int(max(self._lease, 4 * self._beat) * 1000)
         members = await servers.run(JOIN, [key], [self._member, milliseconds])
-        if await read_facts(servers, self._topic) is None:
-            await self._read_facts(servers)
+        await self._check_topic(servers)
         return sorted(name.decode() for name in members)
 
     async def _pause(self, seconds: float, began: float) -> None:
@@ -150,9 +163,10 @@ class Membership(Presence):
 
     def _take(self, servers: Servers, number: int) -> None:
         label = f"stream {number} of {self.label}"
-        keys, memory = ShareKeys(self._topic, number, self._group), self._memories.setdefault(number, Memory())
+        keys = ShareKeys(self._topic, number, self._group, foreign=self.foreign is not None)
+        memory = self._memories.setdefault(number, Memory())
         lease = ShareLease(servers, keys, self._member, self._lease, label)
-        share = self.shares[number] = StreamShare(lease, self._settings, self, memory)
+        share = self.shares[number] = StreamShare(lease, self._settings, self, memory, self.foreign)
         self._tasks[number] = asyncio.create_task(self._hold(share, memory, label), name=label)
 
     async def _hold(self, share: StreamShare, memory: Memory, label: str) -> None:

@@ -17,11 +17,12 @@ from typing import Any
 from reliamq.parts.pause import Pause, wait_for_event
 from reliamq.parts.presence import REJOIN_SECONDS, Presence
 from reliamq.parts.shares import foreign_message
-from reliamq.spi import BrokerUnavailable, Message, RejectionReason
+from reliamq.spi import BrokerUnavailable, Foreign, Message, RejectionReason
 from reliamq_redis.consuming.lease import NEW, ShareLease, ShareLost
 from reliamq_redis.consuming.window import Grant, Held, StreamWindow, order_of
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.errors import FAILURES, is_elsewhere, said, why_refused
+from reliamq_redis.wire.foreign import read_foreign
 from reliamq_redis.wire.records import Fields, attempts_in, message_of, own_fields, readable
 
 __all__ = ["LONGEST_REST_SECONDS", "Memory", "StreamShare"]
@@ -64,13 +65,16 @@ class StreamShare:
     retiring: the share will be handed over, so no more messages are delivered or started.
     settled: an event that is set whenever a delivery ends.
     presence: the member in its group.  The share tells it of new messages, and asks it whether handlers still run.
+    foreign: how to read the entries, if the stream is another program's.
     """
 
-    def __init__(self, lease: ShareLease, settings: RedisSettings, presence: Presence, memory: Memory) -> None:
+    def __init__(
+        self, lease: ShareLease, settings: RedisSettings, presence: Presence, memory: Memory, foreign: Foreign | None
+    ) -> None:
         self.number, self.retiring, self.settled = lease.keys.lane, False, asyncio.Event()
         self._topic, self._group = lease.keys.topic, lease.keys.group
         self._lease, self._settings, self._presence, self._memory = lease, settings, presence, memory
-        self._writing = asyncio.Lock()
+        self._foreign, self._writing = foreign, asyncio.Lock()
         self._ended = asyncio.Event()  # the share is retiring, or lost
         self._window: StreamWindow | None = None
 
@@ -257,7 +261,9 @@ class StreamShare:
         window.take_in(held, attempts_in(notes), came_back=came_back, now=time.monotonic())
 
     def _message(self, name: str, fields: Fields) -> tuple[Message, bool]:
-        """Return the message in the entry with the id ``name``, and whether the entry is valid."""
+        """Return the message in the entry with the id ``name``, and whether it may be added to the stream again."""
+        if self._foreign is not None:
+            return read_foreign(self._topic, self._foreign, name, fields), False
         try:
             return message_of(self._topic, fields), True
         except (KeyError, ValueError):  # it is delivered all the same (C11)

@@ -23,7 +23,7 @@ from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.errors import FAILURES
 from reliamq_redis.wire.pipe import open_pipes
 
-__all__ = ["RedisSubscription", "open_subscription"]
+__all__ = ["RIGHTS", "RedisSubscription", "open_subscription"]
 
 logger = logging.getLogger("reliamq.redis")
 RIGHTS = (

@@ -1,7 +1,7 @@
 -- Add messages to a stream, each unless no group would receive it.
 -- KEYS: the stream.
--- ARGV: for each message: the only group that receives it or '', the number of its chain or 0, how many fields and
--- values follow, these.
+-- ARGV: for each message: the only group that receives it, '' for all, or ' ' if it needs none; the number of its
+-- chain or 0, how many fields and values follow, these.
 -- Returns for each message: the id of its entry; false if no group would receive it; 0 if a message before it in its
 -- chain was not stored; or the server's error.
 local groups, any = {}, false
@@ -15,7 +15,7 @@ while place <= #ARGV do
   local group, chain, count = ARGV[place], ARGV[place + 1], tonumber(ARGV[place + 2])
   local outcome = 0
   if not stopped[chain] then
-    if any and (group == '' or groups[group]) then
+    if group == ' ' or any and (group == '' or groups[group]) then
       outcome = redis.pcall('XADD', KEYS[1], '*', unpack(ARGV, place + 3, place + 2 + count))
     else
       outcome = false

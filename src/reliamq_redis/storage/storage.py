@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 
 from reliamq.spi import Finding, TopicSpec
 from reliamq_redis.audit.audit import audit
+from reliamq_redis.catalog.foreign import declare_foreign
 from reliamq_redis.catalog.topics import TopicFacts, declare_topic, differences, make_groups
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.errors import FAILURES
@@ -29,13 +30,16 @@ class RedisStorage:
         findings: list[Finding] = []
         for spec in topics:
             try:
-                asked = TopicFacts.asked(spec, self._settings.lanes)
-                facts = await declare_topic(self._servers, spec.name, asked, [group.name for group in spec.groups])
-                await make_groups(self._servers, spec.name, facts.lanes, spec.groups)
+                findings += await (declare_foreign(self._servers, spec) if spec.foreign else self._declare(spec))
             except (*FAILURES, ValueError, KeyError) as error:
                 raise failure(self._settings, f"declaring topic {spec.name}", error) from error
-            findings += differences(spec.name, facts, asked)
         return findings
+
+    async def _declare(self, spec: TopicSpec) -> Sequence[Finding]:
+        asked = TopicFacts.asked(spec, self._settings.lanes)
+        facts = await declare_topic(self._servers, spec.name, asked, [group.name for group in spec.groups])
+        await make_groups(self._servers, spec.name, facts.lanes, spec.groups)
+        return list(differences(spec.name, facts, asked))
 
     async def audit(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
         """Judge the live settings of servers and topics; see :meth:`reliamq.spi.Storage.audit`."""
