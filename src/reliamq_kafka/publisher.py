@@ -18,7 +18,7 @@ from operator import attrgetter
 from aiokafka.errors import KafkaError, TopicAuthorizationFailedError
 
 from reliamq.parts.chains import Chains, held_back, is_behind, too_large
-from reliamq.spi import NOBODY_RECEIVES, Message, Outcome, Rejection, RejectionReason
+from reliamq.spi import NO_FOREIGN, NOBODY_RECEIVES, Foreign, Message, Outcome, Rejection, RejectionReason, return_topic
 from reliamq_kafka.catalog.permissions import Missing, not_permitted
 from reliamq_kafka.catalog.topics import KnownTopics, TopicFacts
 from reliamq_kafka.settings import KafkaSettings
@@ -44,16 +44,22 @@ class KafkaPublisher:
     """Publishes messages to Kafka; see :class:`~reliamq.spi.Publisher`.
 
     partitions: how many partitions each topic had when the publisher was opened.
+    foreign: how the topics of other programs are written, by their names.
     """
 
     # A request costs the brokers about the same whatever it holds, so callers who were just told may join the next one
     gathering_rounds = 3
 
     def __init__(
-        self, producers: Wire, topics: KnownTopics, partitions: Mapping[str, int], settings: KafkaSettings
+        self,
+        producers: Wire,
+        topics: KnownTopics,
+        partitions: Mapping[str, int],
+        settings: KafkaSettings,
+        foreign: Mapping[str, Foreign] = NO_FOREIGN,
     ) -> None:
-        self._topics, self._counts, self._settings = topics, partitions, settings
-        self._queues = PartitionQueues(producers)
+        self._topics, self._counts, self._settings, self._foreign = topics, partitions, settings, foreign
+        self._queues = PartitionQueues(producers, plain={name for name, how in foreign.items() if how.plain})
         self._doubtful: dict[Name, Sending] = {}
 
     def route(self, message: Message) -> tuple[str, int]:
@@ -64,6 +70,8 @@ class KafkaPublisher:
     async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
         """Store a batch of messages; see :meth:`reliamq.spi.Publisher.send`."""
         began, chains = time.monotonic(), Chains() if chained else None
+        if self._foreign:
+            batch = [self._redirected(message) for message in batch]
         runs = [
             (await self._facts(topic, group, began, deadline), list(run))
             for (topic, group), run in groupby(batch, DESTINATION)
@@ -75,6 +83,13 @@ class KafkaPublisher:
         if any(type(one) is Rejection for one in outcomes):
             return [self._explained(one, message) for one, message in zip(outcomes, batch, strict=True)]
         return outcomes
+
+    def _redirected(self, message: Message) -> Message:
+        """Return a message with the topic that it is written to.  No replay is written to a foreign topic (C13)."""
+        # Only a dead letter from the time before its topic was declared as foreign still names that topic
+        if _is_replay(message) and message.topic in self._foreign:
+            return replace(message, topic=return_topic(message.topic))
+        return message
 
     def _explained(self, outcome: Outcome, message: Message) -> Outcome:
         """Return the outcome of a message; if Kafka refused it for lack of a right, the outcome names the right."""
@@ -174,12 +189,14 @@ def _is_replay(message: Message) -> bool:
 
 
 @asynccontextmanager
-async def open_publisher(settings: KafkaSettings) -> AsyncIterator[KafkaPublisher]:
+async def open_publisher(
+    settings: KafkaSettings, *, foreign: Mapping[str, Foreign] = NO_FOREIGN
+) -> AsyncIterator[KafkaPublisher]:
     """Open a publisher, and close it at the end of the ``with`` block.  Raises BrokerUnavailable, NotPermitted."""
     async with (
         open_admin(settings) as admin,
         open_producers(settings) as producers,
-        aclosing(KnownTopics(admin, settings)) as topics,
-        aclosing(KafkaPublisher(producers, topics, await topics.preload(), settings)) as publisher,
+        aclosing(KnownTopics(admin, settings, foreign)) as topics,
+        aclosing(KafkaPublisher(producers, topics, await topics.preload(), settings, foreign)) as publisher,
     ):
         yield publisher

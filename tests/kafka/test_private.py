@@ -13,7 +13,7 @@ from aiokafka.admin import AIOKafkaAdminClient
 from aiokafka.client import AIOKafkaClient
 from aiokafka.consumer.fetcher import Fetcher
 from aiokafka.consumer.group_coordinator import GroupCoordinator
-from aiokafka.consumer.subscription_state import Assignment, SubscriptionState
+from aiokafka.consumer.subscription_state import Assignment, SubscriptionState, TopicPartitionState
 from aiokafka.producer.message_accumulator import BatchBuilder
 from aiokafka.producer.transaction_manager import TransactionManager
 from aiokafka.record.default_records import _DefaultRecordBatchPy
@@ -38,9 +38,10 @@ USED: dict[type, tuple[str, ...]] = {
         "member_id",
         "request_rejoin",
     ),
-    Fetcher: ("_proc_fetch_request", "error_future"),
+    Fetcher: ("_proc_fetch_request", "_update_fetch_positions", "error_future"),
     SubscriptionState: ("subscription", "wait_for_assignment"),
-    Assignment: ("all_consumed_offsets",),
+    Assignment: ("all_consumed_offsets", "state_value"),
+    TopicPartitionState: ("awaiting_reset", "has_valid_position", "position"),
     _MemoryRecordsPy: ("_next_slice",),
     _DefaultRecordBatchPy: ("_buffer", "_maybe_uncompress", "_next_record_index", "_pos"),
 }

@@ -14,11 +14,11 @@ from aiokafka.errors import KafkaError
 
 from reliamq.parts.rules import Audit
 from reliamq.spi import BrokerUnavailable, Durability, Finding, TopicSpec
-from reliamq_kafka.audit import rules
+from reliamq_kafka.audit import foreign, rules
 from reliamq_kafka.audit.topics import judge_group, judge_topic
 from reliamq_kafka.catalog.commands import allow, words_of
 from reliamq_kafka.catalog.groups import Groups
-from reliamq_kafka.catalog.own_topics import GROUPS_TOPIC, POLICIES
+from reliamq_kafka.catalog.own_topics import GROUPS_TOPIC, LOG, POLICIES
 from reliamq_kafka.catalog.permissions import lacking, not_permitted
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import HEARD_SECONDS, Admin, Broker, Partition, group_id
@@ -113,16 +113,22 @@ class _Questions:
         partitions = await self._partitions(spec.name, self._patient_until - time.monotonic())
         if not partitions:
             if partitions is not None:
-                self._cluster.say(rules.MISSING_TOPIC, f"topic {spec.name}", "missing")
+                rule = rules.MISSING_TOPIC if spec.foreign is None else foreign.MISSING_TOPIC
+                self._cluster.say(rule, f"topic {spec.name}", "missing")
             return ()
         values = await self._values(spec.name)
         self._largest_batch = max(self._largest_batch, int(values.get("max.message.bytes") or 0))
-        audit = judge_topic(self._settings, spec.name, spec.durability, partitions, self._brokers, values)
-        has_groups = any(group.endswith(f"@{spec.name}") for group in self._declared)
-        if has_groups and values.get("retention.ms") == "-1" and not await self._catalog.own(spec.name):
+        policy = LOG if spec.foreign is None else None
+        audit = judge_topic(self._settings, spec.name, spec.durability, partitions, self._brokers, values, policy)
+        if spec.foreign is None and await self._is_never_trimmed(spec.name, values):
             audit.say(rules.NOT_TRIMMED, f"topic {spec.name}", "another program")
         await self._judge_groups(audit, spec, partitions)
-        return audit.findings
+        return audit.findings if spec.foreign is None else foreign.with_limits(spec, audit.findings, values)
+
+    async def _is_never_trimmed(self, topic: str, values: Mapping[str, str | None]) -> bool:
+        """Return whether a topic has groups, and neither Kafka nor reliamq removes what they have finished."""
+        has_groups = any(group.endswith(f"@{topic}") for group in self._declared)
+        return has_groups and values.get("retention.ms") == "-1" and not await self._catalog.own(topic)
 
     async def read_groups(self) -> None:
         """Read the names of all groups, which the other methods need."""

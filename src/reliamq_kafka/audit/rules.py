@@ -67,10 +67,11 @@ KEPT = tuple(
 )
 
 
-def topic_rules(min_insync_replicas: int, policy: str = LOG) -> tuple[Rule, ...]:
+def topic_rules(min_insync_replicas: int, policy: str | None = LOG) -> tuple[Rule, ...]:
     """Return the rules for the settings of a topic.
 
-    min_insync_replicas: the value in reliamq's settings.  policy: the ``cleanup.policy`` that the topic needs.
+    min_insync_replicas: the value in reliamq's settings.
+    policy: the ``cleanup.policy`` that the topic needs; None: another program decides what the topic keeps.
     """
     least = max(IN_SYNC, min_insync_replicas)
     in_sync = Rule(
@@ -79,6 +80,8 @@ def topic_rules(min_insync_replicas: int, policy: str = LOG) -> tuple[Rule, ...]
         "A message is confirmed when fewer brokers have it than may fail: with the last of them it is gone.",
         SET_ON_TOPIC + f"min.insync.replicas={least}",
     )
+    if policy is None:
+        return in_sync, CLEAN_ELECTION
     cleanup = Rule(
         "cleanup.policy",
         (policy, "") if policy == LOG else policy,

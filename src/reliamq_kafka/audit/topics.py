@@ -23,12 +23,13 @@ def judge_topic(
     partitions: Sequence[Partition],
     brokers: Sequence[Broker],
     values: Mapping[str, str | None],
-    policy: str = LOG,
+    policy: str | None = LOG,
 ) -> Audit:
     """Return an audit with the findings on a topic's settings and on the replicas of its partitions.
 
     values: the topic's effective settings; empty if they could not be read.
-    durability: how safe the topic must be.  policy: the ``cleanup.policy`` that it needs.
+    durability: how safe the topic must be.
+    policy: the ``cleanup.policy`` that it needs; None: another program decides what it keeps.
     """
     racks = {broker.number: broker.rack for broker in brokers}
     audit = Audit(durability, topic=name, spread=", ".join(map(str, _spread(racks))), **words_of(settings))

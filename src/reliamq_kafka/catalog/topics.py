@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from math import inf
 
@@ -28,27 +28,33 @@ class TopicFacts:
 
     partitions: how many the topic has.  largest: the most bytes of a record batch.  groups: the declared groups.
     largest_message: the largest :attr:`~reliamq.spi.Message.size` that fits into a batch.
+    is_foreign: another program made the topic, so it has readers that reliamq does not know.
     """
 
     partitions: int
     largest: int
     groups: frozenset[str]
+    is_foreign: bool = False
     largest_message: int = field(init=False)
 
     def __post_init__(self) -> None:
+        overhead = 0 if self.is_foreign else OVERHEAD_BYTES  # a foreign limit may be smaller than the overhead
         # Computed once, because every message asks for it
-        object.__setattr__(self, "largest_message", max(0, self.largest - OVERHEAD_BYTES))
+        object.__setattr__(self, "largest_message", max(0, self.largest - overhead))
 
     def serves(self, group: str | None) -> bool:
         """Return whether a group would receive a message of the topic.  None: whether any group would."""
-        return group in self.groups if group is not None else bool(self.groups)
+        return group in self.groups if group is not None else bool(self.groups) or self.is_foreign
 
 
 class KnownTopics:
-    """Looks up facts about topics.  Facts older than a minute are still returned while they are looked up again."""
+    """Looks up facts about topics.  Facts older than a minute are still returned while they are looked up again.
 
-    def __init__(self, admin: Admin, settings: KafkaSettings) -> None:
-        self._admin, self._groups = admin, Groups(admin, settings)
+    foreign: the names of the topics that other programs made.
+    """
+
+    def __init__(self, admin: Admin, settings: KafkaSettings, foreign: Collection[str] = ()) -> None:
+        self._admin, self._groups, self._foreign = admin, Groups(admin, settings), foreign
         self._known: dict[str, tuple[TopicFacts | None, float]] = {}  # with the monotonic time of the question
         self._asking: dict[str, tuple[asyncio.Task[TopicFacts | None], float]] = {}
 
@@ -80,7 +86,7 @@ class KnownTopics:
 
     async def preload(self) -> Mapping[str, int]:
         """Return how many partitions each declared topic has, for a publisher to keep.  Raises BrokerUnavailable."""
-        return await self._admin.partition_counts(list(await self._groups.all()))
+        return await self._admin.partition_counts(list({*await self._groups.all(), *self._foreign}))
 
     def _ask(self, topic: str) -> tuple[asyncio.Task[TopicFacts | None], float]:
         """Start a task that looks up a topic, if none is running.  Return the task, and when it began."""
@@ -104,7 +110,7 @@ class KnownTopics:
         if partitions is None:
             return None
         settings = await self._admin.topic_settings(topic)
-        return TopicFacts(len(partitions), int(settings["max.message.bytes"]), groups)
+        return TopicFacts(len(partitions), int(settings["max.message.bytes"]), groups, topic in self._foreign)
 
     async def aclose(self) -> None:
         """Cancel the look-ups that are under way."""

@@ -300,10 +300,7 @@ class Membership(Presence):
         reached = reach(offset, metadata)
         if offset < start:
             # Trimming while the group is declared can do that and loses nothing; else an administrator did it
-            logger.error(
-                "group %s, partition %d: the records from %d to %d were removed before the group came to them",
-                *(self._group, partition, offset, start - 1),
-            )
+            self._log_removed(partition, offset, start)
             return Progress(start, start, start)
         if reached > end:
             first, limit = (offset, end) if offset <= end else (start, start)
@@ -314,6 +311,13 @@ class Membership(Presence):
             )
             return Progress(first, first, limit)
         return decode(offset, metadata) or Progress(offset, offset, offset)
+
+    def _log_removed(self, partition: int, offset: int, start: int) -> None:
+        """Log that a partition's log begins at ``start``, although the group had come only to ``offset``."""
+        logger.error(
+            "group %s, partition %d: the records from %d to %d were removed before the group came to them",
+            *(self._group, partition, offset, start - 1),
+        )
 
     def _drop(self, partitions: Collection[int]) -> None:
         for number in partitions:

@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator, Collection, Hashable, Mapping, Sequen
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
+from typing import cast
 
 from aiokafka.errors import KafkaError
 
@@ -20,10 +21,20 @@ from reliamq.parts.attempts import Attempts
 from reliamq.parts.closing import running_beside
 from reliamq.parts.shares import PostponingSubscription, foreign_message, present
 from reliamq.parts.window import Entry
-from reliamq.spi import BrokerUnavailable, Confirmation, Delivery, Message, NotPermitted
+from reliamq.spi import (
+    NO_FOREIGN,
+    BrokerUnavailable,
+    Confirmation,
+    Delivery,
+    Foreign,
+    Message,
+    NotPermitted,
+    return_topic,
+)
 from reliamq_kafka.catalog.own_topics import DEAD_LETTERS_TOPIC, DELAYS_TOPIC
 from reliamq_kafka.catalog.permissions import Missing, lacking_to_use, not_permitted
 from reliamq_kafka.consuming.commits import NoLongerMember
+from reliamq_kafka.consuming.foreign import ForeignMembership, ForeignRecord
 from reliamq_kafka.consuming.membership import Membership
 from reliamq_kafka.consuming.window import PartitionWindow
 from reliamq_kafka.delays.delays import Delays, Postponement, SharedDelays
@@ -107,13 +118,28 @@ class KafkaSubscription(PostponingSubscription[PartitionWindow, Record]):
     ) -> Collection[object]:
         """Store messages that wait long for a retry in a topic of their own.  Return the receipts of those stored."""
         # So the committed offset can pass them (C6)
-        batch = [Postponement(self._topic, self._group, *retry[1:]) for retry in leaving.values()]
+        batch = [self._postponement(*retry[1:]) for retry in leaving.values()]
         try:
             outcomes = await self._delays.postpone(batch, deadline=time.monotonic() + POSTPONE_SECONDS)
         except (BrokerUnavailable, NotPermitted) as error:
             logger.warning("group '%s': long retries wait in their partitions: %s", self._group, error)
             return ()
         return {receipt for receipt, one in zip(leaving, outcomes, strict=True) if isinstance(one, Confirmation)}
+
+    def _postponement(self, record: Record, attempts: Attempts, delay: timedelta) -> Postponement:
+        return Postponement(self._topic, self._group, record, attempts, delay)
+
+
+class ForeignSubscription(KafkaSubscription):
+    """Receives messages from a topic of another program, and writes nothing to that topic (C13)."""
+
+    def message(self, share: PartitionWindow, entry: Entry[Record]) -> tuple[Message, str]:
+        """Return the message that was read when its record was fetched, and the partition and offset as text."""
+        return cast(ForeignRecord, entry.content).message, f"{share.number}/{entry.position}"
+
+    def _postponement(self, record: Record, attempts: Attempts, delay: timedelta) -> Postponement:
+        own = cast(ForeignRecord, record).as_own()
+        return Postponement(return_topic(self._topic), self._group, own, attempts, delay)
 
 
 async def trim_for_ever(membership: Membership, admin: Admin, settings: KafkaSettings, topic: str) -> None:
@@ -131,7 +157,7 @@ async def trim_for_ever(membership: Membership, admin: Admin, settings: KafkaSet
                 logger.info("topic %s: removed %d finished records", topic, count)
 
 
-async def _check_rights(admin: Admin, settings: KafkaSettings, topic: str, group: str) -> None:
+async def _check_rights(admin: Admin, settings: KafkaSettings, topic: str, group: str, *, is_foreign: bool) -> None:
     """Raise NotPermitted if this user has no right to handle a topic's messages for a group.  group: its Kafka name."""
     try:
         async with asyncio.timeout(settings.request_timeout_seconds):
@@ -146,6 +172,8 @@ async def _check_rights(admin: Admin, settings: KafkaSettings, topic: str, group
     groups = {name: [] if may else [Missing(["Read"], f"group '{name}'")] for name, may in may_join.items()}
     if missing := [*on(topic, "Read"), *groups[group], *on(DEAD_LETTERS_TOPIC, "Write")]:
         raise not_permitted(settings, missing)
+    if is_foreign:  # the member on its return topic checks the rights for long retries
+        return
     # Only long retries need these rights, and everything else works without them
     if missing := [*on(topic, "Write"), *on(DELAYS_TOPIC, "Read", "Write"), *groups[DELAYS_TOPIC]]:
         why = "group %s: retries that give way for long stay in their partitions, or are not brought back: %s"
@@ -154,19 +182,31 @@ async def _check_rights(admin: Admin, settings: KafkaSettings, topic: str, group
 
 @asynccontextmanager
 async def open_subscription(
-    settings: KafkaSettings, topic: str, group: str, lease: timedelta, *, shared: SharedDelays
+    settings: KafkaSettings,
+    topic: str,
+    group: str,
+    lease: timedelta,
+    *,
+    shared: SharedDelays,
+    foreign: Mapping[str, Foreign] = NO_FOREIGN,
 ) -> AsyncIterator[KafkaSubscription]:
     """Receive a topic's messages for a group while the block runs.  Raises BrokerUnavailable, NotPermitted.
 
     shared: stores the messages of this process that wait long for a retry.
     lease: how long a delivery belongs to this member if it is not extended.
+    foreign: how the topics of other programs are read, by their names.
     """
     async with open_admin(settings) as admin, shared.in_use() as delays:
-        await _check_rights(admin, settings, topic, group_id(topic, group))
-        membership = Membership(admin, settings, topic, group)
-        subscription = KafkaSubscription(membership, delays, topic, group, lease)
-        work = subscription.watch(), subscription.raise_limits(), trim_for_ever(membership, admin, settings, topic)
-        name = f"{group}@{topic}"
+        await _check_rights(admin, settings, topic, group_id(topic, group), is_foreign=topic in foreign)
+        if topic in foreign:  # nothing is removed from it, even if reliamq once made or adopted it
+            membership: Membership = ForeignMembership(admin, settings, topic, group, foreign[topic])
+            subscription: KafkaSubscription = ForeignSubscription(membership, delays, topic, group, lease)
+            trimming = []
+        else:
+            membership = Membership(admin, settings, topic, group)
+            subscription = KafkaSubscription(membership, delays, topic, group, lease)
+            trimming = [trim_for_ever(membership, admin, settings, topic)]
+        work, name = (subscription.watch(), subscription.raise_limits(), *trimming), f"{group}@{topic}"
         # In this order: the last commit is made while the member leaves
         async with running_beside(membership.commits.run(), name=name), present(membership, *work, name=name):
             yield subscription

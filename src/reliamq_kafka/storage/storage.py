@@ -1,6 +1,7 @@
 """Declares topics and groups on Kafka.
 
-A topic that exists with other settings is left alone, and the differences are findings (S1).
+A topic that exists with other settings is left alone, and the differences are findings (S1).  A topic of another
+program is never created; only its groups are declared (C13).
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ from reliamq_kafka.catalog.topics import OVERHEAD_BYTES
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import HEARD_SECONDS, Admin, Broker, Partition, open_admin
 from reliamq_kafka.wire.consumers import ANSWER_SECONDS, bounded, log_bounds, open_consumer
-from reliamq_kafka.wire.rights import Seen
+from reliamq_kafka.wire.rights import EVERYTHING, Seen
 
 __all__ = ["KafkaStorage", "open_storage"]
 
@@ -72,11 +73,13 @@ class KafkaStorage:
     async def declare(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
         """Create the missing topics and groups; see :meth:`reliamq.spi.Storage.declare`.
 
-        Raises ConfigurationError for a name that Kafka does not allow, and NotPermitted if this user lacks a right.
+        Raises ConfigurationError for a name that Kafka does not allow, or if a foreign topic is missing, and
+        NotPermitted if this user lacks a right.
         """
         if not topics:
             return ()
         seen = await self._check(topics)
+        await self._check_foreign([spec.name for spec in topics if spec.foreign is not None])
         replicated = any(_is_replicated(spec) for spec in topics)
         if not await self._groups.create(may_have_fewer_copies=not replicated):
             return [_too_few_brokers(self._settings.replication_factor)]
@@ -88,7 +91,7 @@ class KafkaStorage:
                 findings += await self._judge_groups(brokers, max(spec.durability for spec in topics))
         for spec in topics:
             async with bounded(self._settings, f"declaring topic {spec.name}", 3 * ANSWER_SECONDS):
-                findings += await self._declare(spec, brokers)
+                findings += await (self._declare if spec.foreign is None else self._join)(spec, brokers)
         return findings
 
     async def audit(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
@@ -118,10 +121,22 @@ class KafkaStorage:
         judged = ["DescribeConfigs"] if any(_is_replicated(spec) for spec in topics) else []
         missing = lacking_to_use(GROUPS_TOPIC, seen[GROUPS_TOPIC], cluster, "Read", *judged)
         for spec in topics:
-            missing += lacking_to_use(spec.name, seen[spec.name], cluster, "DescribeConfigs")
+            may = cluster if spec.foreign is None else EVERYTHING  # ask for no right to create a foreign topic
+            missing += lacking_to_use(spec.name, seen[spec.name], may, "DescribeConfigs")
         if missing:
             raise not_permitted(self._settings, missing)
         return seen
+
+    async def _check_foreign(self, topics: Sequence[str]) -> None:
+        """Raise ConfigurationError if one of these topics of other programs is missing."""
+        for topic in topics:
+            async with bounded(self._settings, f"looking for topic {topic}"):
+                partitions = await self._admin.partitions(topic, patience=HEARD_SECONDS)
+            if partitions is None:
+                raise ConfigurationError(
+                    f"{self._settings.url} has no topic '{topic}', and reliamq does not create it because it is "
+                    "declared as foreign; correct the name, or let the other program make the topic first"
+                )
 
     async def _create_for_workers(self, *, may_have_fewer_copies: bool) -> None:
         """Create the topics of dead letters and delays, so that workers need no right to create topics.
@@ -162,6 +177,13 @@ class KafkaStorage:
             *judge_topic(self._settings, spec.name, spec.durability, partitions, brokers, live).findings,
             *_differences(spec, self._settings, partitions, live, retention_of(declared)),
         ]
+
+    async def _join(self, spec: TopicSpec, brokers: Sequence[Broker]) -> Sequence[Finding]:
+        """Declare the groups on a topic of another program, and return the findings on its replicas."""
+        partitions = await self._admin.led_partitions(spec.name)
+        live = await self._admin.topic_settings(spec.name)
+        await self._declare_groups(spec, partitions, await self._groups.of(spec.name))
+        return judge_topic(self._settings, spec.name, spec.durability, partitions, brokers, live, None).findings
 
     async def _create(self, spec: TopicSpec) -> bool:
         """Create a topic.  Return False if it exists already."""

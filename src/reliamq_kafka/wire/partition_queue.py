@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -23,7 +23,7 @@ from reliamq_kafka.wire.consumers import bounded
 from reliamq_kafka.wire.errors import Fate, fate_of
 from reliamq_kafka.wire.private import Batch
 from reliamq_kafka.wire.producers import Producers
-from reliamq_kafka.wire.records import Headers, headers_of
+from reliamq_kafka.wire.records import Headers, headers_of, plain_headers_of
 
 __all__ = [
     "LARGEST_BATCH",
@@ -121,9 +121,12 @@ class Wire(Protocol):
 class PartitionQueue:
     """Sends records to one partition, in their order."""
 
-    def __init__(self, wire: Wire, topic: str, partition: int, limit: int, *, timeless: bool = False) -> None:
+    def __init__(
+        self, wire: Wire, topic: str, partition: int, limit: int, *, timeless: bool = False, plain: bool = False
+    ) -> None:
         self._wire, self.topic, self._partition, self._limit = wire, topic, partition, limit  # bytes in a batch
         self._timeless = timeless  # send no time with records, so that they are not refused because a clock is wrong
+        self._headers_of = plain_headers_of if plain else headers_of
         self._waiting: deque[Sending] = deque()
         self._task: asyncio.Task[None] | None = None  # the only one that sends
         self._closed = False
@@ -191,7 +194,7 @@ class PartitionQueue:
         return batch
 
     def _put(self, batch: Batch, sending: Sending, timestamp: int) -> bool:
-        headers = headers_of(sending.headers) if isinstance(sending.headers, Message) else sending.headers
+        headers = self._headers_of(sending.headers) if isinstance(sending.headers, Message) else sending.headers
         return batch.put(NO_TIME if self._timeless else timestamp, sending.key, sending.value, headers)
 
     async def _deliver(self, batch: Batch, sendings: Sequence[Sending]) -> None:
@@ -266,10 +269,10 @@ class PartitionQueue:
 
 
 class PartitionQueues:
-    """Has a queue for each partition that is written to."""
+    """Has a queue for each partition that is written to.  plain: the topics whose records get no attributes."""
 
-    def __init__(self, wire: Wire, *, timeless: bool = False) -> None:
-        self._wire, self._timeless = wire, timeless
+    def __init__(self, wire: Wire, *, timeless: bool = False, plain: Collection[str] = ()) -> None:
+        self._wire, self._timeless, self._plain = wire, timeless, plain
         self._queues: dict[tuple[str, int], PartitionQueue] = {}
 
     def to(self, topic: str, partition: int, largest: int = LARGEST_BATCH) -> PartitionQueue:
@@ -277,7 +280,9 @@ class PartitionQueues:
         queue = self._queues.get((topic, partition))
         if queue is None:
             limit = min(largest, LARGEST_BATCH)
-            queue = PartitionQueue(self._wire, topic, partition, limit, timeless=self._timeless)
+            queue = PartitionQueue(
+                self._wire, topic, partition, limit, timeless=self._timeless, plain=topic in self._plain
+            )
             self._queues[topic, partition] = queue
         return queue
 

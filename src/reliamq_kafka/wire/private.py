@@ -44,6 +44,7 @@ __all__ = [
     "leave_group",
     "make_no_topics",
     "note_heartbeats",
+    "note_resets",
     "number_as_brokers_do",
     "read_every_record",
     "reopen",
@@ -216,6 +217,23 @@ def note_heartbeats(consumer: AIOKafkaConsumer, heard: Callable[[float], None]) 
         return answered
 
     coordinator._do_heartbeat = beat_and_tell
+
+
+def note_resets(consumer: AIOKafkaConsumer, moved: Callable[[int, int], None]) -> None:
+    """Call ``moved`` with partition and offset when a started consumer goes on at the start of a log by itself."""
+    # It does so if its position is no longer in the log.  The gap in the offsets does not tell that, because
+    # transactions and compaction leave gaps too
+    find_positions = consumer._fetcher._update_fetch_positions
+
+    async def find_and_tell(assignment: Any, broker: int, parts: list[TopicPartition]) -> bool:
+        lost = [part for part in parts if assignment.state_value(part).awaiting_reset]
+        has_news = bool(await find_positions(assignment, broker, parts))
+        for part in lost:
+            if (state := assignment.state_value(part)).has_valid_position:
+                moved(part.partition, state.position)
+        return has_news
+
+    consumer._fetcher._update_fetch_positions = find_and_tell
 
 
 def check_fetching(consumer: AIOKafkaConsumer) -> None:

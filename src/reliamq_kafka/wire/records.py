@@ -16,7 +16,17 @@ from zlib import crc32
 
 from reliamq.spi import Message, message_from_attributes, rfc3339
 
-__all__ = ["Headers", "Record", "hash_of", "headers_of", "message_of", "partition_of", "readable", "time_of"]
+__all__ = [
+    "Headers",
+    "Record",
+    "hash_of",
+    "headers_of",
+    "message_of",
+    "partition_of",
+    "plain_headers_of",
+    "readable",
+    "time_of",
+]
 
 Headers = list[tuple[str, bytes]]
 ATTRIBUTE, OURS, ESCAPED = "ce_", "reliamq_", "reliamq_header_"
@@ -80,6 +90,11 @@ def headers_of(message: Message) -> Headers:
     for name in message.headers:
         headers.append((_escaped(name), message.headers[name].encode()))  # noqa: PERF401  # most have none or one
     return headers
+
+
+def plain_headers_of(message: Message) -> Headers:
+    """Return the headers of a record that has no attributes: those of the message, under their own names."""
+    return [(name, text.encode()) for name, text in message.headers.items()]
 
 
 @lru_cache(maxsize=1000)
