@@ -15,12 +15,25 @@ from functools import lru_cache
 from aiormq.connection import Connection
 
 from reliamq.parts.chains import send_in_waves, too_large, unroutable
-from reliamq.spi import BrokerUnavailable, Confirmation, InDoubt, Message, Outcome, Rejection, RejectionReason
+from reliamq.spi import (
+    NO_FOREIGN,
+    BrokerUnavailable,
+    Confirmation,
+    Foreign,
+    InDoubt,
+    Message,
+    Outcome,
+    Rejection,
+    RejectionReason,
+    return_topic,
+)
 from reliamq_rabbitmq.catalog.facts import KnownTopics
+from reliamq_rabbitmq.catalog.foreign import source_of
 from reliamq_rabbitmq.catalog.names import group_exchange, routing_key
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel, Fate
 from reliamq_rabbitmq.wire.connection import FAILURES, lacking_right, short_channel
+from reliamq_rabbitmq.wire.foreign import write_foreign
 from reliamq_rabbitmq.wire.frames import Outgoing, media_type
 from reliamq_rabbitmq.wire.link import Link, open_link
 from reliamq_rabbitmq.wire.records import headers_of
@@ -49,8 +62,9 @@ class RabbitmqPublisher:
 
     gathering_rounds = 1
 
-    def __init__(self, settings: RabbitmqSettings, link: Link) -> None:
-        self._settings, self._link, self._topics = settings, link, KnownTopics(settings)
+    def __init__(self, settings: RabbitmqSettings, link: Link, foreign: Mapping[str, Foreign]) -> None:
+        self._settings, self._link, self._foreign = settings, link, foreign
+        self._topics = KnownTopics(settings, foreign)
 
     def route(self, message: Message) -> Hashable:
         """Return the topic and the channel of a message; see :meth:`reliamq.spi.Publisher.route`."""
@@ -122,14 +136,16 @@ class RabbitmqPublisher:
         outcomes: dict[int, Outcome] = {}
         outgoing: list[tuple[int, Outgoing]] = []
         for index, message in messages.items():
-            one = _outgoing(message, limits[message.topic], channel.header_room)
+            one = _outgoing(message, limits[message.topic], channel.header_room, self._foreign.get(message.topic))
             if isinstance(one, Rejection):
                 outcomes[index] = one
             else:
                 outgoing.append((index, one))
         # One queue after another: a quorum queue writes and replicates at once what it gets at once, which costs the
-        # broker a third less.  Messages of one key have one routing key, so that they stay in order.
-        outgoing.sort(key=lambda item: item[1].routing_key)
+        # broker a third less.  Messages of one key have one routing key, so that they stay in order.  On a foreign
+        # topic they may have several.
+        if not any(topic in self._foreign for topic in topics):
+            outgoing.sort(key=lambda item: item[1].routing_key)
         fates = await channel.publish([one for _, one in outgoing], deadline=deadline)
         if channel.closed_for == NOT_FOUND:  # an exchange is gone
             self._topics.forget()
@@ -142,7 +158,7 @@ class RabbitmqPublisher:
         if fate is Fate.CONFIRMED:
             return Confirmation(message.id)
         if fate is Fate.RETURNED or (alone and channel.closed_for == NOT_FOUND):
-            return unroutable(message)
+            return _unroutable(message, self._foreign.get(message.topic))
         if fate is Fate.UNSENT:
             return Rejection(message.id, RejectionReason.UNAVAILABLE, "not sent: the broker took nothing in time")
         if fate is Fate.REFUSED:
@@ -170,30 +186,52 @@ def _routing_key(message: Message) -> str:
     return remembered_routing_key(key) if len(key) <= LONGEST_REMEMBERED else routing_key(key)
 
 
-def _outgoing(message: Message, limit: int | Rejection | None, room: int) -> Outgoing | Rejection:
+def _outgoing(
+    message: Message, limit: int | Rejection | None, room: int, foreign: Foreign | None
+) -> Outgoing | Rejection:
     """Encode a message for AMQP, or reject it.
 
     limit: how many bytes its topic allows; None: there is no such topic; a Rejection: the limit cannot be read.
-    room: how many bytes its headers can have.
+    room: how many bytes its headers can have.  foreign: how to write it, if its topic is another program's.
     """
     if limit is None:
-        return unroutable(message)
+        return _unroutable(message, foreign)
     if isinstance(limit, Rejection):
         return replace(limit, message_id=message.id)
     if message.size > limit:
         return too_large(message, limit)
     try:
-        headers, room = headers_of(message), room - min(KEPT_FREE, room // 4)
-        if len(headers) > room:
-            raise ValueError(f"its headers have {len(headers)} bytes, and there is room for {room}")
-        exchange = message.topic if message.only_group is None else group_exchange(message.topic, message.only_group)
-        return Outgoing(exchange, _routing_key(message), media_type(message.content_type), headers, message.body)
+        outgoing, room = _encode(message, foreign), room - min(KEPT_FREE, room // 4)
+        if len(outgoing.headers) > room:
+            raise ValueError(f"its headers have {len(outgoing.headers)} bytes, and there is room for {room}")
+        return outgoing
     except ValueError as error:
         return Rejection(message.id, RejectionReason.INVALID, f"AMQP cannot carry it: {error}", error)
 
 
+def _encode(message: Message, foreign: Foreign | None) -> Outgoing:
+    exchange = message.topic
+    if message.only_group is not None:  # a replay, which the other program must not get
+        exchange = group_exchange(exchange if foreign is None else return_topic(exchange), message.only_group)
+    elif foreign is not None:
+        return write_foreign(message, foreign)
+    headers = headers_of(message)
+    return Outgoing(exchange, _routing_key(message), media_type(message.content_type), headers, message.body)
+
+
+def _unroutable(message: Message, foreign: Foreign | None) -> Rejection:
+    if foreign is None or message.only_group is not None:
+        return unroutable(message)
+    detail = f"{source_of(message.topic, foreign)} is not there"
+    if foreign.queue is None:
+        detail += ", or no queue is bound to it for the routing key: the message's key, or its header 'routing-key'"
+    return Rejection(message.id, RejectionReason.UNROUTABLE, detail)
+
+
 @asynccontextmanager
-async def open_publisher(settings: RabbitmqSettings) -> AsyncIterator[RabbitmqPublisher]:
+async def open_publisher(
+    settings: RabbitmqSettings, *, foreign: Mapping[str, Foreign] = NO_FOREIGN
+) -> AsyncIterator[RabbitmqPublisher]:
     """Open a publisher for the ``with`` block.  Raises BrokerUnavailable."""
     async with open_link(settings, "publisher", channels=len(CHANNELS)) as link:
-        yield RabbitmqPublisher(settings, link)
+        yield RabbitmqPublisher(settings, link, foreign)

@@ -22,10 +22,9 @@ from aiormq.exceptions import ChannelNotFoundEntity
 from reliamq.spi import GroupStatus, MemberStatus, TopicSpec
 from reliamq_rabbitmq.catalog import names
 from reliamq_rabbitmq.catalog.dead_letters import count_by_group
-from reliamq_rabbitmq.catalog.topology import count_shares
+from reliamq_rabbitmq.catalog.topology import NO_QUEUE, count_shares
 from reliamq_rabbitmq.consuming.holdings import Answer, Holding, question
 from reliamq_rabbitmq.consuming.roster import JSON, NO_HEADERS
-from reliamq_rabbitmq.consuming.share import NO_QUEUE
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Received
 from reliamq_rabbitmq.wire.connection import answered, open_connection, reaching, short_channel
@@ -114,7 +113,7 @@ class RabbitmqStatus:
         """See :meth:`reliamq.spi.StatusReader.read`."""
         names.check_specs(topics)
         with reaching(self._settings, "reading the status", starts=True):
-            found = [await self._group(spec.name, group.name) for spec in topics for group in spec.groups]
+            found = [await self._group(spec, group.name) for spec in topics for group in spec.groups]
             groups = [group for group in found if group.queues]
             await self._ask_members([group for group in groups if group.has_consumers])
             some_wait_long = await self._some_wait_long(groups)
@@ -123,11 +122,12 @@ class RabbitmqStatus:
 
     # --- asking ----------------------------------------------------------------------------------------------------
 
-    async def _group(self, topic: str, group: str) -> _Group:
+    async def _group(self, spec: TopicSpec, group: str) -> _Group:
+        topic = spec.name
         count = self._shares.pop((topic, group), 0) or await count_shares(
             self._connection, self._settings, topic, group
         )
-        queues = [names.share_queue(topic, group, share) for share in range(count)]
+        queues = [names.source_queue(topic, group, share, spec.foreign) for share in range(count)]
         if told := await self._queues(queues):
             self._shares[topic, group] = count
             return _Group(topic, group, told)

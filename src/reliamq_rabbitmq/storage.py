@@ -12,9 +12,11 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from aiormq.connection import Connection
 from aiormq.exceptions import AMQPError, ChannelAccessRefused, ChannelLockedResource, ChannelPreconditionFailed
 
-from reliamq.spi import Finding, GroupSpec, Severity, TopicSpec
+from reliamq.spi import Finding, Foreign, GroupSpec, Severity, TopicSpec
 from reliamq_rabbitmq.audit.audit import audit
+from reliamq_rabbitmq.audit.foreign import check_type
 from reliamq_rabbitmq.catalog.facts import alone_with_facts, read_limit, write_limit
+from reliamq_rabbitmq.catalog.foreign import check_joinable, check_wishes
 from reliamq_rabbitmq.catalog.names import check_specs, others_exchange, share_queue
 from reliamq_rabbitmq.catalog.topology import count_shares, exchange_exists, open_topology
 from reliamq_rabbitmq.settings import RabbitmqSettings
@@ -41,8 +43,10 @@ class RabbitmqStorage:
     async def declare(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
         """Create the topics and groups that are missing; see :meth:`reliamq.spi.Storage.declare`.
 
-        Raises ConfigurationError for a name that RabbitMQ does not accept, and NotPermitted if this user lacks a right.
+        Raises ConfigurationError for a name that RabbitMQ does not accept and for a foreign topic that is missing or
+        cannot be used, and NotPermitted if this user lacks a right.
         """
+        check_wishes(topics)
         findings: list[Finding] = []
         for spec in topics:
             check_specs([spec])
@@ -59,12 +63,34 @@ class RabbitmqStorage:
             return await audit(self._connection, self._settings, topics)
 
     async def _declare(self, spec: TopicSpec) -> Sequence[Finding]:
+        if spec.foreign is not None:
+            await self._join(spec, spec.foreign)
+            return ()
         findings = list(_size_findings(spec, await self._declare_topic(spec)))
         for group in spec.groups:
             shares = await self._declare_group(spec.name, group.name)
             findings += _share_findings(spec, group, shares, self._settings.lanes)
         await self._check_use(spec)
         return findings
+
+    async def _join(self, spec: TopicSpec, foreign: Foreign) -> None:
+        """Create the missing groups of another program's topic, and change nothing else (C13)."""
+        await check_joinable(self._connection, self._settings, spec, foreign)
+        if spec.groups:
+            await check_type(self._settings, spec.name, foreign)
+        for group in spec.groups:
+            await self._declare_foreign_group(spec.name, group.name, foreign)
+
+    async def _declare_foreign_group(self, topic: str, group: str, foreign: Foreign) -> None:
+        is_new = not await count_shares(self._connection, self._settings, topic, group)
+        try:
+            async with open_topology(self._connection, self._settings) as topology:
+                await topology.foreign_group(topic, group, foreign)
+        except ChannelAccessRefused:  # whoever may create nothing can still declare what exists
+            if is_new:
+                raise
+        if is_new and version_of(self._connection) >= SLOW_BINDINGS:
+            await asyncio.sleep(SPREAD_SECONDS)
 
     async def _declare_topic(self, spec: TopicSpec) -> int:
         """Create a topic if it is missing, and return the size limit of its messages in bytes."""

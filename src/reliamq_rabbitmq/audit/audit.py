@@ -17,13 +17,15 @@ from typing import TypeVar
 from aiormq.connection import Connection
 
 from reliamq.parts.rules import Audit
-from reliamq.spi import Durability, Finding, Severity, TopicSpec
+from reliamq.spi import Durability, Finding, Foreign, Severity, TopicSpec
 from reliamq_rabbitmq.audit import rules
+from reliamq_rabbitmq.audit.foreign import judge_source
 from reliamq_rabbitmq.audit.judging import OWN, Judge
 from reliamq_rabbitmq.audit.management import Management, ManagementError, open_management
 from reliamq_rabbitmq.audit.probing import MISSING, probe
 from reliamq_rabbitmq.audit.values import View
 from reliamq_rabbitmq.catalog import names
+from reliamq_rabbitmq.catalog.foreign import source_exists
 from reliamq_rabbitmq.catalog.topology import count_shares, exchange_exists
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.connection import version_of
@@ -57,7 +59,7 @@ class _Audit:
         """Judge everything, and return each finding once."""
         nodes, policies = await self._seen(Management.nodes, "nodes"), await self._seen(Management.policies, "policies")
         judge = Judge(self._settings, version_of(self._connection), nodes, policies or ())
-        view = await self._view([spec.name for spec in topics])
+        view = await self._view(topics)
         common = judge.audit(max((spec.durability for spec in topics), default=Durability.REPLICATED), f"^{OWN}")
         judge.cluster(common)
         if judge.version < WITHOUT_FLAG:
@@ -84,10 +86,12 @@ class _Audit:
             self._unseen.setdefault(what, error)
             return None
 
-    async def _view(self, topics: Sequence[str]) -> View | None:
+    async def _view(self, specs: Sequence[TopicSpec]) -> View | None:
         """Return what the API tells of these topics and of reliamq's own queues; None if some of it cannot be seen."""
+        topics = [spec.name for spec in specs]
         exchanges = await self._seen(partial(Management.exchanges, parts=topics), "exchanges and their bindings")
-        parts = [*(f"{topic}/" for topic in topics), OWN]
+        theirs = [spec.foreign.queue for spec in specs if spec.foreign and spec.foreign.queue]
+        parts = [*(f"{topic}/" for topic in topics), *theirs, OWN]
         queues = await self._seen(partial(Management.queues, parts=parts), "queues and their members")
         if exchanges is None or queues is None:
             return None
@@ -109,12 +113,14 @@ class _Audit:
         if losing:
             # Somebody may be declaring them at this moment, or their nodes have not all heard of it
             await asyncio.sleep(PAUSE_SECONDS)
-            view = await self._view([spec.name for spec in losing])
+            view = await self._view(losing)
             found |= {spec: await self._look_at(judge, spec, view) for spec in losing}
         return found.values()
 
     async def _look_at(self, judge: Judge, spec: TopicSpec, view: View | None) -> Sequence[Finding]:
         audit = judge.audit(spec.durability, f"(^|@){re.escape(spec.name)}/")
+        if spec.foreign is not None:
+            return await self._look_at_foreign(judge, audit, spec, spec.foreign, view)
         # AMQP is asked first: the API may be that of another cluster
         if not await self._exists(spec.name):
             audit.check(rules.TOPIC, {spec.name: {"declaration": MISSING}}, kind="topic")
@@ -128,13 +134,25 @@ class _Audit:
             await self._probe_topic(judge, audit, spec)
         return audit.findings
 
+    async def _look_at_foreign(
+        self, judge: Judge, audit: Audit, spec: TopicSpec, foreign: Foreign, view: View | None
+    ) -> Sequence[Finding]:
+        exists = await source_exists(self._connection, self._settings, spec.name, foreign)
+        if exists and view is not None and (foreign.queue in view.queues or spec.name in view.exchanges):
+            judge.foreign_groups(audit, spec, foreign, view)
+        elif exists:
+            await self._probe_topic(judge, audit, spec)
+        return [*audit.findings, *judge_source(judge, spec, foreign, view, exists=exists)]
+
     # --- without the management API --------------------------------------------------------------------------------
 
     async def _probe_topic(self, judge: Judge, audit: Audit, spec: TopicSpec) -> None:
-        topic, queues = spec.name, [names.facts_queue(spec.name)]
+        topic, queues = spec.name, [] if spec.foreign else [names.facts_queue(spec.name)]
         for group in [group.name for group in spec.groups]:
             shares = await count_shares(self._connection, self._settings, topic, group)
-            if not shares or not await self._exists(names.group_exchange(topic, group)):
+            if shares and spec.foreign and spec.foreign.queue:
+                queues.append(names.ledger_queue(topic, group, 0))
+            elif not shares or not await self._exists(names.group_exchange(topic, group)):
                 audit.check(rules.GROUP, {f"{group} of topic {topic}": {"declaration": MISSING}}, kind="group")
             else:
                 queues += [names.share_queue(topic, group, share) for share in range(shares)]

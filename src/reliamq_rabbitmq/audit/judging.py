@@ -9,7 +9,7 @@ from functools import partial
 from shlex import quote
 
 from reliamq.parts.rules import Audit, Rule, names_of
-from reliamq.spi import Durability, TopicSpec
+from reliamq.spi import Durability, Foreign, TopicSpec
 from reliamq_rabbitmq.audit import rules, values
 from reliamq_rabbitmq.audit.management import Declared, Node, OperatorPolicy, Policy
 from reliamq_rabbitmq.catalog import names
@@ -80,6 +80,15 @@ class Judge:
         facts = names.facts_queue(topic)
         its = [queue for name, queue in view.queues.items() if name == facts or name.partition("/")[0] in ours]
         self._queues(audit, its)
+
+    def foreign_groups(self, audit: Audit, spec: TopicSpec, foreign: Foreign, view: values.View) -> None:
+        """Judge the groups of another program's topic, and the exchanges and queues that reliamq made for them."""
+        topic, groups = spec.name, [group.name for group in spec.groups]
+        told = {f"{name} of topic {topic}": view.foreign_group_values(topic, name, foreign) for name in groups}
+        audit.check(rules.GROUP, told, kind="group")
+        ours = [names.group_exchange(topic, group) for group in groups]
+        self._exchanges(audit, [view.exchanges[name] for name in ours if name in view.exchanges], "topic")
+        self._queues(audit, [queue for name, queue in view.queues.items() if name.partition("/")[0] in ours])
 
     def own_queues(self, audit: Audit, view: values.View) -> None:
         """Judge the queues that reliamq has for all topics together, such as the one of dead letters."""

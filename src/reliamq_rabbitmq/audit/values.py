@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from reliamq.parts.rules import names_of
+from reliamq.spi import Foreign
 from reliamq_rabbitmq.audit.management import Declared, Node, OperatorPolicy, Policy
 from reliamq_rabbitmq.audit.rules import AS_DECLARED, DROPPING, LENGTHS, NO_MAJORITY, STRANGERS, UNWANTED
 from reliamq_rabbitmq.catalog import names
@@ -73,6 +74,18 @@ class View:
             "members exchange": _declared(names.members_exchange(topic, group) in self.exchanges),
             **self._queue_values(topic, group, shares),
         }
+
+    def foreign_group_values(self, topic: str, group: str, foreign: Foreign) -> Values:
+        """Return what the audit checks about a group of another program's topic, by the names of its rules."""
+        if names.shares_mark(topic, group, 1) not in self.exchanges:
+            return {"declaration": "missing"}
+        members = {"members exchange": _declared(names.members_exchange(topic, group) in self.exchanges)}
+        if foreign.queue is not None:
+            return {**members, "missing queues": listed({names.ledger_queue(topic, group, 0)} - self.queues.keys())}
+        wanted = {(names.group_exchange(topic, group), route) for route in names.routes_of(foreign)}
+        unbound = _routes(wanted - self.bindings.get(topic, frozenset()))
+        binding = "bound" if unbound == "none" else f"missing: {unbound}"
+        return {"binding": binding, **members, **self._queue_values(topic, group, 1)}
 
     def _queue_values(self, topic: str, group: str, shares: int) -> Values:
         """Return which queues and bindings a group lacks, and which bindings others made.

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import json
+import sys
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 
 from aiormq.connection import Connection
 from aiormq.exceptions import ChannelNotFoundEntity
 
-from reliamq.spi import ConfigurationError, NotPermitted, Rejection, RejectionReason
+from reliamq.spi import ConfigurationError, Foreign, NotPermitted, Rejection, RejectionReason
 from reliamq_rabbitmq.catalog.names import check_names, facts_queue
 from reliamq_rabbitmq.catalog.topology import exchange_exists
 from reliamq_rabbitmq.settings import RabbitmqSettings
@@ -26,8 +27,8 @@ __all__ = ["KnownTopics", "alone_with_facts", "read_limit", "write_limit"]
 class KnownTopics:
     """Remembers for one publisher how large the messages of each topic may be."""
 
-    def __init__(self, settings: RabbitmqSettings) -> None:
-        self._settings = settings
+    def __init__(self, settings: RabbitmqSettings, foreign: Mapping[str, Foreign]) -> None:
+        self._settings, self._foreign = settings, foreign
         self._limits: dict[str, int] = {}
 
     def forget(self) -> None:
@@ -41,10 +42,9 @@ class KnownTopics:
         if topic in self._limits:  # it never changes while the topic exists
             return self._limits[topic]
         try:
-            check_names(topic)
+            check_names(topic, is_foreign=topic in self._foreign)
             async with asyncio.timeout(max(0.0, deadline - time.monotonic())):
-                there = await exchange_exists(connection, self._settings, topic)
-                limit = await read_limit(connection, self._settings, topic) if there else None
+                limit = await self._look_up(connection, topic)
         except (ConfigurationError, UnicodeEncodeError):  # then nobody could declare it
             return None
         except (*FAILURES, ValueError, KeyError) as error:
@@ -54,6 +54,14 @@ class KnownTopics:
         if limit is not None:  # else the next message asks again, as one to a missing exchange would close the channel
             self._limits[topic] = limit
         return limit
+
+    async def _look_up(self, connection: Connection, topic: str) -> int | None:
+        foreign = self._foreign.get(topic)
+        has_exchange = foreign is None or foreign.queue is None  # the broker returns a message for a missing queue
+        if has_exchange and not await exchange_exists(connection, self._settings, topic):
+            return None
+        # Another program's topic stores no limit
+        return await read_limit(connection, self._settings, topic) if foreign is None else sys.maxsize
 
 
 async def read_limit(connection: Connection, settings: RabbitmqSettings, topic: str) -> int | None:

@@ -7,6 +7,9 @@ of a group are divided into shares.  Each share is a quorum queue with a single 
 The routing key of a message is six binary digits of its key's hash.  The first few of these digits decide which share
 gets the message, so a publisher need not know how many shares a group has.  Messages of other programs may have other
 routing keys, and then arrive in the first share.  The ledger of a share is a queue with the attempts at its messages.
+
+A foreign topic is an exchange or a queue of another program.  Its routing keys say nothing about the keys of its
+messages, so each of its groups has only one share.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from collections.abc import Iterable, Mapping
 from hashlib import blake2b
 from typing import Any
 
-from reliamq.spi import ConfigurationError, TopicSpec
+from reliamq.spi import ConfigurationError, Foreign, TopicSpec
 
 DEAD_LETTERS = "reliamq.dead-letters"
 """The name of a queue, and of an exchange that leads to it."""
@@ -37,6 +40,8 @@ DIGITS = 6
 SHARE_COUNTS = tuple(1 << bits for bits in range(DIGITS + 1))
 ROUTING_KEYS = tuple(".".join(f"{number:0{DIGITS}b}") for number in range(1 << DIGITS))
 CHARACTERS = re.compile(r"[a-zA-Z0-9_.:#,+-]*")
+QUEUE_NAME = re.compile(r"[a-zA-Z0-9_.:#,+@/ -]{1,255}")
+LONGEST_ROUTE = 255
 RESERVED = "amq."
 LONGEST_EXCHANGE = 127
 """The limits of pamqp, which is stricter than RabbitMQ (255 bytes of UTF-8)."""
@@ -45,10 +50,13 @@ NO_DELIVERY_LIMIT = 1_000_000_000
 """RabbitMQ 4 drops a message after 20 deliveries unless a limit is set, and earlier versions cannot set "none"."""
 
 
-def check_names(topic: str, group: str = "") -> None:
-    """Raise ConfigurationError if RabbitMQ or its client does not accept a name.  group: empty if there is none."""
+def check_names(topic: str, group: str = "", *, is_foreign: bool = False) -> None:
+    """Raise ConfigurationError if RabbitMQ or its client does not accept a name.  group: empty if there is none.
+
+    is_foreign: reliamq does not declare the topic, so it may be one of RabbitMQ's own exchanges.
+    """
     for what, name in (("topic", topic), ("group", group)):
-        if name.startswith(RESERVED):
+        if name.startswith(RESERVED) and not (is_foreign and what == "topic"):
             raise ConfigurationError(f"{what} '{name}': RabbitMQ keeps names that begin with '{RESERVED}' to itself")
         if not CHARACTERS.fullmatch(name):
             raise ConfigurationError(
@@ -64,7 +72,22 @@ def check_specs(topics: Iterable[TopicSpec]) -> None:
     """Raise ConfigurationError if a topic or one of its groups has a name that RabbitMQ does not accept."""
     for spec in topics:
         for group in ("", *(group.name for group in spec.groups)):
-            check_names(spec.name, group)
+            check_names(spec.name, group, is_foreign=spec.foreign is not None)
+        if spec.foreign is not None:
+            _check_foreign(spec.name, spec.foreign)
+
+
+def _check_foreign(topic: str, foreign: Foreign) -> None:
+    if foreign.queue is not None and not QUEUE_NAME.fullmatch(foreign.queue):
+        known = "up to 255 letters, digits, spaces and -_.:#,+@/"
+        raise ConfigurationError(f"topic '{topic}': queue '{foreign.queue}': RabbitMQ's client knows names of {known}")
+    if any(len(route.encode()) > LONGEST_ROUTE for route in foreign.routes):
+        raise ConfigurationError(f"topic '{topic}': RabbitMQ knows no routes of more than {LONGEST_ROUTE} bytes")
+
+
+def routes_of(foreign: Foreign) -> tuple[str, ...]:
+    """Return the keys with which a group is bound to the exchange of another program."""
+    return foreign.routes or ("#",)
 
 
 def facts_queue(topic: str) -> str:
@@ -80,6 +103,11 @@ def group_exchange(topic: str, group: str) -> str:
 def share_queue(topic: str, group: str, share: int) -> str:
     """Return the name of the queue with the messages of one share.  share: its number, from 0."""
     return f"{group}@{topic}/{share}"
+
+
+def source_queue(topic: str, group: str, share: int, foreign: Foreign | None) -> str:
+    """Return the name of the queue from which a share receives: another program's, or else :func:`share_queue`."""
+    return share_queue(topic, group, share) if foreign is None or foreign.queue is None else foreign.queue
 
 
 def ledger_queue(topic: str, group: str, share: int) -> str:

@@ -9,15 +9,18 @@ from typing import Any
 from aiormq.connection import Connection
 from aiormq.exceptions import ChannelNotFoundEntity, ChannelPreconditionFailed
 
+from reliamq.spi import Foreign
 from reliamq_rabbitmq.catalog import names
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel
 from reliamq_rabbitmq.wire.connection import answered, close_channel, new_channel, short_channel
 
-__all__ = ["Topology", "count_shares", "exchange_exists", "open_topology"]
+__all__ = ["NO_QUEUE", "Topology", "count_shares", "exchange_exists", "open_topology", "queue_exists"]
 
 QUEUE_TIMES = 3
 """A new queue may take so many times longer than other requests, because its replicas must start."""
+NO_QUEUE = "no queue"
+"""What the broker says of a queue that is gone.  A queue that does not answer has the same reply code."""
 
 
 class Topology:
@@ -37,6 +40,24 @@ class Topology:
 
     async def group(self, topic: str, group: str, shares: int) -> None:
         """Declare the queues and exchanges of a group with this number of shares."""
+        await self._shares(topic, group, shares)
+        # Only now, when all its queues exist, the group gets messages
+        await self._join(names.group_exchange(topic, group), topic)
+        await self._others(topic, group, shares)
+
+    async def foreign_group(self, topic: str, group: str, foreign: Foreign) -> None:
+        """Declare a group with one share on another program's exchange or queue, which is not declared here."""
+        if foreign.queue is None:
+            await self._shares(topic, group, 1)
+            for route in names.routes_of(foreign):
+                await self._join(names.group_exchange(topic, group), topic, route)
+        else:
+            await self._exchange(names.members_exchange(topic, group), "fanout")
+            await self.queue(names.ledger_queue(topic, group, 0))
+        await self.mark(topic, group, 1)  # last, so that a group that has the mark is complete
+
+    async def _shares(self, topic: str, group: str, shares: int) -> None:
+        """Declare the exchanges of a group and of its members, and the queue and the ledger of each share."""
         exchange = names.group_exchange(topic, group)
         await self._returns()
         await self._exchange(exchange, "topic")
@@ -48,8 +69,6 @@ class Topology:
             await self._bind(queue, exchange, names.share_pattern(share, shares))
             for source in (names.DELAYS_OVER, names.DELAYS_RETURN):
                 await self._bind(queue, source, **{"x-match": "all", names.WAITS_FOR: queue})
-        await self._join(exchange, topic)  # only now, when all its queues exist, the group gets messages
-        await self._others(topic, group, shares)
 
     async def _others(self, topic: str, group: str, shares: int) -> None:
         """Let the group's first share also get messages that other programs publish with routing keys of their own."""
@@ -134,6 +153,17 @@ async def exchange_exists(connection: Connection, settings: RabbitmqSettings, na
         async with short_channel(connection, settings) as channel:
             await answered(channel.exchange_declare(name, passive=True), settings.request_timeout_seconds)
     except ChannelNotFoundEntity:
+        return False
+    return True
+
+
+async def queue_exists(connection: Connection, settings: RabbitmqSettings, name: str) -> bool:
+    try:
+        async with short_channel(connection, settings) as channel:
+            await answered(channel.queue_declare(name, passive=True), settings.request_timeout_seconds)
+    except ChannelNotFoundEntity as error:
+        if NO_QUEUE not in str(error):
+            raise
         return False
     return True
 

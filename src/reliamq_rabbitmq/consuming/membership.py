@@ -11,7 +11,7 @@ from aiormq.exceptions import ChannelNotFoundEntity
 from reliamq.parts.closing import end_tasks
 from reliamq.parts.pause import wait_for_event
 from reliamq.parts.presence import REJOIN_SECONDS, Presence
-from reliamq.spi import BrokerUnavailable
+from reliamq.spi import BrokerUnavailable, Foreign
 from reliamq_rabbitmq.catalog.topology import count_shares, open_topology
 from reliamq_rabbitmq.consuming.holdings import Holding
 from reliamq_rabbitmq.consuming.ledger import NotWritten
@@ -40,11 +40,12 @@ class Membership(Presence):
 
     shares: the shares that this member has or waits for, by number.
     ladder: moves messages to queues where they wait for their retry; None while there is no connection.
+    foreign: how to read the topic, if another program made it.
     """
 
-    def __init__(self, settings: RabbitmqSettings, topic: str, group: str) -> None:
+    def __init__(self, settings: RabbitmqSettings, topic: str, group: str, foreign: Foreign | None) -> None:
         super().__init__(f"group '{group}' on '{topic}'", logger, FAILURES)
-        self._settings, self._topic, self._group = settings, topic, group
+        self._settings, self._topic, self._group, self.foreign = settings, topic, group, foreign
         self._me = new_identity()
         self.shares: dict[int, Share] = {}
         self._tasks: dict[int, asyncio.Task[None]] = {}
@@ -82,7 +83,7 @@ class Membership(Presence):
             count = await count_shares(connection, self._settings, self._topic, self._group)
             if not count:
                 raise BrokerUnavailable(self._settings.url, f"{self.label} is not declared")
-            place = Place(self._settings, self._topic, self._group, connection, writer)
+            place = Place(self._settings, self._topic, self._group, connection, writer, self.foreign)
             self.ladder = Ladder(writer, self._settings)
             async with open_roster(self._me, place, self._holdings) as roster:
                 self.joined = True
@@ -142,9 +143,14 @@ class Membership(Presence):
         try:
             await share.hold()
         except ChannelNotFoundEntity as error:
+            if self.foreign is not None and self.foreign.queue is not None and f"'{self.foreign.queue}'" in str(error):
+                raise  # only its owner may declare it again
             logger.error("%s: %s is gone, with what was in it, and is declared again: %s", self.label, share, error)
             async with open_topology(place.connection, self._settings) as topology:
-                await topology.group(self._topic, self._group, count)
+                if self.foreign is None:
+                    await topology.group(self._topic, self._group, count)
+                else:
+                    await topology.foreign_group(self._topic, self._group, self.foreign)
 
     async def _leave(self) -> None:
         """Hand over all shares of this member."""

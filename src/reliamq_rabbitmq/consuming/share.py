@@ -13,12 +13,14 @@ from reliamq.parts.pause import wait_for_event
 from reliamq.parts.presence import Presence
 from reliamq.parts.shares import foreign_message
 from reliamq.spi import Message
+from reliamq_rabbitmq.catalog.topology import NO_QUEUE
 from reliamq_rabbitmq.consuming.ledger import Ledger, NotWritten
 from reliamq_rabbitmq.consuming.place import Place
 from reliamq_rabbitmq.consuming.window import ShareWindow
 from reliamq_rabbitmq.wire.attempts import attempts_in
 from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost, Received
 from reliamq_rabbitmq.wire.connection import FAILURES, answered, close_channel, new_channel, short_channel
+from reliamq_rabbitmq.wire.foreign import read_foreign
 from reliamq_rabbitmq.wire.journal import Journal, open_journal
 from reliamq_rabbitmq.wire.records import fingerprint, message_of, readable
 
@@ -31,8 +33,6 @@ BLOCKED_SECONDS = 2.0
 """How often a member that is still reading the ledger asks whether the broker's memory or disk runs short."""
 LOOK_SECONDS = 10.0
 """How often the member checks that the share's queues exist."""
-NO_QUEUE = "no queue"
-"""What the broker says of a queue that is gone.  A queue that does not answer has the same reply code."""
 
 
 class Share:
@@ -251,8 +251,10 @@ class Share:
     def _take_in(self, received: Received) -> None:
         if self.window is None:
             return
+        topic, foreign = self._place.topic, self._place.foreign
+        message, name = (self._message(received), None) if foreign is None else read_foreign(topic, received, foreign)
         carried = attempts_in(received.headers)
-        if self.window.take_in(received, self._message(received), carried, now=time.monotonic()) or self.retiring:
+        if self.window.take_in(received, message, carried, now=time.monotonic(), name=name) or self.retiring:
             self._woken.set()
         self._presence.changed.set()
 

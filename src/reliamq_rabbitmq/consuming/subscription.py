@@ -15,8 +15,8 @@ from datetime import timedelta
 from reliamq.parts.attempts import Attempts
 from reliamq.parts.shares import PostponingSubscription, present
 from reliamq.parts.window import Entry
-from reliamq.spi import Message
-from reliamq_rabbitmq.catalog.names import share_queue
+from reliamq.spi import NO_FOREIGN, Foreign, Message, return_topic
+from reliamq_rabbitmq.catalog.names import share_queue, source_queue
 from reliamq_rabbitmq.consuming.ledger import NotWritten
 from reliamq_rabbitmq.consuming.membership import Membership
 from reliamq_rabbitmq.consuming.share import Share
@@ -39,14 +39,20 @@ class RabbitmqSubscription(PostponingSubscription[Share, Held]):
 
     def message(self, share: Share, entry: Entry[Held]) -> tuple[Message, str]:
         """Return the message of an entry, and the name of the queue that has it."""
-        return entry.content.message, share_queue(self._topic, self._group, share.number)
+        return entry.content.message, source_queue(self._topic, self._group, share.number, self._membership.foreign)
+
+    def _way_back(self, share: Share) -> str:
+        """Return the name of the queue to which a message of a share comes back after a long wait."""
+        if self._membership.foreign is None:
+            return share_queue(self._topic, self._group, share.number)
+        return share_queue(return_topic(self._topic), self._group, 0)  # it gave way, so any share will do
 
     async def postpone(self, leaving: Mapping[Hashable, tuple[Share, Held, Attempts, timedelta]]) -> Collection[object]:
         """Move messages that give way for over 30 seconds to other queues.  Return the receipts of those moved (C6)."""
         # There they do not count among the messages that this worker has
-        ladder, topic, group = self._membership.ladder, self._topic, self._group
+        ladder, group = self._membership.ladder, self._group
         ours = {
-            receipt: Postponement(held.message, group, share_queue(topic, group, share.number), attempts, delay)
+            receipt: Postponement(held.message, group, self._way_back(share), attempts, delay)
             for receipt, (share, held, attempts, delay) in leaving.items()
             if held.message.type  # a message of another program cannot be written again
         }
@@ -79,10 +85,10 @@ class RabbitmqSubscription(PostponingSubscription[Share, Held]):
 
 @asynccontextmanager
 async def open_subscription(
-    settings: RabbitmqSettings, topic: str, group: str, lease: timedelta
+    settings: RabbitmqSettings, topic: str, group: str, lease: timedelta, *, foreign: Mapping[str, Foreign] = NO_FOREIGN
 ) -> AsyncIterator[RabbitmqSubscription]:
     """Open a subscription for the ``with`` block, whose end releases the deliveries that are not settled."""
-    membership = Membership(settings, topic, group)
+    membership = Membership(settings, topic, group, foreign.get(topic))
     subscription = RabbitmqSubscription(membership, topic, group, lease)
     async with present(membership, subscription.watch(), name=f"{group}@{topic}"):
         yield subscription

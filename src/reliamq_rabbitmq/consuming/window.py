@@ -27,11 +27,13 @@ class Held:
     """A message that this member has received and not finished.
 
     tag: the broker's number for the delivery.  since: when the delivery came, in monotonic seconds.
+    name: stands for the message's id here and in the ledger, and is the same in all its deliveries.
     """
 
     message: Message
     tag: int
     since: float
+    name: str
 
 
 class ShareWindow(Window[Held]):
@@ -59,28 +61,33 @@ class ShareWindow(Window[Held]):
 
     # --- what comes ------------------------------------------------------------------------------------------------
 
-    def take_in(self, received: Received, message: Message, carried: Attempts, *, now: float) -> bool:
+    def take_in(
+        self, received: Received, message: Message, carried: Attempts, *, now: float, name: str | None = None
+    ) -> bool:
         """Add a message that the broker delivered, and return whether something must now be written to the broker.
 
         carried: the attempts in the headers of the message.  now: monotonic seconds.
+        name: tells the message from others in all its deliveries; None: its id does.
         """
+        held = Held(message, received.tag, now, name or message.id)
         self._watermark.deliver(received.tag)
-        if received.redelivered and (known := self._known(message.id)) is not None:
+        if received.redelivered and (known := self._known(held)) is not None:
             return self._renewed(known, received.tag, now)
         if not received.redelivered and not self.caught_up:
             self.caught_up = True
             self._ended += self._restored  # their messages are gone
             self._restored.clear()
-        return self._add(received, message, self._restored.pop(message.id, carried), now)
+        return self._add(received, held, self._restored.pop(held.name, carried), now)
 
-    def _known(self, name: str) -> Entry[Held] | None:
-        """Return the entry of a message that the broker delivers again; None if it was not here.  name: its id."""
-        renewing = self._renewing.get(name)
+    def _known(self, held: Held) -> Entry[Held] | None:
+        """Return the entry of a message that the broker delivers again; None if it was not here."""
+        renewing = self._renewing.get(held.name)
         if renewing:  # this member asked for it
             return renewing.pop(0)
         # The broker may also take a message back without telling anybody
-        known = self._by_name.get(name) if self.caught_up else None
-        return known[0] if known else None
+        known = self._by_name.get(held.name) if self.caught_up else None
+        # With another id it may be a twin that another program's consumer gave back, which must be handled too
+        return known[0] if known and known[0].content.message.id == held.message.id else None
 
     def _renewed(self, entry: Entry[Held], tag: int, now: float) -> bool:
         before, entry.content.tag, entry.content.since = entry.content.tag, tag, now
@@ -91,15 +98,15 @@ class ShareWindow(Window[Held]):
             self._finish(tag)
         return bool(self._finished)
 
-    def _add(self, received: Received, message: Message, known: Attempts, now: float) -> bool:
-        entry = Entry(next(self._positions), message.key, message.size, Held(message, received.tag, now))
+    def _add(self, received: Received, held: Held, known: Attempts, now: float) -> bool:
+        entry = Entry(next(self._positions), held.message.key, held.message.size, held)
         entry.failures, entry.crashes, entry.apart = known.failures, known.crashes, known.gave_way
         due = known.due - self._wall_ahead()
         waits = due > now  # then nobody has had the message since it was put off
         entry.due = due if waits else 0.0
         # A member that died may have had the messages that come again
         entry.redelivered = not waits and ((self.suspicious and received.redelivered) or known.redelivered)
-        self._by_name.setdefault(message.id, []).append(entry)
+        self._by_name.setdefault(held.name, []).append(entry)
         self.add(entry, waits=entry.apart or (waits and entry.key is None))
         if known.begun:
             self.note(entry)  # this start has ended: should this member die now, it did not die over it
@@ -109,14 +116,14 @@ class ShareWindow(Window[Held]):
 
     def note(self, entry: Entry[Held]) -> None:
         """Remember that the ledger must be told of the attempts at a message."""
-        first = self._by_name[entry.content.message.id][0]
+        first = self._by_name[entry.content.name][0]
         if entry is first:  # of two copies the first has the record
-            self._changed[entry.content.message.id] = entry
+            self._changed[entry.content.name] = entry
 
     def forget(self, entry: Entry[Held]) -> None:
         """Remember to acknowledge a finished message, and to remove its record from the ledger."""
         self._acknowledge(entry)
-        name = entry.content.message.id
+        name = entry.content.name
         copies = self._by_name[name]
         copies.remove(entry)
         self._changed.pop(name, None)
@@ -177,7 +184,7 @@ class ShareWindow(Window[Held]):
         """Return the attempts, by message id, at messages that an earlier delivery may have left unsettled."""
         # Also those that the ledger had, and whose messages the broker has not delivered to this member yet
         return {
-            entry.content.message.id: self._attempts(entry) for entry in self.entries() if entry.redelivered
+            entry.content.name: self._attempts(entry) for entry in self.entries() if entry.redelivered
         } | self._restored
 
     # --- renewing --------------------------------------------------------------------------------------------------
@@ -199,7 +206,7 @@ class ShareWindow(Window[Held]):
         self._watermark, self._renewing = Watermark(), {}
         for entry in sorted([*self.entries(), *late]):
             entry.content.tag = ON_ITS_WAY
-            self._renewing.setdefault(entry.content.message.id, []).append(entry)
+            self._renewing.setdefault(entry.content.name, []).append(entry)
 
     def _attempts(self, entry: Entry[Held]) -> Attempts:
         return Attempts(

@@ -27,6 +27,7 @@ from pamqp.body import ContentBody
 from pamqp.header import ContentHeader
 
 from reliamq_rabbitmq.wire.frames import Outgoing, publishing
+from reliamq_rabbitmq.wire.returns import LabelledAttempts
 
 __all__ = ["SILENT_SECONDS", "Channel", "ConnectionLost", "Fate", "Received", "open_channel"]
 
@@ -73,7 +74,7 @@ class Received:
     """A message that the broker has delivered.
 
     tag: the number of the delivery on its channel.  name: the AMQP message id.
-    redelivered: whether the broker has delivered the message before.
+    redelivered: whether the broker has delivered the message before.  properties: as the client has them.
     """
 
     tag: int
@@ -82,6 +83,8 @@ class Received:
     headers: Mapping[str, Any]
     body: bytes
     name: str | None = None
+    routing_key: str = ""
+    properties: commands.Basic.Properties | None = None
 
 
 class _Batch:
@@ -119,7 +122,8 @@ class Channel(ClientChannel):
         self._unconfirmed: dict[int, tuple[_Batch, int, int]] = {}  # by number: its batch, its place there, its bytes
         self._unconfirmed_bytes = 0
         self._heard_at = 0.0
-        self._returned: set[int] = set()
+        self._returned: dict[int, Fate] = {}  # by number: the fate of an attempt, whatever its confirm will say
+        self._labelled = LabelledAttempts()
         self._writing = asyncio.Lock()
         self._deliver: Callable[[Received], None] | None = None
         self._cancelled: Callable[[], None] | None = None
@@ -183,6 +187,8 @@ class Channel(ClientChannel):
             self._unconfirmed[self._published] = waiting, place, len(one.body)
             self._unconfirmed_bytes += len(one.body)
             waiting.fates[place] = Fate.UNKNOWN
+            if one.properties is not None:
+                self._labelled.add(self._published, (one.exchange, one.routing_key, one.properties.message_id))
 
     def _has_room(self) -> bool:
         return len(self._unconfirmed) < MOST_UNCONFIRMED and self._unconfirmed_bytes < MOST_UNCONFIRMED_BYTES
@@ -219,9 +225,12 @@ class Channel(ClientChannel):
         return False
 
     async def _on_return_frame(self, frame: commands.Basic.Return) -> None:
-        received = await self._content(0, False)
-        if received.name is not None and received.name.isdecimal():
-            self._returned.add(int(received.name))
+        name = (await self._content(0, False, "")).name
+        if numbers := self._labelled.having((frame.exchange, frame.routing_key, name)):
+            # Of several attempts that look alike, nobody knows which one this is
+            self._returned |= dict.fromkeys(numbers, Fate.RETURNED if len(numbers) == 1 else Fate.UNKNOWN)
+        elif name is not None and name.isdecimal():
+            self._returned[int(name)] = Fate.RETURNED
 
     async def _on_confirm_frame(self, frame: Any) -> None:
         tag, fate = frame.delivery_tag, Fate.CONFIRMED if isinstance(frame, commands.Basic.Ack) else Fate.REFUSED
@@ -238,9 +247,10 @@ class Channel(ClientChannel):
         known = self._unconfirmed.pop(number, None)
         if known is None:
             return
-        if self._returned and number in self._returned:
-            self._returned.discard(number)
-            fate = Fate.RETURNED
+        if self._returned:
+            fate = self._returned.pop(number, fate)
+        if number in self._labelled.labels:
+            self._labelled.remove(number)
         waiting, place, size = known
         self._unconfirmed_bytes -= size
         waiting.conclude(place, fate)
@@ -295,7 +305,7 @@ class Channel(ClientChannel):
         self._deliver = None  # the broker delivers their messages again after the channel is closed
 
     async def _on_deliver_frame(self, frame: commands.Basic.Deliver) -> None:
-        received = await self._content(frame.delivery_tag or 0, bool(frame.redelivered))
+        received = await self._content(frame.delivery_tag or 0, bool(frame.redelivered), frame.routing_key or "")
         if self._deliver is not None:
             self._deliver(received)
 
@@ -303,7 +313,7 @@ class Channel(ClientChannel):
         if isinstance(frame, commands.Basic.Cancel) and self._cancelled is not None:
             self._cancelled()
 
-    async def _content(self, tag: int, redelivered: bool) -> Received:
+    async def _content(self, tag: int, redelivered: bool, routing_key: str) -> Received:
         header = await self._get_frame()
         if not isinstance(header, ContentHeader):
             raise ConnectionLost(f"a content header was expected, not {header!r}")
@@ -316,8 +326,8 @@ class Channel(ClientChannel):
             left -= len(part.value)
         body = parts[0] if len(parts) == 1 else b"".join(parts)
         properties = header.properties
-        headers = properties.headers or {}
-        return Received(tag, redelivered, properties.content_type, headers, body, properties.message_id)
+        headers, name = properties.headers or {}, properties.message_id
+        return Received(tag, redelivered, properties.content_type, headers, body, name, routing_key, properties)
 
     async def ack(self, tags: Sequence[int], *, up_to: int | None = None) -> None:
         """Acknowledge the deliveries with these tags, and all up to ``up_to``."""

@@ -101,8 +101,11 @@ class _Frames:
 def _readable_delivery(payload: bytes) -> bytes:
     """Return the frame that announces a delivery, changed if aiormq could not decode it."""
     names = CONSUMER_TAG + 1 + payload[CONSUMER_TAG] + TAG_AND_BITS
-    # Exchange and routing key are left out if they are not ASCII, because reliamq needs neither
-    return payload if payload[names:].isascii() else payload[:names] + b"\0\0"
+    if payload[names:].isascii():
+        return payload
+    # The exchange is left out, because reliamq does not need it.  The routing key loses the bytes that are no UTF-8.
+    routing_key = payload[names + payload[names] + 2 :].decode(errors="ignore").encode()
+    return payload[:names] + bytes((0, len(routing_key))) + routing_key
 
 
 def _readable_header(payload: bytes) -> bytes:

@@ -22,7 +22,7 @@ from reliamq.spi import Message, message_from_attributes, rfc3339
 from reliamq_rabbitmq.wire.channel import Received
 from reliamq_rabbitmq.wire.frames import header_table
 
-__all__ = ["OURS", "fingerprint", "headers_of", "message_of", "number_in", "own_headers", "readable"]
+__all__ = ["OURS", "fingerprint", "headers_of", "message_of", "number_in", "own_headers", "readable", "text_of"]
 
 ATTRIBUTE, OURS, ESCAPED = "cloudEvents:", "reliamq-", "reliamq-header-"
 KEY = OURS + "key"
@@ -86,7 +86,7 @@ def message_of(topic: str, content_type: str | None, body: bytes, headers: Mappi
         if name == KEY and isinstance(value, bytes | bytearray):
             key = bytes(value)
             continue
-        text = value if isinstance(value, str) else _text(value)
+        text = value if isinstance(value, str) else text_of(value)
         if text is None:
             continue
         attribute = ATTRIBUTE_OF.get(name)
@@ -103,7 +103,7 @@ def message_of(topic: str, content_type: str | None, body: bytes, headers: Mappi
     return message_from_attributes(topic, body, key, attributes, own)
 
 
-def _text(value: object) -> str | None:
+def text_of(value: object) -> str | None:
     """Return the value of a header as CloudEvents writes it in text; None for a table, a list and the like."""
     if isinstance(value, bool):
         return str(value).lower()
