@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 from base64 import b64encode
 from datetime import UTC, datetime
-from typing import Any
+from pathlib import Path
+from typing import Annotated, Any
 
 import pytest
-from pydantic import BaseModel
+from pydantic import BaseModel, BeforeValidator, create_model
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import (
@@ -24,9 +25,9 @@ from reliamq import (
     Topic,
 )
 from reliamq.backends import open_backend
-from reliamq.spi import NotSupported, Undecodable
+from reliamq.spi import NotSupported, Undecodable, message_from_attributes
 from reliamq.testing.faults.fault import Fault
-from tests.app.conftest import Cancelled, Order, eventually, working
+from tests.app.conftest import Cancelled, Order, eventually, settings, working
 from tests.app.test_hard_cases import dead_letters_of
 
 pytestmark = pytest.mark.anyio
@@ -96,7 +97,7 @@ def test_a_backend_that_cannot_join_foreign_topics_says_so_before_it_declares_an
     ("plain", "found"),
     [
         (Plain(type=InHeader("kind")), ("Cancelled", "orders/0/1", b"record")),
-        (Plain(type=InBody("meta.kind"), id=InBody("meta.id")), ("Order", "7", b"record")),
+        (Plain(type=InBody("meta.kind"), id=InBody("meta.id")), ("Order", "Order 7", b"record")),
         (Plain(type=lambda one: Order, id=InHeader("uuid"), key=InBody("account")), ("Order", "u-1", b"ada")),
         (Plain(type=InBody("a.b"), key=InHeader("lacking")), ("dotted", "orders/0/1", None)),
     ],
@@ -198,3 +199,58 @@ def test_a_plain_message_that_readers_would_misread_is_refused() -> None:
 def test_a_wrong_declaration_names_the_argument(declare: Any, says: str) -> None:
     with pytest.raises(ConfigurationError, match=says):
         declare()
+
+
+async def test_renaming_the_only_model_of_a_plain_topic_repeats_no_effect(broker: str, tmp_path: Path) -> None:
+    """I1"""
+    seen: list[int] = []
+    for last, name in enumerate(("Invoice", "Bill"), 1):
+        app = Reliamq(settings(broker, tmp_path))
+        model = create_model(name, number=int)
+
+        async def take(one: Any, session: AsyncSession) -> None:
+            seen.append(one.number)
+
+        take.__annotations__ |= {"one": model}
+        orders = app.topic("orders", model, foreign=Plain(id=InBody("number")))
+        app.handler(orders, group="g", effects="transaction")(take)
+        async with working(app):
+            for number in range(1, last + 1):
+                await app.publish(raw({"number": number}, f"{name} {number}", b"k"))
+            await eventually(lambda: last in seen)  # noqa: B023
+
+    assert seen == [1, 2]
+
+
+def test_a_validator_that_crashes_does_not_reach_the_backend() -> None:
+    """C11"""
+
+    class Careless(BaseModel):
+        account: Annotated[str, BeforeValidator(lambda value: value.strip())]
+
+    orders = Topic("orders", Careless, key=lambda one: one.account, foreign=Plain())
+
+    assert as_backend_reads(orders, raw({"account": None})) == ("Careless", "orders/0/1", None)
+
+
+def test_a_number_is_a_key_and_a_key_function_that_fails_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    """C3"""
+    orders = Topic("orders", Order, key=lambda order: 10 // order.number, foreign=Plain())
+
+    assert [as_backend_reads(orders, raw({"number": number}))[2] for number in (5, 0, 0)] == [b"2", None, None]
+    assert caplog.text.count("its key function fails") == 1
+
+
+def test_an_event_of_another_time_zone_is_never_taken_for_one_of_reliamqs_own() -> None:
+    """I1"""
+    attributes = {"id": "1", "type": "Order", "source": "/a", "time": "2026-01-02T03:04:05+02:00"}
+    event = message_from_attributes("orders", b"{}", None, attributes | {"datacontenttype": "application/json"}, {})
+
+    assert as_backend_reads(Topic("orders", Order, foreign=CloudEvents()), event)[1] == "/a 1"
+
+
+def test_the_header_with_the_id_may_be_given_by_the_caller() -> None:
+    """P4"""
+    message = Topic("orders", Order, foreign=Plain(id=InHeader("id"))).message(Order(number=1), headers={"id": "mine"})
+
+    assert (message.id, message.headers) == ("mine", {"id": "mine"})

@@ -183,8 +183,9 @@ async def test_each_group_reads_a_type_with_its_own_class(app: Reliamq) -> None:
 def test_a_type_that_a_class_only_inherits_is_refused_beside_its_parent() -> None:
     class Urgent(Placed): ...
 
-    with pytest.raises(ConfigurationError, match="two models named 'order-placed'; give the second its own"):
-        Topic("orders", Placed, Urgent)
+    for models in ((Placed, Urgent), (Urgent, Placed)):
+        with pytest.raises(ConfigurationError, match="two models named 'order-placed'; give each its own"):
+            Topic("orders", *models)
 
 
 async def test_a_message_that_took_effect_under_its_old_type_has_none_after_an_upcast(

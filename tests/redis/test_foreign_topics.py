@@ -15,7 +15,7 @@ import pytest
 from pydantic import BaseModel
 from redis import Redis
 
-from reliamq import ConfigurationError, Delivery, InvalidMessage, Plain, Reliamq, RetryAfter
+from reliamq import ConfigurationError, Delivery, Durability, InvalidMessage, Plain, Reliamq, RetryAfter
 from reliamq.spi import Severity
 from tests.brokers.application import eventually, make_app, working
 from tests.brokers.conftest import on_redis
@@ -57,7 +57,7 @@ def noting(app: Reliamq, stream: str) -> list[tuple[str, Any]]:
 async def test_the_fields_of_an_entry_are_those_of_the_model_and_its_id_is_its_place(
     servers: RedisServers, client: Redis, stream: str, tmp_path: Path
 ) -> None:
-    app, whole = make_app(on_redis(servers), tmp_path), Invoice(number=2, paid=True, amount=0.1)
+    app, whole = make_app(on_redis(servers), tmp_path), Invoice(number=2, paid=True, amount=0.1, note="")
     seen = noting(app, stream)
     # These names are no CloudEvents attributes here
     first = client.xadd(stream, {"number": "1", "note": "Zoë", "id": "7", "type": "x", "source": "y"}).decode()
@@ -69,24 +69,25 @@ async def test_the_fields_of_an_entry_are_those_of_the_model_and_its_id_is_its_p
         (letter,) = await letters(app, stream, 1)
 
     assert seen == [(f"{stream}/{first}", Invoice(number=1, note="Zoë")), (f"{stream}/{second}", whole)]
-    assert client.xrange(stream)[-1][1] == {b"number": b"2", b"paid": b"true", b"amount": b"0.1"}
+    assert client.xrange(stream)[-1][1] == {b"number": b"2", b"paid": b"true", b"amount": b"0.1", b"note": b""}
     assert letter.message.body == rb'{"number": "9", "note": "Zo\udceb"}'
 
 
-async def test_a_nested_model_is_rejected_with_the_advice_to_name_a_field(
+async def test_a_model_with_a_list_or_none_is_rejected_with_the_advice_to_name_a_field(
     servers: RedisServers, client: Redis, stream: str, tmp_path: Path
 ) -> None:
     """P2"""
 
     class Nested(BaseModel):
-        lines: list[int]
+        lines: list[int] | None
 
     app = make_app(on_redis(servers), tmp_path)
     nested = app.topic(stream, Nested, foreign=Plain())
 
     async with app:
-        with pytest.raises(InvalidMessage, match=r"Plain\(body_field=…\)"):
-            await nested.publish(Nested(lines=[1]))
+        for lines in ([1], None):
+            with pytest.raises(InvalidMessage, match=r"Plain\(body_field=…\)"):
+                await nested.publish(Nested(lines=lines))
     assert not client.exists(stream)
 
 
@@ -113,6 +114,21 @@ async def test_a_start_names_a_stream_with_maxlen_and_a_worker_says_what_was_rem
     assert any("the stream's owner removed entries before the group read them" in line for line in said)
 
 
+async def test_a_dead_letter_waits_for_no_replica_if_its_foreign_topic_does_not(
+    servers: RedisServers, client: Redis, stream: str, tmp_path: Path
+) -> None:
+    """C5"""
+    usual = make_app(on_redis(servers), tmp_path, replicas=5).settings  # more than there are
+    app = Reliamq(usual.model_copy(update={"durability": Durability.DEVELOPMENT}))
+    noting(app, stream)
+    client.xadd(stream, {"number": "none"})
+
+    async with app, working(app):
+        await letters(app, stream, 1)
+
+    assert client.xpending(stream, "reliamq:g")["pending"] == 0
+
+
 async def test_a_key_of_another_type_is_refused_and_a_missing_one_is_said(
     servers: RedisServers, client: Redis, stream: str, tmp_path: Path
 ) -> None:
@@ -123,7 +139,9 @@ async def test_a_key_of_another_type_is_refused_and_a_missing_one_is_said(
     with pytest.raises(ConfigurationError, match="the key of that name is a list, not a stream"):
         await app.declare()
     client.delete(stream)
-    assert [(one.subject, one.found) for one in await app.declare()] == [(f"stream {stream}", "missing")]
+    await app.declare()
+    said = [(one.subject, one.found, one.severity) for one in await app.audit() if one.promise == "C13"]
+    assert said == [(f"stream {stream}", "none so far", Severity.RISKS)]
 
 
 @pytest.mark.parametrize("name", ["{}", "{{tenant}}:{}"])
@@ -144,7 +162,7 @@ async def test_on_a_cluster_a_long_retry_comes_again_without_a_new_entry(
 
     async with app, working(app):
         for number in (1, 2):
-            await invoices.publish(Invoice(number=number))
+            await invoices.publish(Invoice(number=number, note=""))
         await eventually(lambda: len(seen) == 1)
         waiting = {one.topic: one.unfinished for one in (await app.status()).groups or ()}
         await eventually(lambda: len(seen) == 2)

@@ -25,7 +25,7 @@ from reliamq.consuming.unknown import UnknownTypes
 from reliamq.handlers import Backoff, Handler
 from reliamq.handlers.plan import Arguments
 from reliamq.spi import Ack, Delivery, EffectGuard, Message, ProcessedId, ReliamqError, Retry, Undecodable
-from reliamq.topics import Topic
+from reliamq.topics import Plain, Topic
 
 __all__ = ["Middleware", "Pipeline"]
 
@@ -77,6 +77,8 @@ class Pipeline:
             for handler in handlers
         }
         self._reader, self._is_foreign = topic.reader, is_foreign
+        # The type of a plain message may be the name of a class, whose renaming must not repeat effects (I1)
+        self._one_type = "plain" if isinstance(topic.foreign, Plain) else ""
         self._unknown = UnknownTypes(unknown_patience, keep_order=topic.unknown == "wait")
         # Most messages need nothing but the topic's own ``decode``
         self._direct = {
@@ -88,7 +90,7 @@ class Pipeline:
 
     def verdict_on_crashes(self, delivery: Delivery) -> Conclusion | None:
         """Give a message up if it has killed its process too often, or return None if it may be tried again (C4)."""
-        seen, policy, name = self._policy_of(delivery)
+        policy, name = self._policy_of(seen := self._as_dead_letter(delivery))
         verdict = after_crashes(seen, policy, handler=name)
         return None if verdict is None else replace(verdict, delivery=delivery)
 
@@ -128,7 +130,7 @@ class Pipeline:
 
     def failed(self, delivery: Delivery, error: Exception) -> Conclusion:
         """Log the error that ended an attempt, and return what happens to the message next."""
-        seen, policy, name = self._policy_of(delivery)
+        policy, name = self._policy_of(seen := self._as_dead_letter(delivery))
         try:
             conclusion = after_failure(seen, error, policy, handler=name)
         except Exception as fault:  # for example a subclass of RetryAfter without a delay
@@ -148,16 +150,21 @@ class Pipeline:
             message = replace(message, topic=self._topic.name)
         return delivery if message is delivery.message else replace(delivery, message=message)
 
-    def _policy_of(self, delivery: Delivery) -> tuple[Delivery, Backoff, str]:
-        """Return a delivery as its dead letter would have it, its retry policy, and the name of its handler."""
+    def _as_dead_letter(self, delivery: Delivery) -> Delivery:
+        """Return a delivery as its dead letter would have it: as far as it can be read, and marked if it is foreign."""
+        with suppress(Undecodable):  # that is the reason of the dead letter
+            delivery = self._as_seen(delivery)
+        if not self._is_foreign:
+            return delivery
+        headers = {**delivery.message.headers, FOREIGN: "yes"}
+        return replace(delivery, message=replace(delivery.message, topic=self._topic.name, headers=headers))
+
+    def _policy_of(self, seen: Delivery) -> tuple[Backoff, str]:
+        """Return the retry policy and the name of the handler for an identified message."""
         station = None
         with suppress(Undecodable):  # then no handler was chosen
-            delivery = self._as_seen(delivery)
-            station = self._stations.get(self._reader.update(delivery.message).type)
-        if self._is_foreign:
-            headers = {**delivery.message.headers, FOREIGN: "yes"}
-            delivery = replace(delivery, message=replace(delivery.message, topic=self._topic.name, headers=headers))
-        return (delivery, station.handler.retry, station.handler.name) if station else (delivery, UNHANDLED, "")
+            station = self._stations.get(self._reader.update(seen.message).type)
+        return (station.handler.retry, station.handler.name) if station else (UNHANDLED, "")
 
     def _without_handler(self, delivery: Delivery, message_type: str, limit: TimeLimit) -> Conclusion:
         """Pass over a message that the group does not want, or let one of an unknown type wait (C14).
@@ -174,7 +181,9 @@ class Pipeline:
 
     async def _run(self, station: _Station, model: BaseModel, delivery: Delivery, limit: TimeLimit) -> None:
         function = station.handler.function
-        identity = ProcessedId(self._topic.name, self._group, delivery.message.type, delivery.message.id)
+        identity = ProcessedId(
+            self._topic.name, self._group, self._one_type or delivery.message.type, delivery.message.id
+        )
         if station.is_async:
 
             async def effect(resource: Any) -> None:

@@ -151,7 +151,7 @@ def message_from_attributes(
     if time is None or time[-1:] in "Zz" or "datacontenttype" not in attributes or not message_id:
         if not (message_id and message_type):  # a dead letter of reliamq's own may have no type
             raise ValueError(f"attribute '{'type' if message_id else 'id'}' is empty")
-        message_id = _with_source(source, message_id)
+        message_id = with_source(source, message_id)
         sequence = sequence if sequence is not None and sequence.isdecimal() else None
     return Message(  # arguments by name would double the time, and every message passes here
         topic,
@@ -168,7 +168,7 @@ def message_from_attributes(
     )
 
 
-def _with_source(source: str, message_id: str) -> str:
+def with_source(source: str, message_id: str) -> str:
     """Return an id that no message from another source has: a UUID as it is, or else the source and the id."""
     if UUID.fullmatch(message_id):
         return message_id

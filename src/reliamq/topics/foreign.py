@@ -18,7 +18,7 @@ from reliamq.spi.messages import MAX_ID_CHARACTERS
 from reliamq.topics.bodies import json_in
 from reliamq.topics.kinds import TYPE_CHARACTERS, type_name
 
-__all__ = ["CloudEvents", "InBody", "InHeader", "Plain"]
+__all__ = ["CloudEvents", "InBody", "InHeader", "Plain", "key_of"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +89,7 @@ class Plain(_Place):
 
     type: where the name of the type is; a function may also return the model.  None: the topic has only one type.
     id: where the id is.  No two messages of the topic may have the same, because the second would have no effect.
+        If ``type`` is given and the id is in no header, the type is put before it, so that types may share their ids.
         None: the place in the broker is the id, so a message that was sent twice takes effect twice.
     key: where the key is.  None: the topic's ``key`` function makes it, or else it is the key of the broker's record.
     body_field: on Redis, the field that has the body, and then the other fields are headers.  None: the fields of an
@@ -114,11 +115,14 @@ class Plain(_Place):
     def identify(self, message: Message, only_type: str) -> Message:
         """Return a plain message with its type, id and key.  Raises ValueError that says what is missing, and where."""
         find = partial(_find, message, cache(partial(json_in, message.body)))
+        name = only_type if self.type is None else _type_of(find(self.type, "type"))
+        # A field is often the number of an order or the like, which messages of several types share
+        qualifier = f"{name} " if self.type is not None and not isinstance(self.id, InHeader) else ""
         return replace(
             message,
-            type=only_type if self.type is None else _type_of(find(self.type, "type")),
-            id=message.id if self.id is None else _id_of(find(self.id, "id")),
-            key=message.key if self.key is None else _key_of(find(self.key, "key", may_lack=True)),
+            type=name,
+            id=message.id if self.id is None else _id_of(qualifier + _text_of(find(self.id, "id"), "id")),
+            key=message.key if self.key is None else key_of(find(self.key, "key", may_lack=True)),
             content_type="application/json",
         )
 
@@ -133,7 +137,7 @@ class Plain(_Place):
             for source, value in values
             if isinstance(source, InHeader) and value is not None
         }
-        read = self.identify(replace(message, headers={**message.headers, **added}), message.type)
+        read = self.identify(replace(message, headers={**added, **message.headers}), message.type)
         if read.type != message.type:
             raise ValueError(f"readers would take it for type '{read.type}', and its model is '{message.type}'")
         return read
@@ -180,12 +184,12 @@ def _type_of(value: object) -> str:
     return name
 
 
-def _id_of(value: object) -> str:
-    text = _text_of(value, "id")
+def _id_of(text: str) -> str:
     if text.isprintable() and len(text) <= MAX_ID_CHARACTERS:
         return text
     return blake2b(text.encode(errors="surrogatepass"), digest_size=16).hexdigest()  # tables hold no other ids
 
 
-def _key_of(value: object) -> bytes | None:
+def key_of(value: object) -> bytes | None:
+    """Return text, bytes, a whole number or a UUID as a key.  Raises ValueError for anything else but None."""
     return value if value is None or isinstance(value, bytes) else _text_of(value, "key").encode()

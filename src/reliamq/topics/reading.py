@@ -2,28 +2,34 @@
 
 from __future__ import annotations
 
+import logging
+import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
 from pydantic import BaseModel
 
-from reliamq.spi import ConfigurationError, Foreign, InvalidMessage, Message, Undecodable
+from reliamq.spi import ConfigurationError, Foreign, Message, Undecodable
 from reliamq.spi.arguments import need, shown
+from reliamq.spi.messages import with_source
 from reliamq.topics.bodies import as_utf8, structured_event
-from reliamq.topics.foreign import CloudEvents, Plain
+from reliamq.topics.foreign import CloudEvents, Plain, key_of
 from reliamq.topics.kinds import Kind
 from reliamq.topics.versions import Upcasts
 
 __all__ = ["Reader"]
+
+logger = logging.getLogger("reliamq")
+LOG_SECONDS = 60.0
+NO_KEY = "topic '%s': its key function fails, so messages such as %s may be handled out of order: %r"
 
 
 class Reader:
     """Reads the messages of one topic, in three steps: :meth:`identify`, :meth:`update` and :meth:`read`.
 
     by_model, by_type: what writes and reads each model.  Of several models of one type, ``by_type`` has the first.
-    key_of: returns the key of a model, given the id of its message; None: the topic has no function for keys.
+    key: the topic's function that returns the key of a model, if it has one.
     Raises ConfigurationError if a model or ``foreign`` is wrong.
     """
 
@@ -32,9 +38,10 @@ class Reader:
         topic: str,
         models: Sequence[Any],
         foreign: CloudEvents | Plain | None,
-        key_of: Callable[[Any, str], bytes | None] | None,
+        key: Callable[[Any], object] | None,
     ) -> None:
-        self._topic, self._foreign, self._key_of, self.upcasts = topic, foreign, key_of, Upcasts()
+        self._topic, self._foreign, self._key, self.upcasts = topic, foreign, key, Upcasts()
+        self._logs_at = 0.0
         self.by_model, self.by_type = dict[type[BaseModel], Kind](), dict[str, Kind]()
         for model in models:
             self._register(model)
@@ -50,9 +57,10 @@ class Reader:
             raise ConfigurationError(f"topic '{self._topic}': {shown(model)} is not a pydantic model class")
         kind = Kind(model)
         # A type that a class has by its name, or from its parent, is shared by accident
-        if kind.name in self.by_type and (model in self.by_model or "__message_type__" not in vars(model)):
+        same = [one for one in self.by_model if self.by_model[one].name == kind.name]
+        if same and (model in same or not all("__message_type__" in vars(one) for one in (*same, model))):
             raise ConfigurationError(
-                f"topic '{self._topic}' has two models named '{kind.name}'; give the second its own @message(type=…), "
+                f"topic '{self._topic}' has two models named '{kind.name}'; give each its own @message(type=…), "
                 "which may be the same if both shall read the same messages"
             )
         self.by_model[model] = kind
@@ -99,10 +107,26 @@ class Reader:
 
     def _read_for_backend(self, message: Message) -> Message:
         """Return a message with as much of type, id and key as can be found; see :class:`reliamq.spi.Foreign`."""
-        # The worker meets the same error again, and then the dead letter says it
-        with suppress(Undecodable, InvalidMessage):
-            message = self.identify(message)
-            says_key = self._foreign.key if isinstance(self._foreign, Plain) else None
-            if self._key_of is not None and says_key is None:
-                return replace(message, key=self._key_of(self.read(self.update(message)), message.id))
-        return message
+        try:
+            message = self._with_source(self.identify(message))
+            says_key = isinstance(self._foreign, Plain) and self._foreign.key is not None
+            model = None if self._key is None or says_key else self.read(self.update(message))
+        except Exception:  # also any error of a validator; the worker meets it again, and its dead letter says it
+            return message
+        return message if model is None else self._with_key(message, model)
+
+    def _with_source(self, message: Message) -> Message:
+        """Put the source before the id of an event that has the form of reliamq's own, but a time outside UTC."""
+        if isinstance(self._foreign, Plain) or not message.time.utcoffset():
+            return message
+        has_it = message.id.startswith(f"{message.source} ")
+        return message if has_it else replace(message, id=with_source(message.source, message.id))
+
+    def _with_key(self, message: Message, model: BaseModel) -> Message:
+        try:
+            return replace(message, key=key_of(self._key and self._key(model)))
+        except Exception as error:  # the user's function
+            if time.monotonic() >= self._logs_at:
+                self._logs_at = time.monotonic() + LOG_SECONDS
+                logger.error(NO_KEY, self._topic, message.id, error)
+            return message

@@ -12,6 +12,7 @@ from reliamq_redis.catalog.names import ShareKeys
 
 __all__ = ["audit_foreign"]
 
+CHECK = "If the other program has, check the name of the topic and the number of the database."
 WHY = "Redis removes such entries whether or not a group has finished them, and then they are lost."
 FIX = "Let its owner keep more than a worker can fall behind in its longest outage, and alert on the group's backlog."
 
@@ -20,7 +21,7 @@ async def audit_foreign(questions: Questions, spec: TopicSpec) -> Sequence[Findi
     """Return what cannot be promised on a stream.  Raises redis-py's errors."""
     expires = await questions.of_key(spec.name, "PTTL", spec.name)
     if expires == GONE:
-        return [_finding(spec, Severity.NOTE, "key", "missing", "there", "Nothing was written yet.", "Check its name.")]
+        return [_finding(spec, Severity.NOTE, "key", "missing", "there", "Nobody has written to it.", CHECK)]
     if (stream := await read_stream(questions, spec.name)) is None:
         fix = "Let this user ask for +pttl +xinfo|stream +xinfo|groups on its key."
         return [_finding(spec, Severity.UNSEEN, "MAXLEN", "not told", "none", WHY, fix)]
@@ -32,6 +33,8 @@ async def audit_foreign(questions: Questions, spec: TopicSpec) -> Sequence[Findi
 def _trimming(spec: TopicSpec, stream: Stream) -> Finding:
     """Say whether the owner trims the stream.  MAXLEN is an argument of commands, so only its effect shows."""
     added, length, setting = stream.info.get("entries-added"), stream.info["length"], "MAXLEN, XTRIM or XDEL"
+    if stream.generated == (0, 0):  # a start has made it, perhaps under a wrong name
+        return _finding(spec, Severity.RISKS, "entries", "none so far", "some", "Nobody has written to it.", CHECK)
     if added is None:
         return _finding(spec, Severity.UNSEEN, setting, "not told before Redis 7", "none", WHY, FIX)
     if added > length:

@@ -17,7 +17,7 @@ from typing import Any
 
 from reliamq.parts.dead_letters import encode_each, facts_of, record_of
 from reliamq.spi import BrokerUnavailable, Confirmation, DeadLetterRecord, Durability, InDoubt, Message, Outcome
-from reliamq_redis.catalog.names import DEAD
+from reliamq_redis.catalog.names import DEAD, foreign_facts
 from reliamq_redis.catalog.topics import KnownTopics
 from reliamq_redis.scripts import script
 from reliamq_redis.settings import RedisSettings
@@ -96,10 +96,10 @@ class RedisDeadLetters:
         """Return how many replicas must have these topics' dead letters; None: the memory of the primary is enough."""
         asked = Durability.DEVELOPMENT
         for topic in topics:
-            facts = self._topics.known.get(topic)
+            facts = self._topics.known.get(topic) or self._topics.known.get(foreign_facts(topic))
             # If nobody can tell, the most careful durability counts
             with suppress(*FAILURES, BrokerUnavailable, ValueError, KeyError):
-                facts = facts or await self._topics.ask(topic)
+                facts = facts or await self._topics.ask(topic) or await self._topics.ask(foreign_facts(topic))
             asked = max(asked, Durability.REPLICATED if facts is None else facts.durability)
         return self._settings.waits_for(asked)
 

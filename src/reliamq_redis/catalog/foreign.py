@@ -1,4 +1,4 @@
-"""Declares groups on the stream of another program, and tells what cannot be promised there (C13).
+"""Declares groups on the stream of another program (C13).
 
 The stream is one share.  reliamq adds a consumer group for each of its groups, and never removes an entry.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from reliamq.spi import ConfigurationError, Finding, Severity, TopicSpec
+from reliamq.spi import ConfigurationError, Finding, TopicSpec
 from reliamq_redis.catalog.names import ShareKeys, foreign_facts
 from reliamq_redis.catalog.topics import TopicFacts, declare_topic, differences, make_groups_on
 from reliamq_redis.wire.servers import Servers
@@ -25,9 +25,4 @@ async def declare_foreign(servers: Servers, spec: TopicSpec) -> Sequence[Finding
     facts = await declare_topic(servers, foreign_facts(spec.name), asked, ())
     groups = [replace(one, name=ShareKeys(spec.name, 0, one.name, foreign=True).consumers) for one in spec.groups]
     await make_groups_on(servers, spec.name, groups)
-    return [*differences(foreign_facts(spec.name), facts, asked), *([_missing(spec.name)] if kind == "none" else [])]
-
-
-def _missing(stream: str) -> Finding:
-    why = "No program has written to it yet.  If the other program uses another name or database, nothing arrives."
-    return Finding(Severity.RISKS, f"stream {stream}", "key", "missing", "there", why, "Check its name.", "C13")
+    return list(differences(foreign_facts(spec.name), facts, asked))

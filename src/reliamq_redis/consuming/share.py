@@ -11,7 +11,7 @@ import logging
 import time
 from collections.abc import Coroutine, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 
 from reliamq.parts.pause import Pause, wait_for_event
@@ -23,7 +23,7 @@ from reliamq_redis.consuming.window import Grant, Held, StreamWindow, order_of
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.errors import FAILURES, is_elsewhere, said, why_refused
 from reliamq_redis.wire.foreign import read_foreign
-from reliamq_redis.wire.records import Fields, attempts_in, message_of, own_fields, readable
+from reliamq_redis.wire.records import DATA, KEY, Fields, attempts_in, message_of, own_fields, readable
 
 __all__ = ["LONGEST_REST_SECONDS", "Memory", "StreamShare"]
 
@@ -122,12 +122,13 @@ class StreamShare:
 
         position: the last entry that the group has fetched.  is_new: the group was missing, and was made again.
         """
+        advice = REPLAY if self._foreign is None else "ask the stream's owner what it has lost"
         if is_new:
             what = "was gone (flushed, deleted, or lost in a failover) and begins again with the first entry"
-            logger.error("%s %s; %s", self._lease.label, what, REPLAY)
+            logger.error("%s %s; %s", self._lease.label, what, advice)
         elif order_of(position) < order_of(self._memory.reached):
             what = f"fell back from {self._memory.reached} to {position} (a failover to a replica that lacked it?)"
-            logger.error("%s %s; %s", self._lease.label, what, REPLAY)
+            logger.error("%s %s; %s", self._lease.label, what, advice)
         self._memory.reached = position
 
     def retire(self) -> None:
@@ -267,8 +268,9 @@ class StreamShare:
         try:
             return message_of(self._topic, fields), True
         except (KeyError, ValueError):  # it is delivered all the same (C11)
-            body = dict(zip(fields[::2], fields[1::2], strict=False)).get(b"data", b"")
-            return foreign_message(self._topic, f"{self.number}/{name}", "redis", body, readable(fields)), False
+            named, place = dict(zip(fields[::2], fields[1::2], strict=False)), f"{self.number}/{name}"
+            unread = foreign_message(self._topic, place, "redis", named.get(DATA, b""), readable(fields))
+            return replace(unread, key=named.get(KEY)), False
 
     # --- telling the server ----------------------------------------------------------------------------------------
 

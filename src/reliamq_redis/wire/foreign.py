@@ -52,12 +52,9 @@ def foreign_fields_of(message: Message, foreign: Foreign) -> list[str | bytes]:
 
 
 def _flat(body: bytes) -> dict[str, str | bytes]:
-    """Return the fields of a JSON object as texts.  A field that is null is left out."""
+    """Return the fields of a JSON object as texts."""
     document = json.loads(body, parse_float=str, parse_int=str)
-    if not isinstance(document, dict) or any(isinstance(value, dict | list) for value in document.values()):
-        raise ValueError("an entry has no lists or objects in its fields; name one for the JSON: Plain(body_field=…)")
-    return {
-        name: value if isinstance(value, str) else json.dumps(value)
-        for name, value in document.items()
-        if value is not None
-    }
+    # A null that was left out would arrive as the default of its field
+    if not isinstance(document, dict) or not all(isinstance(value, str | bool) for value in document.values()):
+        raise ValueError("its fields hold no null, list or object; name one field for the JSON: Plain(body_field=…)")
+    return {name: value if isinstance(value, str) else json.dumps(value) for name, value in document.items()}
