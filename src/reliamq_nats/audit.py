@@ -2,17 +2,20 @@
 
 import asyncio
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from http.client import HTTPException
 from typing import Any
 from urllib.request import ProxyHandler, build_opener
 
-from reliamq.parts.rules import Rule
-from reliamq.spi import Durability, Severity
+from reliamq.logkit.publisher import RESERVE_BYTES
+from reliamq.parts.rules import Audit, Rule
+from reliamq.spi import Durability, Finding, Severity
 from reliamq_nats.settings import NatsSettings
 
 REPLICATED, RISKS, ANEW = Durability.REPLICATED, Severity.RISKS, "Let the groups catch up, and delete the stream."
 EDIT, SYNC = "nats stream edit", "Set 'sync_interval: always' in the server's jetstream block."
+LIMITS = ("max_age", "max_bytes", "max_msgs", "max_msgs_per_subject")
 RULES = (
     Rule("existence", "declared", "Messages are rejected.", "Start the application once.", RISKS),
     Rule("replicas", 3, "The messages are lost with a disk.", f"{EDIT} --replicas 3", needed_for=REPLICATED),
@@ -23,6 +26,18 @@ RULES = (
     Rule("limits that drop messages", "none", "They drop unfinished messages, too.", f"{EDIT}, and remove {{found}}."),
     Rule("sync_always", "true", "A power cut loses the last two minutes, unless a replica survives it.", SYNC, RISKS),
 )
+OWNER, KEEP_UP = "Ask the stream's owner to change it.", "Keep the workers running, and watch 'reliamq status'."
+UNREAD = "The server removes messages that no group has finished."
+NO_ROOM = "A larger message fits into no dead letter or long retry.", "If one holds up a group, raise max_payload."
+FOREIGN_RULES = (
+    Rule("existence", "present", "Nothing can be read or published.", "Let its owner make it.", RISKS),
+    Rule("storage", "file", "A restart empties the stream, and its sequence numbers may come twice.", OWNER, RISKS),
+    Rule("persist_mode", "default", "Messages are confirmed before they are written.", OWNER, RISKS),
+    Rule("retention", "limits", "Only the stream's own consumers get its messages.", "Only publish to it.", RISKS),
+    *(Rule(name, "unlimited", UNREAD, KEEP_UP, RISKS) for name in LIMITS),
+    *(Rule(name, "false", UNREAD, KEEP_UP, RISKS) for name in ("allow_rollup_hdrs", "allow_msg_ttl")),
+    Rule("max_consumers", "unlimited", "Each group and each status takes a consumer from its owner.", OWNER, RISKS),
+)
 
 
 def values_of(info: Mapping[str, Any]) -> Mapping[str, object]:
@@ -31,13 +46,29 @@ def values_of(info: Mapping[str, Any]) -> Mapping[str, object]:
         return {"existence": "missing"}
     harmless = {"max_msgs_per_subject"} if config["name"] == "reliamq-notes" else set()
     harmless |= {"max_msgs", "max_bytes"} if config["discard"] == "new" else set()
-    limits = sorted({"max_age", "max_msgs", "max_bytes", "max_msgs_per_subject"} - harmless)
+    limits = sorted(set(LIMITS) - harmless)
     return {
         **config,
         "replicas": config["num_replicas"],
         "replicas behind": sum(one.get("offline", False) for one in info.get("cluster", {}).get("replicas", ())),
         "limits that drop messages": ", ".join(name for name in limits if config.get(name, 0) > 0) or "none",
     }
+
+
+def limits_of(stream: str, info: Mapping[str, Any], max_payload: int) -> Sequence[Finding]:
+    """Return what cannot be promised on the stream of another program, from what JetStream says about it (C13)."""
+    config, audit = info.get("config", {"existence": "missing"}), Audit(REPLICATED)
+    harmless = {"max_msgs", "max_bytes"} if config.get("discard") == "new" else set()
+    harmless |= {"max_msgs_per_subject"} if config.get("discard_new_per_subject") else set()
+    values = {name: value for name, value in config.items() if name not in harmless and value not in (0, -1)}
+    if "max_age" in values:
+        values["max_age"] = f"{values['max_age'] / 10**9:.10g} s"
+    audit.check(FOREIGN_RULES, {f"stream {stream}": values})
+    room = max_payload - RESERVE_BYTES
+    if info and values.get("max_msg_size", max_payload) > room:
+        found = str(values.get("max_msg_size", "unlimited"))
+        audit.say(Rule("max_msg_size", f"at most {room}", *NO_ROOM, Severity.NOTE), f"stream {stream}", found)
+    return [replace(finding, promise="C13") for finding in audit.findings]
 
 
 async def servers_of(settings: NatsSettings) -> dict[str, Mapping[str, object]]:

@@ -18,6 +18,7 @@ from reliamq.spi import BrokerUnavailable, ConfigurationError, NotPermitted
 from reliamq_nats.settings import NatsSettings
 
 ANSWER_SECONDS = 5.0
+NO_STREAM, NO_MESSAGE = 10059, 10037
 Request = tuple[str, bytes, dict[str, str] | None]  # a subject, a payload and headers
 
 

@@ -1,26 +1,23 @@
 """JetStream as a :class:`reliamq.logkit.Log`: a stream for each topic, a subject for each share, a stream of notes."""
 
 import json
-import re
 import time
 from base64 import b64decode
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
 
-from nats.aio.msg import Msg
-
-from reliamq.logkit import Extent, Note, Record, Refused
-from reliamq.spi import RejectionReason
+from reliamq.logkit import Extent, Note, Record
+from reliamq.spi import Foreign
 from reliamq_nats import audit
-from reliamq_nats.connection import Connection, Request
-from reliamq_nats.records import Reader, headers_of
+from reliamq_nats.connection import NO_MESSAGE, NO_STREAM, Connection, Request
+from reliamq_nats.foreign import NatsStream
+from reliamq_nats.records import Reader, headers_of, position_in
 from reliamq_nats.settings import NatsSettings
 
 NOTES, NOTE, TOPIC = "reliamq-notes", "reliamq.note.", "reliamq-topic-"
 _subject_of = "reliamq.topic.{}.{}".format  # of a topic and a share
-NO_STREAM, NO_MESSAGE, EXISTS, CHANGED = 10059, 10037, 10058, (10071, 10164, 10043, 10057)
-FULL, TOO_LARGE = re.compile("maximum (bytes|messages)|insufficient|resource limits"), re.compile("exceeds maximum")
+EXISTS, CHANGED = 10058, (10071, 10164, 10043, 10057)
 
 
 class NatsLog:
@@ -35,6 +32,10 @@ class NatsLog:
     @property
     def largest(self) -> int:
         return self._nats.client.max_payload
+
+    def foreign(self, topic: str, foreign: Foreign) -> NatsStream:
+        """Return the stream of another program, which uses this log's connection."""
+        return NatsStream(self._nats, self._settings, topic, foreign)
 
     async def create(self, topics: Sequence[str]) -> None:
         # The numbers begin at the present microsecond, so that a stream which is made anew repeats none
@@ -52,7 +53,7 @@ class NatsLog:
 
     async def append(self, topic: str, records: Sequence[Record]) -> Sequence[int | Exception]:
         requests = [(_subject_of(topic, one.share), one.body, headers_of(one)) for one in records]
-        return [_position_in(answer) for answer in await self._nats.ask_all(requests)]
+        return [position_in(answer) for answer in await self._nats.ask_all(requests)]
 
     async def read(self, topic: str, share: int, after: int) -> Sequence[Record]:
         return await self._reader.read(TOPIC + topic, _subject_of(topic, share), after)
@@ -107,17 +108,3 @@ def _request_of(note: Note) -> Request:
         return f"$JS.API.STREAM.MSG.DELETE.{NOTES}", b'{"seq":%d,"no_erase":true}' % (note.revision or 0), None
     condition = None if note.revision is None else {"Nats-Expected-Last-Subject-Sequence": str(note.revision)}
     return NOTE + note.place, note.content, condition
-
-
-def _position_in(answer: Msg | Exception) -> int | Exception:
-    """Return the position of a stored record, Refused if it is certainly not stored, or else the error."""
-    if isinstance(answer, Exception):
-        return answer
-    if not answer.data:
-        return Refused(RejectionReason.UNAVAILABLE, "no server takes messages for the topic's stream now")
-    if "error" not in (reply := json.loads(answer.data)):
-        return int(reply["seq"])
-    said = f"JetStream says: {reply['error'].get('description')}"
-    if FULL.search(said):
-        return Refused(RejectionReason.STORAGE_FULL, f"{said}; raise the limit, or wait until finished messages go")
-    return Refused(RejectionReason.TOO_LARGE, said) if TOO_LARGE.search(said) else RuntimeError(said)

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from dataclasses import replace
 
-from reliamq.logkit import LogBackend
+from reliamq.logkit import JoiningLogBackend
 from reliamq.spi import Backend, Capabilities, Durability, hookimpl
 from reliamq_nats.audit import RULES
 from reliamq_nats.log import NatsLog
@@ -21,4 +21,5 @@ def reliamq_schemes() -> Mapping[str, Capabilities]:
 @hookimpl
 def reliamq_backend(url: str, settings: Mapping[str, object]) -> Backend:
     own = read_settings(url, settings)
-    return LogBackend("nats", own.url, ONE_COPY if own.replicas == 1 else CLUSTER, lambda: NatsLog(own), RULES, own)
+    can = ONE_COPY if own.replicas == 1 else CLUSTER
+    return JoiningLogBackend("nats", own.url, can, lambda: NatsLog(own), RULES, own, open_foreign=NatsLog.foreign)

@@ -3,18 +3,21 @@
 import asyncio
 import json
 import re
+from collections.abc import Sequence
 from functools import lru_cache
+from typing import Any
 from urllib.parse import quote, unquote, unquote_to_bytes
 
 from nats.aio.msg import Msg
 
-from reliamq.logkit import Record
+from reliamq.logkit import Record, Refused
 from reliamq.parts.pause import wait_for_event
-from reliamq.spi import BrokerUnavailable
+from reliamq.spi import BrokerUnavailable, RejectionReason
 from reliamq_nats.connection import Connection
 
 ATTRIBUTE, KEY, NEXT = "ce-", "ce-partitionkey", "$JS.API.CONSUMER.MSG.NEXT"
 BATCH, ATTEMPTS, NANOSECONDS = 500, 10, 10**9
+FULL, TOO_LARGE = re.compile("maximum (bytes|messages)|insufficient|resource limits"), re.compile("exceeds maximum")
 _quoted = lru_cache(maxsize=1000)(quote)
 _is_plain = re.compile("[!#$&->@-~]*").fullmatch  # others are percent-encoded; "=?" would mislead a mail parser
 
@@ -30,26 +33,34 @@ class Reader:
 
     def __init__(self, connection: Connection) -> None:
         self._nats = connection
-        self._resting: dict[tuple[str, int], tuple[str, int]] = {}  # a consumer's name, and how many it has delivered
+        self._resting: dict[object, tuple[str, int]] = {}  # a consumer's name, and how many it has delivered
 
     async def read(self, stream: str, subject: str, after: int) -> list[Record]:
-        name, delivered = self._resting.pop((subject, after), ("", 0))
+        """Return the next records of one of reliamq's own logs."""
+        share, messages = int(subject.rpartition(".")[2]), await self.messages(stream, (subject,), after)
+        return [_record_of(message, share, position) for position, message in messages.items()]
+
+    async def messages(self, stream: str, subjects: tuple[str, ...], after: int) -> dict[int, Msg]:
+        """Return the next messages of a stream by their sequence numbers.  subjects: patterns; empty: all."""
+        name, delivered = self._resting.pop((stream, subjects, after), ("", 0))
         for attempt in range(ATTEMPTS):
-            name = name or await self._new_consumer(stream, subject, after)
-            records, status = _records_in(await self._pull(stream, name), subject, delivered)
-            if status in ("404", "408") or len(records) == BATCH or (records and status == "409"):
-                self._resting[subject, records[-1].position if records else after] = name, delivered + len(records)
-            if records or status in ("404", "408"):
-                return records
+            name = name or (await self.new_consumer(stream, subjects, after))["name"]
+            found, status = _without_gap(await self._pull(stream, name), delivered)
+            if status in ("404", "408") or len(found) == BATCH or (found and status == "409"):
+                self._resting[stream, subjects, max(found, default=after)] = name, delivered + len(found)
+            if found or status in ("404", "408"):
+                return found
             if status != "503" or attempt == ATTEMPTS // 2:  # the consumer has expired, or its server is gone
                 name, delivered = "", 0
             await asyncio.sleep(0.02 * attempt)  # the other servers hear of a new consumer a moment later
         raise BrokerUnavailable(self._nats.url, f"no consumer of stream {stream} answers")
 
-    async def _new_consumer(self, stream: str, subject: str, after: int) -> str:
-        config = {"filter_subject": subject, "deliver_policy": "by_start_sequence", "opt_start_seq": after + 1}
+    async def new_consumer(self, stream: str, subjects: Sequence[str], after: int, *expected: int) -> dict[str, Any]:
+        """Make a consumer that ends by itself, and describe it.  expected: codes of errors that return nothing."""
+        config: dict[str, object] = {"deliver_policy": "by_start_sequence", "opt_start_seq": after + 1}
+        config |= {"filter_subject": subjects[0]} if len(subjects) == 1 else {"filter_subjects": subjects}
         config |= {"ack_policy": "none", "mem_storage": True, "num_replicas": 1, "inactive_threshold": 10 * NANOSECONDS}
-        return str((await self._nats.call(f"CONSUMER.CREATE.{stream}", stream_name=stream, config=config))["name"])
+        return await self._nats.call(f"CONSUMER.CREATE.{stream}", *expected, stream_name=stream, config=config)
 
     async def _pull(self, stream: str, name: str) -> list[Msg]:
         """Return what a consumer sends for one request.  With ``no_wait`` it waits only for the first message."""
@@ -72,18 +83,23 @@ class Reader:
         return messages
 
 
-def _records_in(messages: list[Msg], subject: str, delivered: int) -> tuple[list[Record], str]:
-    """Return the records that follow without a gap, and the status that ends the batch; empty if something got lost."""
-    records, share = list[Record](), int(subject.rpartition(".")[2])
+def numbers_of(message: Msg) -> list[str]:
+    """Return a message's sequence in its stream, its sequence in its consumer, and when it was stored (nanoseconds)."""
+    tokens = message.reply.split(".")
+    return tokens[5:8] if len(tokens) == 9 else tokens[7:10]
+
+
+def _without_gap(messages: list[Msg], delivered: int) -> tuple[dict[int, Msg], str]:
+    """Return the messages that follow without a gap, and the status that ends the batch; empty if one got lost."""
+    found = dict[int, Msg]()
     for expected, message in enumerate(messages, delivered + 1):
         if not message.reply:
-            return records, (message.headers or {}).get("Status", "")
-        tokens = message.reply.split(".")
-        position, number = tokens[5:7] if len(tokens) == 9 else tokens[7:9]
+            return found, (message.headers or {}).get("Status", "")
+        position, number, _ = numbers_of(message)
         if int(number) != expected:
             break
-        records.append(_record_of(message, share, int(position)))
-    return records, ""
+        found[int(position)] = message
+    return found, ""
 
 
 def _record_of(message: Msg, share: int, position: int) -> Record:
@@ -93,3 +109,17 @@ def _record_of(message: Msg, share: int, position: int) -> Record:
     if "%" in "".join([*attributes, *attributes.values()]):
         attributes = {unquote(name): unquote(text) for name, text in attributes.items()}
     return Record(share, None if key is None else unquote_to_bytes(key), attributes, message.data, position)
+
+
+def position_in(answer: Msg | Exception) -> int | Exception:
+    """Return the position of a stored record, Refused if it is certainly not stored, or else the error."""
+    if isinstance(answer, Exception):
+        return answer
+    if not answer.data:
+        return Refused(RejectionReason.UNAVAILABLE, "no server takes messages for the topic's stream now")
+    if "error" not in (reply := json.loads(answer.data)):
+        return int(reply["seq"])
+    said = f"JetStream says: {reply['error'].get('description')}"
+    if FULL.search(said):
+        return Refused(RejectionReason.STORAGE_FULL, f"{said}; raise the limit, or wait until finished messages go")
+    return Refused(RejectionReason.TOO_LARGE, said) if TOO_LARGE.search(said) else RuntimeError(said)

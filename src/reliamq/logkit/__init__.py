@@ -3,8 +3,9 @@
 An author writes the nine calls of :class:`Log` and a table of audit rules.  :class:`LogBackend` adds everything else.
 """
 
-from reliamq.logkit.backend import LogBackend
-from reliamq.logkit.contract import Extent, Log, Note, Record, Refused
+from reliamq.logkit.backend import JoiningLogBackend, LogBackend
+from reliamq.logkit.contract import ERA, Extent, ForeignStream, Log, Note, Record, Refused
 from reliamq.logkit.settings import LogSettings
 
 __all__ = ["Extent", "Log", "LogBackend", "LogSettings", "Note", "Record", "Refused"]
+__all__ += ["ERA", "ForeignStream", "JoiningLogBackend"]

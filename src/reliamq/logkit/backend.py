@@ -2,14 +2,18 @@
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager
+from copy import copy
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import partial
+from typing import Any, Self
 
 from reliamq.logkit.catalog import LogStorage
-from reliamq.logkit.contract import Log
+from reliamq.logkit.contract import ForeignStream, Log
 from reliamq.logkit.dead_letters import LogDeadLetters
+from reliamq.logkit.foreign import ForeignLog, JoiningStatus, JoiningStorage
 from reliamq.logkit.member import Member
 from reliamq.logkit.publisher import LogPublisher
 from reliamq.logkit.settings import LogSettings
@@ -19,7 +23,8 @@ from reliamq.parts.backend import check_lease
 from reliamq.parts.closing import close_in_time
 from reliamq.parts.rules import Rule
 from reliamq.parts.shares import present
-from reliamq.spi import Capabilities, DeadLetters, Publisher, StatusReader, Storage, Subscription
+from reliamq.spi import Capabilities, DeadLetters, Foreign, Publisher, StatusReader, Storage, Subscription
+from reliamq.spi.foreign import NO_FOREIGN
 
 
 @dataclass(eq=False)
@@ -56,6 +61,14 @@ class LogBackend:
                 del self._users[loop], self._logs[loop]
                 await close_in_time(log.aclose(), self.url)
 
+    def _log_of(self, log: Log, topic: str) -> Log:
+        """Return the log in which the members of a topic find their messages and their notes."""
+        return log
+
+    def _streams(self, log: Log) -> Mapping[str, ForeignStream]:
+        """Return the topics of other programs, by name."""
+        return {}
+
     @asynccontextmanager
     async def storage(self) -> AsyncIterator[Storage]:
         async with self._log() as log:
@@ -63,14 +76,14 @@ class LogBackend:
 
     @asynccontextmanager
     async def publisher(self) -> AsyncIterator[Publisher]:
-        async with self._log() as log, aclosing(LogPublisher(log)) as publisher:
+        async with self._log() as log, aclosing(LogPublisher(log, self._streams(log))) as publisher:
             yield publisher
 
     @asynccontextmanager
     async def subscription(self, topic: str, group: str, *, lease: timedelta) -> AsyncIterator[Subscription]:
         check_lease(topic, group, lease)
         async with self._log() as log:
-            member = Member(log, self.url, topic, group, self.settings)
+            member = Member(self._log_of(log, topic), self.url, topic, group, self.settings)
             subscription = LogSubscription(member, group, lease, self.settings.member_timeout_seconds)
             async with present(member, subscription.watch(), name=member.label):
                 yield subscription
@@ -84,3 +97,42 @@ class LogBackend:
     async def status(self) -> AsyncIterator[StatusReader]:
         async with self._log() as log:
             yield LogStatus(log)
+
+
+@dataclass(eq=False)
+class JoiningLogBackend(LogBackend):
+    """A :class:`LogBackend` that also uses topics of other programs; see :class:`reliamq.spi.JoinsForeign`.
+
+    open_foreign: gets a log from ``make_log``, the name of a topic and how to use it.  It does not connect yet.
+    """
+
+    open_foreign: Callable[[Any, str, Foreign], ForeignStream] = field(kw_only=True, repr=False)
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self._foreign = NO_FOREIGN
+
+    def with_foreign(self, topics: Mapping[str, Foreign]) -> Self:
+        joined = copy(self)  # the copy shares the connections
+        joined._foreign = topics
+        return joined
+
+    def _foreign_log(self, log: Log, topic: str, foreign: Foreign) -> ForeignLog:
+        return ForeignLog(log, self.open_foreign(log, topic, foreign), topic, foreign)
+
+    def _log_of(self, log: Log, topic: str) -> Log:
+        return self._foreign_log(log, topic, self._foreign[topic]) if topic in self._foreign else log
+
+    def _streams(self, log: Log) -> Mapping[str, ForeignStream]:
+        return {topic: self.open_foreign(log, topic, foreign) for topic, foreign in self._foreign.items()}
+
+    @asynccontextmanager
+    async def storage(self) -> AsyncIterator[Storage]:
+        async with self._log() as log:
+            own = LogStorage(log, self.settings.shares, self.rules)
+            yield JoiningStorage(own, partial(self._foreign_log, log), self.rules)
+
+    @asynccontextmanager
+    async def status(self) -> AsyncIterator[StatusReader]:
+        async with self._log() as log:
+            yield JoiningStatus(log, partial(self._foreign_log, log))

@@ -1,10 +1,15 @@
-"""The contract for a broker that keeps logs: nine calls, and the values that they take and return."""
+"""The contract for a broker that keeps logs: nine calls, their values, and optional calls for foreign topics."""
 
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 
-from reliamq.spi import RejectionReason
+from reliamq.spi import Finding, Message, RejectionReason
 from reliamq.spi.values import value
+
+BEYOND = 2**62
+"""No record of a :class:`Log` has this position or a higher one."""
+ERA = 10**20
+"""A position in a :class:`ForeignStream` is the broker's own number, plus ERA times the stream's creation time."""
 
 
 @value
@@ -121,3 +126,35 @@ class Log(Protocol):
 
     async def aclose(self) -> None:
         """Close the connections.  No other call is running any more."""
+
+
+class ForeignStream(Protocol):
+    """Reads and writes one topic of another program, as a single log, and changes nothing else of it (C13).
+
+    Its calls end and fail as those of :class:`Log` do.  If the topic is deleted and made again, its positions must go
+    on growing.  For that, add a growing multiple of ``ERA`` to the broker's numbers; people see only the remainder.
+    """
+
+    async def join(self, *, reads: bool) -> int:
+        """Return the position before the oldest message.  reads: whether the topic has groups.
+
+        Raises ConfigurationError if the topic is missing, or if groups cannot read it safely.
+        """
+
+    async def inspect(self) -> Mapping[str, Mapping[str, object]]:
+        """Return the settings that are judged as for any topic, such as its replicas; see :meth:`Log.inspect`."""
+
+    async def limits(self) -> Sequence[Finding]:
+        """Return a finding with the promise C13 for everything that cannot be promised on this topic."""
+
+    async def append(self, messages: Sequence[Message]) -> Sequence[int | Exception]:
+        """Store messages in the other program's form.  Return the broker's number of each; see :meth:`Log.append`."""
+
+    async def read(self, after: int) -> Mapping[int, Message]:
+        """Return the next messages by position, as :meth:`Log.read` does.  Log a warning if some were removed unread.
+
+        The kit passes each message to :attr:`reliamq.spi.Foreign.read`.
+        """
+
+    async def measure(self, after: int) -> Extent:
+        """Describe the messages after a position."""

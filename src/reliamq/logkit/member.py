@@ -15,7 +15,7 @@ from typing import Any
 
 from reliamq.logkit.catalog import declared, trim
 from reliamq.logkit.codec import name_of, pack, place_of, values_in
-from reliamq.logkit.contract import Log, Note
+from reliamq.logkit.contract import BEYOND, Log, Note
 from reliamq.logkit.ownership import Ownership
 from reliamq.logkit.settings import LogSettings
 from reliamq.parts.closing import CLOSE_SECONDS, end_tasks, running_beside, to_its_end
@@ -71,7 +71,7 @@ class Member(Presence):
 
     async def _set_clock(self) -> None:
         """Learn the broker's time, so that the clocks of the workers need not agree."""
-        asked_at, extent = time.monotonic(), await self._log.measure(name_of(self._topic), 0, 2**62)
+        asked_at, extent = time.monotonic(), await self._log.measure(name_of(self._topic), 0, BEYOND)
         if not self._clock or time.monotonic() - asked_at < 1:  # a slow answer would put this clock back
             self._clock = extent.now - time.monotonic()
 

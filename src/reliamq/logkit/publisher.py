@@ -3,12 +3,14 @@
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from functools import partial
+from typing import Any
 from zlib import crc32
 
 from reliamq.logkit.catalog import Declared, declared
 from reliamq.logkit.codec import name_of, record_of
-from reliamq.logkit.contract import Log, Record, Refused
+from reliamq.logkit.contract import ForeignStream, Log, Record, Refused
 from reliamq.parts.chains import behind_rejected, send_in_waves, unroutable
 from reliamq.parts.closing import end_tasks
 from reliamq.spi import (
@@ -25,15 +27,16 @@ from reliamq.spi import (
 FRESH_SECONDS = 10.0
 RESERVE_BYTES, ESCAPED_BYTES = 32_768, 12
 """A message must fit into a dead letter too, which needs a reserve and may escape key and headers."""
+Store = Callable[[], Coroutine[Any, Any, Sequence[Outcome]]]
 
 
 class LogPublisher:
-    """Publishes messages; see :class:`reliamq.spi.Publisher`."""
+    """Publishes messages; see :class:`reliamq.spi.Publisher`.  streams: the topics of other programs, by name."""
 
     gathering_rounds = 1
 
-    def __init__(self, log: Log) -> None:
-        self._log, self._topics = log, dict[str, tuple[Declared | None, float]]()
+    def __init__(self, log: Log, streams: Mapping[str, ForeignStream]) -> None:
+        self._log, self._streams, self._topics = log, streams, dict[str, tuple[Declared | None, float]]()
         self._appending: dict[str, asyncio.Task[Sequence[Outcome]]] = {}  # the last call for each topic
 
     def route(self, message: Message) -> str:
@@ -51,6 +54,8 @@ class LogPublisher:
 
     async def _send(self, topic: str, batch: Sequence[Message], deadline: float, chained: bool) -> Sequence[Outcome]:
         """Send the messages of one topic that pass the checks."""
+        if topic in self._streams:
+            return await send_in_waves(partial(self._append_foreign, topic, deadline), batch, deadline)
         checked = await self._checked(topic, batch, deadline)
         if chained:
             behind = behind_rejected(batch, {index for index, one in enumerate(checked) if isinstance(one, Rejection)})
@@ -59,7 +64,8 @@ class LogPublisher:
         records, going = {id(message): record for message, record in pairs}, [message for message, _ in pairs]
 
         async def append(part: Sequence[Message]) -> Sequence[Outcome]:
-            return await self._append(topic, part, [records[id(message)] for message in part], deadline)
+            store = partial(self._outcomes, topic, part, [records[id(message)] for message in part])
+            return await self._append(topic, part, store, deadline)
 
         # Without waves a message could be stored although an earlier one of its key got lost (P5)
         outcomes = iter(await (append(going) if self._log.atomic and going else send_in_waves(append, going, deadline)))
@@ -93,17 +99,20 @@ class LogPublisher:
         except UnicodeEncodeError as error:
             return Rejection(message.id, RejectionReason.INVALID, f"UTF-8 cannot hold its text: {error}", error)
 
+    async def _append_foreign(self, topic: str, deadline: float, messages: Sequence[Message]) -> Sequence[Outcome]:
+        return await self._append(topic, messages, partial(_foreign_outcomes, self._streams[topic], messages), deadline)
+
     async def _append(
-        self, topic: str, messages: Sequence[Message], records: Sequence[Record], deadline: float
+        self, topic: str, messages: Sequence[Message], store: Store, deadline: float
     ) -> Sequence[Outcome]:
-        """Store records once the topic's previous call has ended.  At the deadline stop waiting, but cancel nothing."""
+        """Call ``store`` once the topic's last call has ended.  At the deadline stop waiting, but cancel nothing."""
         try:
             while (earlier := self._appending.get(topic)) is not None and not earlier.done():
                 async with asyncio.timeout(deadline - time.monotonic()):
                     await asyncio.wait([earlier])
         except TimeoutError as error:
             return [_not_sent(message, error) for message in messages]
-        task = self._appending[topic] = asyncio.create_task(self._outcomes(topic, messages, records))
+        task = self._appending[topic] = asyncio.create_task(store())
         await asyncio.wait([task], timeout=max(0.0, deadline - time.monotonic()))
         return task.result() if task.done() else [InDoubt(one.id, "the broker has not answered") for one in messages]
 
@@ -112,11 +121,19 @@ class LogPublisher:
             answers = await self._log.append(name_of(topic), records)
         except (BrokerUnavailable, ConfigurationError) as error:
             return [_not_sent(message, error) for message in messages]
-        return [_outcome(*each) for each in zip(messages, records, answers, strict=True)]
+        return [_outcome(*each) for each in zip(messages, [one.share for one in records], answers, strict=True)]
 
     async def aclose(self) -> None:
         """End the calls for which nobody waits any more.  Their messages may be stored."""
         await end_tasks(self._appending.values())
+
+
+async def _foreign_outcomes(stream: ForeignStream, messages: Sequence[Message]) -> Sequence[Outcome]:
+    try:
+        answers = await stream.append(messages)
+    except (BrokerUnavailable, ConfigurationError) as error:
+        return [_not_sent(message, error) for message in messages]
+    return [_outcome(message, 0, answer) for message, answer in zip(messages, answers, strict=True)]
 
 
 def _not_sent(message: Message, error: Exception) -> Rejection:
@@ -125,9 +142,9 @@ def _not_sent(message: Message, error: Exception) -> Rejection:
     return Rejection(message.id, RejectionReason.UNAVAILABLE, f"not sent: {why}", error)
 
 
-def _outcome(message: Message, record: Record, answer: int | Exception) -> Outcome:
+def _outcome(message: Message, share: int, answer: int | Exception) -> Outcome:
     if isinstance(answer, int):
-        return Confirmation(message.id, f"{record.share}/{answer}")
+        return Confirmation(message.id, f"{share}/{answer}")
     if isinstance(answer, Refused):
         return Rejection(message.id, answer.reason, str(answer), answer)
     return InDoubt(message.id, f"it was sent and not confirmed: {answer}", answer)

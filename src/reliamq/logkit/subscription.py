@@ -3,6 +3,7 @@
 from collections.abc import Collection, Sequence
 from datetime import timedelta
 
+from reliamq.logkit.contract import ERA
 from reliamq.logkit.member import SURE, Member, logger
 from reliamq.logkit.share import Share
 from reliamq.parts.shares import LONG, ShareSubscription
@@ -19,7 +20,7 @@ class LogSubscription(ShareSubscription[Share, Message]):
         self._member, self.lease_seconds = member, min(self.lease_seconds, 3 * (1 - SURE) * timeout)
 
     def message(self, share: Share, entry: Entry[Message]) -> tuple[Message, str]:
-        return entry.content, f"{share.number}/{entry.position}"
+        return entry.content, f"{share.number}/{entry.position % ERA}"
 
     async def extend(self, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
         return await super().extend(deliveries) if self._member.is_sure else ()
