@@ -11,6 +11,7 @@ if TYPE_CHECKING:
 
     from reliamq import outbox as outbox
     from reliamq.app import Reliamq as Reliamq
+    from reliamq.app.metadata import metadata_for as metadata_for
     from reliamq.handlers import Backoff as Backoff, DeadLetter as DeadLetter, RetryAfter as RetryAfter
     from reliamq.settings import Settings as Settings
     from reliamq.spi import (
@@ -42,7 +43,7 @@ if TYPE_CHECKING:
     )
 
     metadata: MetaData
-    """All tables of reliamq, for ``target_metadata`` of Alembic."""
+    """All tables of reliamq with their default names, for ``target_metadata`` of Alembic."""
 
 _HOME = {
     "Backoff": "reliamq.handlers",
@@ -74,6 +75,7 @@ _HOME = {
     "Unroutable": "reliamq.spi",
     "message": "reliamq.topics",
     "metadata": "reliamq",
+    "metadata_for": "reliamq.app.metadata",
     "outbox": "reliamq",
 }
 
@@ -107,6 +109,7 @@ __all__ = [  # in the order of the table above, which a test compares
     "Unroutable",
     "message",
     "metadata",
+    "metadata_for",
     "outbox",
 ]
 
@@ -115,24 +118,11 @@ def __getattr__(name: str) -> Any:
     if name not in _HOME:
         raise AttributeError(f"module 'reliamq' has no attribute '{name}'")
     if name == "metadata":
-        value: Any = _all_tables()
+        value: Any = __getattr__("metadata_for")(import_module("reliamq.settings").DEFAULT_TABLES)
     else:
         value = import_module("reliamq.outbox") if name == "outbox" else getattr(import_module(_HOME[name]), name)
     globals()[name] = value
     return value
-
-
-def _all_tables() -> "MetaData":
-    """Make ``reliamq.metadata``: all tables of reliamq, for Alembic."""
-    from sqlalchemy import MetaData
-
-    from reliamq import idempotency, outbox
-
-    # Copies, because some programs give the two original collections to Alembic, which refuses to get a table twice
-    tables = MetaData()
-    for table in (*outbox.metadata.sorted_tables, *idempotency.metadata.sorted_tables):
-        table.to_metadata(tables)
-    return tables
 
 
 def __dir__() -> list[str]:

@@ -18,6 +18,7 @@ from reliamq import outbox
 from reliamq.database import open_engine
 from reliamq.outbox import OutboxMessage, SqlOutboxStore
 from reliamq.outbox.claims import floors
+from reliamq.outbox.claims.rows import Rows
 from reliamq.spi import OutboxRow
 from tests.effort import slow
 from tests.servers.postgresql import run_postgresql
@@ -96,8 +97,8 @@ async def test_a_slow_look_learns_nothing_from_another_one_of_the_same_relay(
     async def send_slowly() -> None:
         sent.extend(await send_all(store, "slow"))
 
-    async def slowly(connection: AsyncConnection) -> frozenset[str]:
-        found = await writers(connection)
+    async def slowly(connection: AsyncConnection, rows: Rows) -> frozenset[str]:
+        found = await writers(connection, rows)
         if not answered.is_set():
             answered.set()
             await may_go_on.wait()
@@ -128,9 +129,9 @@ async def test_floors_may_be_forgotten_in_the_middle_of_a_look(
 ) -> None:
     writers = floors._writers
 
-    async def and_requeue(connection: AsyncConnection) -> frozenset[str]:
+    async def and_requeue(connection: AsyncConnection, rows: Rows) -> frozenset[str]:
         await store.requeue(None)
-        return await writers(connection)
+        return await writers(connection, rows)
 
     monkeypatch.setattr(floors, "_writers", and_requeue)
     for number in range(3):

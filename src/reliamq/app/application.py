@@ -106,7 +106,7 @@ class Reliamq:
         self.settings = Settings() if settings is None else settings
         self._backend, self._stores, self._lifespan = backend, OwnStores(lease_store, transactions), lifespan
         self._registry = Registry()
-        self._vitals = Vitals(lambda pulse: look_out(self.backend, self.specs(), self.settings.database, pulse))
+        self._vitals = Vitals(lambda pulse: look_out(self.backend, self.specs(), self.settings, pulse))
         self._publisher: ConfirmingPublisher | None = None
         self._locks: DistributedLock | None = None
         self._stack: AsyncExitStack | None = None
@@ -170,7 +170,7 @@ class Reliamq:
         """Add topics that were made with ``Topic(...)``, in modules that do not import the application."""
         self._registry.include(*topics)
         for topic in topics:
-            topic.bind(self._hand_over)
+            topic.bind(self._hand_over, self.settings.tables)
 
     def handler(
         self,
@@ -332,8 +332,8 @@ class Reliamq:
         from reliamq.database import open_engine
 
         async with open_engine(database_of(self.settings, "a table")) as engine:
-            await outbox.create_tables_async(engine, keep=bool(self.settings.outbox.keep))
-            await idempotency.create_tables_async(engine)
+            await outbox.create_tables_async(engine, keep=bool(self.settings.outbox.keep), tables=self.settings.tables)
+            await idempotency.create_tables_async(engine, tables=self.settings.tables)
 
     # --- publishing ------------------------------------------------------------------------------------------------
 
@@ -363,7 +363,9 @@ class Reliamq:
 
         settings = self.settings
         async with open_engine(database_of(settings, "the outbox")) as engine:
-            yield SqlOutboxStore(engine, max_attempts=settings.relay.attempts, keep=settings.outbox.keep)
+            yield SqlOutboxStore(
+                engine, max_attempts=settings.relay.attempts, keep=settings.outbox.keep, tables=settings.tables
+            )
 
     async def run_relay(self, stop: anyio.Event, *, store: OutboxClaims | None = None) -> None:
         """Send the messages in the outbox until ``stop`` is set (O1–O8).  store: replaces the configured outbox."""
@@ -376,7 +378,9 @@ class Reliamq:
             if store is None:
                 store = await stack.enter_async_context(self.outbox_store())
             if self.settings.relay.listen:
-                await stack.enter_async_context(listening(database_of(self.settings, "the outbox")))
+                await stack.enter_async_context(
+                    listening(database_of(self.settings, "the outbox"), self.settings.tables)
+                )
             await relay_from(store, joining(self.backend, self.topics.values()), self.settings, pulse, stop)
 
     # --- locks -----------------------------------------------------------------------------------------------------
@@ -422,7 +426,7 @@ class Reliamq:
 
         Raises BrokerUnavailable, NotPermitted, and OSError or an error of SQLAlchemy if the database does not answer.
         """
-        async with asking_all(self.backend, self.specs(), self.settings.database) as ask:
+        async with asking_all(self.backend, self.specs(), self.settings) as ask:
             return await ask()
 
     def health(self) -> Health:

@@ -67,5 +67,6 @@ async def relay_from(
             lease=limits.lease,
             deadline=limits.deadline,
             pulse=pulse,
+            tables=settings.tables,
         )
         await relay.run(stop)

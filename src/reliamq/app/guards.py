@@ -114,4 +114,5 @@ async def _transaction_guard(
         keep=settings.worker.processed_window,
         wait=settings.worker.lease,
         idle=min(longest, LONGEST_IDLE) + (FOR_THREADS if in_threads else PATIENCE),
+        tables=settings.tables,
     )

@@ -44,7 +44,7 @@ async def open_lease_store(settings: Settings) -> AsyncIterator[IdempotencyStore
         from reliamq.idempotency import SqlLeaseStore
 
         async with open_engine(database_of(settings, 'effects="lease"')) as engine:
-            yield SqlLeaseStore(engine, remember=remember)
+            yield SqlLeaseStore(engine, remember=remember, tables=settings.tables)
 
 
 @asynccontextmanager
@@ -58,7 +58,7 @@ async def open_locks(settings: Settings) -> AsyncIterator[DistributedLock | None
         from reliamq.idempotency import SqlLock
 
         async with open_engine(settings.database) as engine:
-            yield SqlLock(engine)
+            yield SqlLock(engine, tables=settings.tables)
     else:
         yield None
 

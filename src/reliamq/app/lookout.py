@@ -15,6 +15,7 @@ from typing import TypeVar
 import anyio
 
 from reliamq.app.status import asking_broker, asking_outbox
+from reliamq.settings import Settings
 from reliamq.spi import Backend, GroupStatus, NotPermitted, OutboxStatus, TopicSpec
 from reliamq.telemetry import names
 from reliamq.telemetry.health import Pulse
@@ -33,16 +34,15 @@ OF_BROKER = (names.BROKER_UP, names.UNFINISHED, names.GROUP_AGE, names.RETRYING,
 OF_OUTBOX = (names.OUTBOX_UP, names.WAITING, names.OUTBOX_AGE, names.PARKED)
 
 
-async def look_out(backend: Backend, specs: Sequence[TopicSpec], database: str | None, pulse: Pulse) -> None:
+async def look_out(backend: Backend, specs: Sequence[TopicSpec], settings: Settings, pulse: Pulse) -> None:
     """Keep the gauges up to date until cancelled, and log errors.  Note in ``pulse`` whether the broker answers."""
     try:
         async with anyio.create_task_group() as tasks:
             asking = partial(asking_broker, backend, specs)
             tasks.start_soon(_keep_asking, "the broker", asking, _Broker(pulse).take, 0)
-            if database is not None and tally.wanted:
-                tasks.start_soon(
-                    _keep_asking, "the outbox", partial(asking_outbox, database), _take_outbox, OUTBOX_FACTOR
-                )
+            if settings.database is not None and tally.wanted:
+                counting = partial(asking_outbox, settings.database, settings.tables)
+                tasks.start_soon(_keep_asking, "the outbox", counting, _take_outbox, OUTBOX_FACTOR)
     finally:
         tally.replace((*OF_BROKER, *OF_OUTBOX), ())
 

@@ -8,6 +8,7 @@ from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from datetime import timedelta
 
+from reliamq.settings import Settings, TableSettings
 from reliamq.spi import Backend, BrokerUnavailable, GroupStatus, OutboxStatus, StatusReader, TellsStatus, TopicSpec
 
 __all__ = ["Status", "asking_all", "asking_broker", "asking_outbox"]
@@ -62,7 +63,7 @@ async def asking_broker(
 
 
 @asynccontextmanager
-async def asking_outbox(database: str) -> AsyncIterator[Callable[[], Awaitable[OutboxStatus]]]:
+async def asking_outbox(database: str, tables: TableSettings) -> AsyncIterator[Callable[[], Awaitable[OutboxStatus]]]:
     """Yield a function that returns the status of the outbox, or raises OSError or an error of SQLAlchemy."""
     from reliamq.database import open_engine
     from reliamq.outbox import SqlOutboxStore
@@ -75,13 +76,13 @@ async def asking_outbox(database: str) -> AsyncIterator[Callable[[], Awaitable[O
             raise TimeoutError(f"the database has not counted the outbox within {COUNT_SECONDS:g} s") from error
 
     async with open_engine(database) as engine:
-        store = SqlOutboxStore(engine, keep=timedelta(0))  # do not count the kept rows, because there are many
+        store = SqlOutboxStore(engine, keep=timedelta(0), tables=tables)  # kept rows are too many to count
         yield ask
 
 
 @asynccontextmanager
 async def asking_all(
-    backend: Backend, specs: Sequence[TopicSpec], database: str | None
+    backend: Backend, specs: Sequence[TopicSpec], settings: Settings
 ) -> AsyncIterator[Callable[[], Awaitable[Status]]]:
     """Yield a function that returns the status of broker and outbox.  Do not call it again after it has raised."""
     wanted = [(spec.name, group.name) for spec in specs for group in spec.groups]
@@ -91,6 +92,6 @@ async def asking_all(
         there = set(wanted) if groups is None else {(one.topic, one.group) for one in groups}
         return Status(groups, [one for one in wanted if one not in there], ask_outbox and await ask_outbox())
 
-    outbox = nullcontext() if database is None else asking_outbox(database)
+    outbox = nullcontext() if settings.database is None else asking_outbox(settings.database, settings.tables)
     async with asking_broker(backend, specs) as ask_broker, outbox as ask_outbox:
         yield ask

@@ -6,12 +6,12 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
-from sqlalchemy import text
+from sqlalchemy import TextClause, bindparam, text
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.parts.rules import Audit, Rule
-from reliamq.settings import masked
+from reliamq.settings import DEFAULT_TABLES, TableSettings, masked
 from reliamq.spi import BrokerUnavailable, Durability, Finding, Severity
 
 __all__ = ["audit_database"]
@@ -21,6 +21,8 @@ Rules = Mapping[str, Sequence[Rule]]
 _rule = partial(Rule, needed_for=Durability.DEVELOPMENT)
 """Make a rule that holds whatever the topics ask of the broker, because an order must never be lost."""
 NONE = "none"
+TABLES = ("outbox", "outbox_key_lock", "outbox_lease", "outbox_replay", "outbox_sent", "processed", "lease", "lock")
+"""The tables of reliamq without their prefix.  Queries have their names as ``:tables``, their schema as ``:schema``."""
 
 SQLITE: Rules = {
     "PRAGMA synchronous": [
@@ -106,7 +108,8 @@ POSTGRESQL: Rules = {
         )
     ],
     """SELECT coalesce(string_agg(relname, ', '), 'none') FROM pg_class
-    WHERE relpersistence = 'u' AND relkind = 'r' AND starts_with(relname, 'reliamq_')""": [
+    WHERE relpersistence = 'u' AND relkind = 'r' AND relname IN :tables AND relnamespace IN
+    (SELECT oid FROM pg_namespace WHERE nspname = coalesce(CAST(:schema AS name), nspname))""": [
         _rule(
             "unlogged tables",
             NONE,
@@ -133,7 +136,7 @@ POSTGRESQL: Rules = {
     ],
 }
 
-_OUR_TABLES = "table_schema = database() AND table_name LIKE 'reliamq~_%' ESCAPE '~'"
+_OUR_TABLES = "table_schema = coalesce(:schema, database()) AND table_name IN :tables"
 MYSQL: Rules = {
     "SELECT @@innodb_flush_log_at_trx_commit": [
         _rule(
@@ -209,8 +212,11 @@ MYSQL: Rules = {
 RULES = {"sqlite": SQLITE, "postgresql": POSTGRESQL, "mysql": MYSQL, "mariadb": MYSQL}
 
 
-async def audit_database(engine: AsyncEngine) -> Sequence[Finding]:
-    """Return the unsafe live settings of a database.  Raises BrokerUnavailable if it cannot be opened."""
+async def audit_database(engine: AsyncEngine, *, tables: TableSettings = DEFAULT_TABLES) -> Sequence[Finding]:
+    """Return the unsafe live settings of a database.  Raises BrokerUnavailable if it cannot be opened.
+
+    tables: the prefix and the schema of the tables that are checked.
+    """
     subject = f"database {masked(engine.url.render_as_string())}"
     audit = Audit(Durability.REPLICATED)
     rules = RULES.get(engine.dialect.name)
@@ -222,7 +228,7 @@ async def audit_database(engine: AsyncEngine) -> Sequence[Finding]:
     else:
         try:
             async with engine.connect() as connection:
-                await _check(audit, connection, subject, rules)
+                await _check(audit, connection, subject, rules, tables)
         except (SQLAlchemyError, OSError) as error:
             raise BrokerUnavailable(subject, str(error).splitlines()[0]) from error
     return audit.findings
@@ -245,14 +251,24 @@ def _missing_file(engine: AsyncEngine) -> Path | None:
     return None if path.exists() else path
 
 
-async def _check(audit: Audit, connection: AsyncConnection, subject: str, queries: Rules) -> None:
+async def _check(
+    audit: Audit, connection: AsyncConnection, subject: str, queries: Rules, tables: TableSettings
+) -> None:
     for query, rules in queries.items():
         setting = rules[0].setting
         try:
-            found = await connection.scalar(text(query))
+            found = await connection.scalar(_about(tables, query))
         except SQLAlchemyError as error:
             fix = "Give the user the right to read it, or check it by hand."
             audit.unseen(subject, setting, f"not readable ({str(error).splitlines()[0]})", fix)
             await connection.rollback()  # PostgreSQL refuses further statements of a failed transaction
             continue
         audit.check(rules, {subject: {setting: str(found)}}, of=subject)
+
+
+def _about(tables: TableSettings, query: str) -> TextClause:
+    """Return a query with the names of the tables, if it asks about tables."""
+    if ":tables" not in query:
+        return text(query)
+    names = bindparam("tables", [tables.prefix + name for name in TABLES], expanding=True)
+    return text(query).bindparams(names, schema=tables.schema)

@@ -64,5 +64,5 @@ async def _findings(loaded: Reliamq | None, broker: str | None, database: str | 
         findings += [*audit_durability(app.backend, app.settings.durability), *await app.audit()]
     if app.settings.database is not None:
         async with open_engine(app.settings.database) as engine:
-            findings += await audit_database(engine)
+            findings += await audit_database(engine, tables=app.settings.tables)
     return findings

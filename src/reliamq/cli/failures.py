@@ -11,7 +11,7 @@ from reliamq.spi import BrokerUnavailable, DurabilityError, ReliamqError
 
 __all__ = ["what_failed", "what_passes"]
 
-OUTBOX_TABLE = "reliamq_outbox"
+OUTBOX_TABLE = "outbox"  # after any prefix
 
 
 def what_failed(error: Exception) -> str | None:

@@ -62,7 +62,7 @@ async def _watch(app: Reliamq, show: Callable[[Status], object], *, clears: bool
 
     while True:
         try:
-            async with asking_all(app.backend, app.specs(), app.settings.database) as ask:
+            async with asking_all(app.backend, app.specs(), app.settings) as ask:
                 while found := await ask():
                     if clears:
                         typer.echo("\x1b[H\x1b[2J", nl=False)

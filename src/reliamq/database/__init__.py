@@ -10,6 +10,7 @@ from reliamq.database.faults import (
     lacks_table as lacks_table,
     lasting_faults as lasting_faults,
 )
+from reliamq.database.names import full_name as full_name, name_of as name_of, renamed as renamed
 from reliamq.database.sqlite import (
     READING as READING,
     REPEATED as REPEATED,
@@ -21,5 +22,6 @@ from reliamq.database.tables import (
     MYSQL as MYSQL,
     create_alone as create_alone,
     create_missing_tables as create_missing_tables,
+    has_table as has_table,
     now_seconds as now_seconds,
 )

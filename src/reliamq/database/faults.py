@@ -81,7 +81,7 @@ def lasting_faults(url: URL) -> Iterator[None]:
         original = getattr(error, "orig", error)
         codes, said = codes_of(original), (str(original) or type(original).__name__).splitlines()[0]
         if codes & DENIED:
-            remedy = "grant SELECT, INSERT, UPDATE and DELETE on the tables reliamq_…, and CREATE to who makes them"
+            remedy = "grant SELECT, INSERT, UPDATE and DELETE on the tables of reliamq, and CREATE to who makes them"
             raise NotPermitted(shown(url), said, remedy) from error
         is_wrong = codes & WRONG or _sqlite_name(original).startswith(WRONG_FILES) or type(original) in WRONG_FOR_TLS
         if is_wrong or WRONG_WORDS.search(said):

@@ -10,11 +10,12 @@ from sqlalchemy import Connection, Double, Inspector, LargeBinary, MetaData, Tab
 from sqlalchemy.dialects.mysql import LONGBLOB
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.compiler import compiles
+from sqlalchemy.schema import CreateSchema
 from sqlalchemy.sql.expression import FunctionElement
 
 from reliamq.spi import ConfigurationError
 
-__all__ = ["BY_BYTES", "LARGE_BINARY", "MYSQL", "create_alone", "create_missing_tables", "now_seconds"]
+__all__ = ["BY_BYTES", "LARGE_BINARY", "MYSQL", "create_alone", "create_missing_tables", "has_table", "now_seconds"]
 
 MYSQL = {"mysql", "mariadb"}
 """SQLAlchemy's names for MySQL and MariaDB."""
@@ -64,7 +65,8 @@ def _mysql_clock(*_: Any, **__: Any) -> str:
 
 def create_alone(connection: Connection) -> None:
     """Keep other processes from creating tables until the connection's transaction has ended."""
-    # Several processes may start at once on an empty database, where their CREATE TABLE would collide
+    # Several processes may start at once on an empty database, where their CREATE TABLE would collide.  The lock is the
+    # same for every prefix, because two services may both have to create their common schema
     if connection.dialect.name == "postgresql":
         connection.exec_driver_sql("SELECT pg_advisory_xact_lock(7236832001)")
     if connection.dialect.name in MYSQL:
@@ -73,33 +75,40 @@ def create_alone(connection: Connection) -> None:
         connection.detach()  # from its pool, so that it is closed after its transaction, which releases the lock
 
 
+def has_table(connection: Connection, table: Table) -> bool:
+    """Return whether the database has this table."""
+    return inspect(connection).has_table(table.name, connection.schema_for_object(table))
+
+
 def create_missing_tables(connection: Connection, metadata: MetaData, tables: Sequence[Table] | None = None) -> None:
     """Create missing tables.  Raises ConfigurationError if an existing one lacks columns, keys or indexes."""
+    if metadata.schema is not None and not inspect(connection).has_schema(metadata.schema):
+        connection.execute(CreateSchema(metadata.schema))
     metadata.create_all(connection, tables)
     there, needed = inspect(connection), metadata.sorted_tables if tables is None else tables
-    if lacking := [words for table in needed for words in _lacking(there, table)]:
+    if lacking := [words for table in needed for words in _lacking(there, table, connection.schema_for_object(table))]:
         raise ConfigurationError(
             f"the database lacks {' and '.join(lacking)}, which this version of reliamq needs; let a migration add "
             "what is missing (Alembic finds it by reliamq.metadata)"
         )
 
 
-def _lacking(there: Inspector, table: Table) -> Iterator[str]:
+def _lacking(there: Inspector, table: Table, schema: str | None) -> Iterator[str]:
     """Yield, in words, the columns, keys and indexes that a table in the database lacks."""
-    columns = {column["name"] for column in there.get_columns(table.name)}
+    columns = {column["name"] for column in there.get_columns(table.name, schema)}
     for column in table.columns:
         if column.name not in columns:
             yield f"column {table.name}.{column.name}"
     key = [column.name for column in table.primary_key]
-    if set(there.get_pk_constraint(table.name)["constrained_columns"]) != set(key):
+    if set(there.get_pk_constraint(table.name, schema)["constrained_columns"]) != set(key):
         yield f"the primary key ({', '.join(key)}) of {table.name}"
-    indexes = there.get_indexes(table.name)
+    indexes = there.get_indexes(table.name, schema)
     indexed = {tuple(index["column_names"]) for index in indexes}
     for needed in table.indexes:
         if (names := tuple(column.name for column in needed.columns)) not in indexed:
             yield f"an index of {table.name} on ({', '.join(names)})"
     unique = {tuple(index["column_names"]) for index in indexes if index["unique"]}
-    unique |= {tuple(one["column_names"]) for one in there.get_unique_constraints(table.name)}
+    unique |= {tuple(one["column_names"]) for one in there.get_unique_constraints(table.name, schema)}
     for constraint in table.constraints:
         if not isinstance(constraint, UniqueConstraint):
             continue

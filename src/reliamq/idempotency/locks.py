@@ -16,19 +16,20 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import now_seconds
-from reliamq.idempotency.tables import lock as table, next_token
+from reliamq.idempotency.tables import lock, next_token, placed
 from reliamq.idempotency.versions import retry_on_conflict
 from reliamq.parts.holding import held
+from reliamq.settings import DEFAULT_TABLES, TableSettings
 from reliamq.spi import FencingToken
 
 __all__ = ["SqlLock"]
 
 
 class SqlLock:
-    """Keeps distributed locks in a SQL database, whose clock says when they end."""
+    """Keeps distributed locks in a SQL database, whose clock says when they end.  tables: prefix and schema."""
 
-    def __init__(self, engine: AsyncEngine) -> None:
-        self._engine = engine
+    def __init__(self, engine: AsyncEngine, *, tables: TableSettings = DEFAULT_TABLES) -> None:
+        self._engine, self._table = engine, placed(lock, tables)
 
     def hold(self, name: str, *, lease: timedelta, wait: timedelta) -> AbstractAsyncContextManager[FencingToken]:
         """See :meth:`reliamq.spi.DistributedLock.hold`."""
@@ -39,7 +40,7 @@ class SqlLock:
         return await retry_on_conflict(lambda: self._take(name, lease))
 
     async def _take(self, name: str, lease: float) -> int | None:
-        values = {"owner": uuid.uuid4().hex, "until": now_seconds() + lease}
+        table, values = self._table, {"owner": uuid.uuid4().hex, "until": now_seconds() + lease}
         try:
             async with self._engine.begin() as connection:
                 query = select(table.c.token, (table.c.until - now_seconds()).label("left")).where(table.c.name == name)
@@ -65,6 +66,7 @@ class SqlLock:
         await self._change(token, owner=None, until=0.0)
 
     async def _change(self, token: FencingToken, **values: Any) -> bool:
+        table = self._table
         held_by_it = and_(table.c.name == token.name, table.c.token == token.value)
         async with self._engine.begin() as connection:
             return bool((await connection.execute(update(table).where(held_by_it).values(**values))).rowcount)

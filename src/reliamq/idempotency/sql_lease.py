@@ -15,8 +15,9 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import now_seconds
 from reliamq.idempotency.cleaning import Marks
-from reliamq.idempotency.tables import key_of, lease as table, next_token
+from reliamq.idempotency.tables import key_of, lease as leases, next_token, placed
 from reliamq.idempotency.versions import retry_on_conflict
+from reliamq.settings import DEFAULT_TABLES, TableSettings
 from reliamq.spi import LeaseGrant, LeaseState, ProcessedId
 
 __all__ = ["SqlLeaseStore"]
@@ -25,20 +26,23 @@ __all__ = ["SqlLeaseStore"]
 class SqlLeaseStore:
     """Keeps the leases of effects, and the marks that they are done, in a SQL database.
 
-    remember: how long the row of an unfinished effect is kept after its lease ends.
+    remember: how long the row of an unfinished effect is kept after its lease ends.  tables: prefix and schema.
     """
 
-    def __init__(self, engine: AsyncEngine, *, remember: timedelta = timedelta(days=14)) -> None:
+    def __init__(
+        self, engine: AsyncEngine, *, remember: timedelta = timedelta(days=14), tables: TableSettings = DEFAULT_TABLES
+    ) -> None:
         # At least ``worker.processed_window``: an effect's tokens must grow while its message can come again (I5)
         self._engine, self._remember = engine, remember.total_seconds()
-        self._marks = Marks(engine, table, keep=self._remember)
+        self._table = placed(leases, tables)
+        self._marks = Marks(engine, self._table, keep=self._remember)
 
     async def acquire(self, identity: ProcessedId, *, lease: timedelta) -> LeaseGrant | LeaseState:
         """See :meth:`reliamq.spi.IdempotencyStore.acquire`."""
         return await retry_on_conflict(lambda: self._acquire(identity, lease.total_seconds()))
 
     async def _acquire(self, identity: ProcessedId, seconds: float) -> LeaseGrant | LeaseState:
-        key, running = key_of(identity), self._running(seconds)
+        table, key, running = self._table, key_of(identity), self._running(seconds)
         query = select(table.c.token, table.c.done, table.c.result, (table.c.until - now_seconds()).label("left"))
         try:
             async with self._engine.begin() as connection:
@@ -63,7 +67,7 @@ class SqlLeaseStore:
 
     async def complete(self, grant: LeaseGrant, *, result: bytes | None, keep: timedelta) -> bool:
         """See :meth:`reliamq.spi.IdempotencyStore.complete`."""
-        expires_at = now_seconds() + keep.total_seconds()
+        table, expires_at = self._table, now_seconds() + keep.total_seconds()
         if await self._change(grant, done=True, result=result, expires_at=expires_at):
             return True
         # The answer to a first commit may have been lost, so a second call with the same grant returns True too
@@ -76,6 +80,7 @@ class SqlLeaseStore:
         await self._change(grant, until=0.0)
 
     async def _change(self, grant: LeaseGrant, **values: Any) -> bool:
+        table = self._table
         held = update(table).filter_by(**key_of(grant.identity), token=grant.token).where(table.c.done.is_(False))
 
         async def change() -> bool:

@@ -6,14 +6,17 @@ Times are seconds since 1970 by the database's clock.  Tables that grow have an 
 from __future__ import annotations
 
 import time
+from functools import cache
 
 from sqlalchemy import BigInteger, Boolean, Column, Connection, Double, Engine, Index, MetaData, String, Table
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.database import BY_BYTES, LARGE_BINARY, create_alone, create_missing_tables, lasting_faults
+from reliamq.database import BY_BYTES, LARGE_BINARY, create_alone, create_missing_tables, lasting_faults, renamed
+from reliamq.settings import DEFAULT_TABLES, TableSettings
 from reliamq.spi import ProcessedId
 
 __all__ = ["create_tables", "create_tables_async", "key_of", "lease", "lock", "metadata", "next_token", "processed"]
+__all__ += ["metadata_for", "placed"]
 
 metadata = MetaData()
 
@@ -63,6 +66,18 @@ lock = Table(
 """The distributed locks (I4).  A row stays when its lock is released, because its token has to grow."""
 
 
+@cache
+def metadata_for(tables: TableSettings) -> MetaData:
+    """Return the three tables with the prefix and in the schema that the settings name."""
+    return metadata if tables == DEFAULT_TABLES else renamed(metadata, tables.prefix, tables.schema)
+
+
+def placed(table: Table, tables: TableSettings) -> Table:
+    """Return ``processed``, ``lease`` or ``lock`` with the prefix and in the schema that the settings name."""
+    name = tables.prefix + table.name.removeprefix(DEFAULT_TABLES.prefix)
+    return next(one for one in metadata_for(tables).sorted_tables if one.name == name)
+
+
 def key_of(identity: ProcessedId) -> dict[str, str]:
     """Return the primary key of a message's row in ``processed`` or ``lease``, by the names of its columns."""
     return {
@@ -79,19 +94,19 @@ def next_token(last: int = 0) -> int:
     return max(last + 1, time.time_ns() // 1_000_000)
 
 
-def create_tables(engine: Engine) -> None:
-    """Create the missing tables for processed ids, leases and locks."""
+def create_tables(engine: Engine, *, tables: TableSettings = DEFAULT_TABLES) -> None:
+    """Create the missing tables for processed ids, leases and locks.  tables: their prefix and schema."""
     with lasting_faults(engine.url), engine.begin() as connection:
-        _create(connection)
+        _create(connection, tables)
 
 
-async def create_tables_async(engine: AsyncEngine) -> None:
+async def create_tables_async(engine: AsyncEngine, *, tables: TableSettings = DEFAULT_TABLES) -> None:
     """Create the missing tables for processed ids, leases and locks, with an async engine."""
     with lasting_faults(engine.url):
         async with engine.begin() as connection:
-            await connection.run_sync(_create)
+            await connection.run_sync(_create, tables)
 
 
-def _create(connection: Connection) -> None:
+def _create(connection: Connection, tables: TableSettings) -> None:
     create_alone(connection)
-    create_missing_tables(connection, metadata)
+    create_missing_tables(connection, metadata_for(tables))

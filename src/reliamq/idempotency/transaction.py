@@ -13,11 +13,26 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from datetime import timedelta
+from functools import cache
 from typing import Any, TypeAlias
 
 import anyio
 import anyio.to_thread
-from sqlalchemy import Connection, Double, Engine, Integer, String, bindparam, event, func, insert, select, text
+from sqlalchemy import (
+    Connection,
+    Double,
+    Engine,
+    Insert,
+    Integer,
+    String,
+    Table,
+    bindparam,
+    event,
+    func,
+    insert,
+    select,
+    text,
+)
 from sqlalchemy.exc import DBAPIError, IntegrityError, TimeoutError as PoolTimeout
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
@@ -25,19 +40,13 @@ from sqlalchemy.orm import Session
 from reliamq.database import MYSQL, is_about_values, now_seconds
 from reliamq.idempotency.cleaning import Marks
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE, LateThreads, run_noting_its_end
-from reliamq.idempotency.tables import key_of, processed
+from reliamq.idempotency.tables import key_of, placed, processed
 from reliamq.idempotency.versions import ATTEMPTS, is_conflict, pause_seconds, retry_on_conflict
+from reliamq.settings import DEFAULT_TABLES, TableSettings
 from reliamq.spi import ConfigurationError, EffectBusy, ProcessedId, TransactionRequired
 
 __all__ = ["TransactionGuard"]
 
-# It is made once, because making it for each message would cost more than the database's work
-MARK = insert(processed).values(expires_at=now_seconds() + bindparam("keep", type_=Double()))
-# On PostgreSQL it also ends the transaction of a machine that vanished, without a statement of its own
-_LIMIT = func.set_config("idle_in_transaction_session_timeout", bindparam("idle", type_=String()), True)
-MARK_AND_LIMIT = insert(processed).values(
-    expires_at=now_seconds() + bindparam("keep", type_=Double()) + 0 * func.length(_LIMIT, type_=Integer())
-)
 Mark: TypeAlias = dict[str, str | float]
 IN_TRANSACTION = 2  # libpq's PQTRANS_INTRANS; 0 is no transaction, 3 a failed one
 
@@ -50,6 +59,7 @@ class TransactionGuard:
     wait: how long an attempt waits, up to 60 s, if an earlier attempt at the same message still runs in a thread.
     idle: after this time without a statement PostgreSQL ends a handler's transaction, because its machine may be gone,
         and other workers wait for the message.  It must be longer than any handler may take.  None: it never does.
+    tables: the prefix and the schema of the table of processed ids.
     """
 
     def __init__(
@@ -61,10 +71,12 @@ class TransactionGuard:
         threads: int = 64,
         wait: timedelta = timedelta(seconds=60),
         idle: timedelta | None = None,
+        tables: TableSettings = DEFAULT_TABLES,
     ) -> None:
         self._engine, self._sync_engine = engine, sync_engine
         self._keep, self._idle = keep.total_seconds(), None if idle is None else f"{int(idle.total_seconds())}s"
-        self._marks = None if engine is None else Marks(engine, processed, keep=self._keep)
+        self._table = placed(processed, tables)
+        self._marks = None if engine is None else Marks(engine, self._table, keep=self._keep)
         self._threads, self._late = anyio.CapacityLimiter(threads), LateThreads(wait)
 
     async def apply(self, identity: ProcessedId, effect: Callable[[Any], Awaitable[None]]) -> bool:
@@ -140,9 +152,9 @@ class TransactionGuard:
         _connect(session)
         try:
             if self._idle is None or session.connection().dialect.name != "postgresql":
-                session.execute(MARK, self._mark(identity))
+                session.execute(_marking(self._table), self._mark(identity))
             else:
-                session.execute(MARK_AND_LIMIT, {**self._mark(identity), "idle": self._idle})
+                session.execute(_marking_and_limiting(self._table), {**self._mark(identity), "idle": self._idle})
         except IntegrityError:  # it comes from this one statement, and so from no constraint of the user's
             return None
         except DBAPIError as error:
@@ -150,7 +162,7 @@ class TransactionGuard:
                 raise
             said = str(error.orig).partition("\n")[0]
             raise EffectBusy(OUTAGE_PAUSE, f"the database takes no processed ids: {said}") from error
-        return _CommitFence(session, identity)
+        return _CommitFence(session, self._table, identity)
 
     def _mark(self, identity: ProcessedId) -> Mark:
         return {**key_of(identity), "keep": self._keep}
@@ -158,6 +170,21 @@ class TransactionGuard:
     async def clean(self, *, limit: int) -> int:
         """Remove up to ``limit`` expired processed ids, oldest first, and return how many (I5)."""
         return 0 if self._marks is None else await self._marks.clean(limit)
+
+
+@cache  # making the statement for each message would cost more than the database's work
+def _marking(table: Table) -> Insert:
+    """Return the statement that inserts a processed id."""
+    return insert(table).values(expires_at=now_seconds() + bindparam("keep", type_=Double()))
+
+
+@cache
+def _marking_and_limiting(table: Table) -> Insert:
+    """Return a statement for PostgreSQL that inserts a processed id, and limits the idle time of its transaction."""
+    # So the transaction of a machine that vanished ends, without a statement of its own
+    limit = func.set_config("idle_in_transaction_session_timeout", bindparam("idle", type_=String()), True)
+    nothing = 0 * func.length(limit, type_=Integer())
+    return insert(table).values(expires_at=now_seconds() + bindparam("keep", type_=Double()) + nothing)
 
 
 def _call_at_its_end(ended: Future[bool], function: Callable[[], None]) -> None:
@@ -199,8 +226,8 @@ COMMITS_ON_MYSQL = {"ALTER", "CREATE", "DROP", "GRANT", "LOCK", "RENAME", "REVOK
 class _CommitFence:
     """Keeps a handler from ending its transaction, which reliamq commits together with the processed id."""
 
-    def __init__(self, session: Session, identity: ProcessedId) -> None:
-        self._transaction, self._identity = session.get_transaction(), identity
+    def __init__(self, session: Session, table: Table, identity: ProcessedId) -> None:
+        self._transaction, self.table, self._identity = session.get_transaction(), table, identity
         self._lifted = False
         connection = session.connection()
         event.listen(session, "before_commit", self._check_session)
@@ -233,7 +260,8 @@ class _CommitFence:
     def lift(self, session: Session) -> None:
         """Allow the commit, after the handler has ended.  Raises TransactionRequired if its transaction is gone."""
         self._lifted = True
-        if session.get_transaction() is not self._transaction or not _is_open(session.connection(), self._identity):
+        is_same = session.get_transaction() is self._transaction
+        if not is_same or not _is_open(session.connection(), self.table, self._identity):
             raise TransactionRequired(
                 "the transaction is gone, and the processed id with it: the handler rolled it back, or caught an error "
                 "after which the database gave it up. Raise an exception to roll back; use session.begin_nested() "
@@ -255,17 +283,17 @@ def _commit(session: Session, fence: _CommitFence, mark: Mark) -> None:
         _connect(session)
         try:
             # This statement waits if the database is still busy with the commit, and is never committed itself
-            session.execute(MARK, mark)
+            session.execute(_marking(fence.table), mark)
         except IntegrityError:
             return
         raise error
 
 
-def _is_open(connection: Connection, identity: ProcessedId) -> bool:
+def _is_open(connection: Connection, table: Table, identity: ProcessedId) -> bool:
     """Return whether the connection is still in the transaction that inserted the message's processed id."""
     # After a deadlock MySQL ends it, and the next statement begins another, in which the processed id is missing
     if connection.dialect.name in MYSQL:
-        return connection.scalar(select(processed.c.message_id).filter_by(**key_of(identity))) is not None
+        return connection.scalar(select(table.c.message_id).filter_by(**key_of(identity))) is not None
     driver: Any = connection.connection.driver_connection
     if connection.dialect.name == "sqlite":  # it ends a transaction by itself after some errors
         return bool(driver.in_transaction)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterator, Mapping, Sequence
-from functools import cache
+from functools import cache, partial
 from typing import Any, TypeVar
 
 from pydantic import BaseModel
@@ -18,7 +18,8 @@ from sqlalchemy.sql.compiler import SQLCompiler
 
 from reliamq.outbox.connections import dialect_of, drivers_of, need_transaction
 from reliamq.outbox.key_locks import check_locked, key_locks, lock_number, locked_position
-from reliamq.outbox.table import OutboxMessage, columns_of
+from reliamq.outbox.table import columns_of
+from reliamq.outbox.target import Target, target_of
 from reliamq.outbox.waking import wake_relays
 from reliamq.spi import ConfigurationError, Message, TransactionRequired
 from reliamq.spi.messages import NO_HEADERS
@@ -59,16 +60,16 @@ def insert(
         )
     need_transaction(driver_connection)
     message = with_trace(topic.message(model, id=id, headers=headers), topic.max_message_bytes)
-    cursor = driver_connection.cursor()
+    target, cursor = target_of(topic), driver_connection.cursor()
     try:
-        for text, parameters, locks in _statements(message, dialect):
+        for text, parameters, locks in _statements(target, message, dialect):
             cursor.execute(text, parameters)
             if locks:
-                check_locked(len(cursor.fetchall()))
+                check_locked(target, len(cursor.fetchall()))
     finally:
         cursor.close()
     if driver_connection is not connection:
-        connection.on_commit(wake_relays)
+        connection.on_commit(partial(wake_relays, target.tables.settings))
     return message.id
 
 
@@ -91,7 +92,8 @@ async def insert_async(
         raise ConfigurationError("outbox.insert_async does not know aiosqlite; use outbox.add with an AsyncSession")
     need_transaction(connection)
     message = with_trace(topic.message(model, id=id, headers=headers), topic.max_message_bytes)
-    ((text, parameters, _),) = _statements(message, dialect)  # on PostgreSQL the INSERT itself locks the key
+    # On PostgreSQL the INSERT itself locks the key
+    ((text, parameters, _),) = _statements(target_of(topic), message, dialect)
     if "asyncpg" in drivers:
         await connection.fetch(text, *parameters)
     else:
@@ -110,25 +112,25 @@ def _of_django(connection: Any) -> Any:
     return connection.connection
 
 
-def _statements(message: Message, dialect: Dialect) -> Iterator[Statement]:
+def _statements(target: Target, message: Message, dialect: Dialect) -> Iterator[Statement]:
     values = {**columns_of(message), "attempts": 0, "available_at": 0.0}
     if message.key is not None:
         number = lock_number(message.topic, message.key)
         if dialect.name == "postgresql":
             values[KEY_LOCK] = number
         else:
-            for lock in key_locks([number], dialect):
+            for lock in key_locks(target, [number], dialect):
                 compiled = lock.compile(dialect=dialect)
                 yield str(compiled), _parameters(compiled), True
-    insertion = _insertion(dialect, tuple(values))
+    insertion = _insertion(target, dialect, tuple(values))
     yield insertion.string, _parameters(insertion, values), False
 
 
 @cache  # compiling costs more than the database's work
-def _insertion(dialect: Dialect, names: tuple[str, ...]) -> Compiled:
-    statement = insert_into(OutboxMessage)
+def _insertion(target: Target, dialect: Dialect, names: tuple[str, ...]) -> Compiled:
+    statement = insert_into(target.tables.message)
     if KEY_LOCK in names:
-        statement = statement.values(position=locked_position(bindparam(KEY_LOCK, type_=BigInteger)))
+        statement = statement.values(position=locked_position(target, bindparam(KEY_LOCK, type_=BigInteger)))
     return statement.compile(dialect=dialect, column_keys=[name for name in names if name != KEY_LOCK])
 
 

@@ -16,14 +16,27 @@ import zlib
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from sqlalchemy import BigInteger, BindParameter, Dialect, Integer, Select, func, select
+from sqlalchemy import (
+    BigInteger,
+    BindParameter,
+    ColumnElement,
+    Dialect,
+    Integer,
+    Select,
+    Table,
+    cast,
+    func,
+    literal_column,
+    select,
+)
 from sqlalchemy.dialects import postgresql
 from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.sql.functions import FunctionElement
 
-from reliamq.database import MYSQL
-from reliamq.outbox.table import KEY_LOCKS, OutboxKeyLock, OutboxMessage
+from reliamq.database import MYSQL, name_of
+from reliamq.outbox.table import KEY_LOCKS
+from reliamq.outbox.target import Target
 from reliamq.spi import ConfigurationError
 
 __all__ = ["check_locked", "key_locks", "lock_number", "locked_position"]
@@ -42,13 +55,13 @@ def lock_number(topic: str, key: bytes) -> int:
     return zlib.crc32(topic.encode() + b"\0" + key) - 2**31  # signed, with 32 bits; a few keys may share a number
 
 
-def key_locks(numbers: Iterable[int], dialect: Dialect) -> Sequence[Select[Any]]:
+def key_locks(target: Target, numbers: Iterable[int], dialect: Dialect) -> Sequence[Select[Any]]:
     """Return the statements that lock keys until the transaction ends.  numbers: :func:`lock_number` of each key."""
     chosen = set(numbers)
     if chosen and dialect.name == "postgresql":
-        return [_postgresql_locks(chosen)]
+        return [_postgresql_locks(target, chosen)]
     if dialect.name in MYSQL:
-        return _mysql_locks(chosen)
+        return _mysql_locks(target.tables.key_lock, chosen)
     return []
 
 
@@ -59,22 +72,32 @@ class locked_position(FunctionElement[int]):  # noqa: N801  # reads as an SQL fu
     inherit_cache = True
     type = BigInteger()
 
-    def __init__(self, number: BindParameter[int]) -> None:
-        super().__init__(number)
+    def __init__(self, target: Target, number: BindParameter[int]) -> None:
+        super().__init__(number, name_of(target.tables.message), _space(target, SLOT_SPACE), _space(target, KEY_SPACE))
 
 
 @compiles(locked_position, "postgresql")
 def _postgresql_locked_position(element: locked_position, compiler: SQLCompiler, **options: Any) -> str:
-    (number,) = element.clauses
-    key = f"CAST({compiler.process(number, **options)} AS integer)"
-    shared = f"pg_advisory_xact_lock_shared({SLOT_SPACE}, {key} & {SLOTS - 1})"
-    alone = f"pg_advisory_xact_lock({KEY_SPACE}, {key})"
-    drawn = f"nextval(pg_get_serial_sequence('{OutboxMessage.__tablename__}', '{OutboxMessage.position.key}'))"
+    number, table, slot_space, key_space = [compiler.process(one, **options) for one in element.clauses]
+    key = f"CAST({number} AS integer)"
+    shared = f"pg_advisory_xact_lock_shared({slot_space}, {key} & {SLOTS - 1})"
+    alone = f"pg_advisory_xact_lock({key_space}, {key})"
+    drawn = f"nextval(pg_get_serial_sequence({table}, 'position'))"
     # PostgreSQL evaluates nothing but CASE in a fixed order (manual, 4.2.14)
     return f"CASE WHEN {shared}::text IS NOT NULL THEN CASE WHEN {alone}::text IS NOT NULL THEN {drawn} END END"
 
 
-def _postgresql_locks(numbers: set[int]) -> Select[Any]:
+def _space(target: Target, space: int) -> ColumnElement[int]:
+    """Return SQL for the first of the two numbers of an advisory lock."""
+    fixed = literal_column(str(space), Integer)
+    if not target.has_own_locks:
+        return fixed
+    # The table's number is the same whether a session finds the table by its search_path or by its full name
+    return fixed.op("#")(cast(cast(name_of(target.tables.message), postgresql.REGCLASS), Integer))
+
+
+def _postgresql_locks(target: Target, numbers: set[int]) -> Select[Any]:
+    slots, keys = [_space(target, one) if target.has_own_locks else one for one in (SLOT_SPACE, KEY_SPACE)]
     many = len(numbers) > MANY
     wanted = {number % SLOTS for number in numbers} if many else numbers
     unsorted = select(func.unnest(postgresql.array(sorted(wanted), type_=Integer)).label("number")).subquery()
@@ -82,26 +105,26 @@ def _postgresql_locks(numbers: set[int]) -> Select[Any]:
     # Every transaction takes its locks by group, then by key: the subquery is sorted before the outer SELECT takes them
     rows = select(unsorted.c.number, slot.label("slot")).order_by(slot, unsorted.c.number).subquery()
     if many:
-        return select(func.pg_advisory_xact_lock(SLOT_SPACE, rows.c.slot))
+        return select(func.pg_advisory_xact_lock(slots, rows.c.slot))
     # A shared lock on the key's group keeps out transactions that lock the whole group
     return select(
-        func.pg_advisory_xact_lock_shared(SLOT_SPACE, rows.c.slot), func.pg_advisory_xact_lock(KEY_SPACE, rows.c.number)
+        func.pg_advisory_xact_lock_shared(slots, rows.c.slot), func.pg_advisory_xact_lock(keys, rows.c.number)
     )
 
 
-def _mysql_locks(numbers: set[int]) -> list[Select[Any]]:
-    """Return the statements that take the locks with these numbers, which are rows of ``reliamq_outbox_key_lock``."""
+def _mysql_locks(table: Table, numbers: set[int]) -> list[Select[Any]]:
+    """Return the statements that take the locks with these numbers, which are rows of ``table``."""
     # Rows, because MySQL's named locks do not end with a transaction
     slots = sorted({number % KEY_LOCKS for number in numbers})
     # One statement for all rows would lock them in the order of its plan, so that two transactions could wait for each
     # other
-    return [select(OutboxKeyLock.slot).where(OutboxKeyLock.slot == slot).with_for_update() for slot in slots]
+    return [select(table.c.slot).where(table.c.slot == slot).with_for_update() for slot in slots]
 
 
-def check_locked(rows: int) -> None:
+def check_locked(target: Target, rows: int) -> None:
     """Raise ConfigurationError if a statement that should lock a key has found no row.  rows: how many it found."""
     if not rows:
         raise ConfigurationError(
-            f"table {OutboxKeyLock.__tablename__} lacks rows, so nothing would keep the order of a key; let "
+            f"table {target.tables.key_lock.name} lacks rows, so nothing would keep the order of a key; let "
             "outbox.create_tables(engine) add them"
         )

@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Any
 
-from sqlalchemy import BigInteger, ColumnElement, Delete, Select, any_, bindparam, select
+from sqlalchemy import BigInteger, ColumnElement, Delete, Select, Table, any_, bindparam, select
 from sqlalchemy.dialects.postgresql import ARRAY
 from sqlalchemy.ext.asyncio import AsyncConnection
 from sqlalchemy.ext.compiler import compiles
 
 from reliamq.database import MYSQL
-from reliamq.outbox.table import OutboxMessage, SentMessage
 from reliamq.spi import OutboxRow
 
 __all__ = ["CHUNK", "Removal", "by_position", "still_there", "these"]
@@ -22,26 +21,24 @@ CHUNK = 400  # values in one IN list: below every database's limit
 BY_PRIMARY_KEY = "FORCE INDEX (PRIMARY)"
 
 
-def these(
-    connection: AsyncConnection, table: type[OutboxMessage | SentMessage], positions: Iterable[int]
-) -> Iterator[ColumnElement[bool]]:
+def these(connection: AsyncConnection, table: Table, positions: Iterable[int]) -> Iterator[ColumnElement[bool]]:
     """Yield SQL conditions that find the rows at these positions.  Use each condition in a statement of its own."""
     wanted = sorted(positions)
     if wanted and connection.dialect.name == "postgresql":  # one parameter: drivers are slow to parse hundreds
-        yield table.position == any_(bindparam("positions", wanted, ARRAY(BigInteger)))
+        yield table.c.position == any_(bindparam("positions", wanted, ARRAY(BigInteger)))
         return
     for start in range(0, len(wanted), CHUNK):
-        yield table.position.in_(wanted[start : start + CHUNK])
+        yield table.c.position.in_(wanted[start : start + CHUNK])
 
 
-def by_position(rows: Select[Any], table: type[OutboxMessage | SentMessage]) -> Select[Any]:
+def by_position(rows: Select[Any], table: Table) -> Select[Any]:
     """Return the query with a hint for MySQL and MariaDB to find its rows by the primary key."""
     for dialect in MYSQL:
         rows = rows.with_hint(table, BY_PRIMARY_KEY, dialect)
     return rows
 
 
-async def still_there(connection: AsyncConnection, claimed: Sequence[OutboxRow]) -> Sequence[OutboxRow]:
+async def still_there(connection: AsyncConnection, table: Table, claimed: Sequence[OutboxRow]) -> Sequence[OutboxRow]:
     """Return the claimed rows except those whose positions other messages have now.  Returned rows may be gone."""
     # A standby database that takes over without the newest commits gives the positions of the lost rows to other
     # messages, which a late confirmation must not remove
@@ -49,14 +46,13 @@ async def still_there(connection: AsyncConnection, claimed: Sequence[OutboxRow])
     # Positions only grow, so if the last row is unchanged, all are.  To read only that one saves half the time.  The
     # first is read too: a program that adds a lost message again, with its old id, may happen to get the old position
     ends = in_order[:1] + in_order[1:][-1:]
-    return claimed if await _same(connection, ends) == ends else await _same(connection, claimed)
+    return claimed if await _same(connection, table, ends) == ends else await _same(connection, table, claimed)
 
 
-async def _same(connection: AsyncConnection, claimed: Sequence[OutboxRow]) -> Sequence[OutboxRow]:
-    row, there = OutboxMessage, set[tuple[Any, ...]]()
-    columns: Sequence[Any] = row.position, row.message_id
-    for chosen in these(connection, row, [one.position for one in claimed]):
-        found = await connection.execute(by_position(select(*columns), row).where(chosen))
+async def _same(connection: AsyncConnection, table: Table, claimed: Sequence[OutboxRow]) -> Sequence[OutboxRow]:
+    there, rows = set[tuple[Any, ...]](), select(table.c.position, table.c.message_id)
+    for chosen in these(connection, table, [one.position for one in claimed]):
+        found = await connection.execute(by_position(rows, table).where(chosen))
         there |= {tuple(one) for one in found}
     return [one for one in claimed if (one.position, one.message.id) in there]
 
@@ -65,9 +61,6 @@ class Removal(Delete):
     """A DELETE statement that finds its rows by their positions."""
 
     inherit_cache = True
-
-    def __init__(self, table: type[OutboxMessage | SentMessage]) -> None:
-        super().__init__(table.__table__)  # type: ignore[arg-type]  # a FromClause, for mapped classes of any kind
 
 
 @compiles(Removal, "mysql")

@@ -24,6 +24,7 @@ from reliamq.outbox.resting import Resting
 from reliamq.outbox.waking import Bell, ringing
 from reliamq.parts.closing import end_tasks
 from reliamq.parts.pause import Pause
+from reliamq.settings import TableSettings
 from reliamq.spi import (
     CLAIM_BYTES,
     BrokerUnavailable,
@@ -65,6 +66,7 @@ class Relay:
     clean_every: how often the relay removes sent rows that were kept long enough (O7).
     name: must differ from the names of all other relays; None: a new name.
     pulse: is told whether the relay gets its work done, for the health of an application.
+    tables: only commits to the outbox with this prefix and schema wake the relay; None: those to any outbox do.
     Raises ConfigurationError that names the wrong argument.
     """
 
@@ -81,6 +83,7 @@ class Relay:
         clean_every: timedelta = timedelta(seconds=10),
         name: str | None = None,
         pulse: Pulse | None = None,
+        tables: TableSettings | None = None,
     ) -> None:
         for what, number in (("batch", batch), ("batch_bytes", batch_bytes)):
             check_whole_number(f"relay: {what}", number, least=1)
@@ -88,7 +91,7 @@ class Relay:
             check_time(f"relay: {what}", length)
         need(len(name or "") <= LONGEST_NAME, "relay: name", f"at most {LONGEST_NAME} characters", name)
         self._store, self._publisher, self._pulse = store, publisher, pulse or Pulse("the relay")
-        self._batch, self._batch_bytes = batch, batch_bytes
+        self._batch, self._batch_bytes, self._tables = batch, batch_bytes, tables
         self._poll, self._lease = poll.total_seconds(), lease
         # Half of the lease is left to store the answers while the rows still belong to this relay
         self._patience = min(deadline.total_seconds(), lease.total_seconds() / 2)
@@ -103,7 +106,7 @@ class Relay:
         Cancelled, or out of time: messages of the batch may be sent again, with the same ids.
         """
         tally.count(names.CLAIMS_LOST, number=0)
-        with ringing() as bell:
+        with ringing(self._tables) as bell:
             loops = [asyncio.ensure_future(one) for one in (self._lead(stop, bell), self._help(stop))]
             try:
                 await self._see_out(loops, stop)

@@ -10,14 +10,14 @@ from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
-from sqlalchemy import ColumnElement, Executable, Insert, Select, delete, exists, func, insert, select, update
+from sqlalchemy import ColumnElement, Executable, Insert, Select, Table, delete, exists, func, insert, select, update
 from sqlalchemy.dialects import postgresql, sqlite
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
-from reliamq.database import READING, now_seconds
+from reliamq.database import READING, full_name, now_seconds
 from reliamq.outbox.positions import Removal, by_position, these
 from reliamq.outbox.standstill import end_if_it_stands_still
-from reliamq.outbox.table import OutboxMessage, OutboxReplay, SentMessage, what_keeping_lacks
+from reliamq.outbox.table import OutboxTables, SentMessage, what_keeping_lacks
 from reliamq.spi import ConfigurationError, KeptTopic, KeptWindow, OutboxRow
 from reliamq.spi.arguments import check_time, need
 
@@ -26,15 +26,14 @@ __all__ = ["SentRows"]
 Moment = datetime | timedelta
 """A point in time, or how long ago it was."""
 
-row, sent, replays = OutboxMessage, SentMessage, OutboxReplay
-MESSAGE = [column.name for column in sent.__table__.columns if column.name != "sent_at"]
+MESSAGE = [column.name for column in SentMessage.__table__.columns if column.name != "sent_at"]
 
 
 class SentRows:
     """Keeps the sent rows of one outbox, sends them again when asked, and removes rows that are older than ``keep``."""
 
-    def __init__(self, engine: AsyncEngine, keep: timedelta) -> None:
-        self._engine, self._keep = engine, keep.total_seconds()
+    def __init__(self, engine: AsyncEngine, tables: OutboxTables, keep: timedelta) -> None:
+        self._engine, self._tables, self._keep = engine, tables, keep.total_seconds()
         self._reading = engine.execution_options(**{READING: True})
         self._checked = False
 
@@ -43,7 +42,7 @@ class SentRows:
         if self._checked:
             return
         async with self._reading.connect() as connection:
-            if missing := await connection.run_sync(what_keeping_lacks):
+            if missing := await connection.run_sync(what_keeping_lacks, self._tables):
                 raise ConfigurationError(
                     f"outbox.keep is set, but the database has no {' and no '.join(missing)}; start the application "
                     "once, which makes what is missing where it may, or let a migration make it from reliamq.metadata"
@@ -54,12 +53,12 @@ class SentRows:
 
     async def replays(self, connection: AsyncConnection) -> int:
         """Return how many replays there have been, in which kept rows were sent again."""
-        return int(await connection.scalar(select(replays.number)) or 0)
+        return int(await connection.scalar(select(self._tables.replay.c.number)) or 0)
 
     async def hold(self, connection: AsyncConnection) -> int:
         """Return how many replays there have been, and block further replays until the transaction ends."""
         # A replay before that end would miss the rows that the transaction is about to move to the sent rows
-        return await _locked_number(connection, alone=False)
+        return await _locked_number(connection, self._tables.replay, alone=False)
 
     async def take_over(self, connection: AsyncConnection, confirmed: Sequence[OutboxRow], number: int) -> None:
         """Move confirmed rows to the table of sent rows, except those that were claimed before the last replay.
@@ -68,8 +67,8 @@ class SentRows:
         """
         # A row that was claimed before the last replay stays and is sent again: the broker may have lost it since
         current = [one.position for one in confirmed if one.replays == number]
-        for chosen in these(connection, row, current):
-            for statement in _move(connection, chosen):
+        for chosen in these(connection, self._tables.message, current):
+            for statement in _move(connection, self._tables, chosen):
                 await connection.execute(statement)
 
     # --- replays ---------------------------------------------------------------------------------------------------
@@ -77,12 +76,15 @@ class SentRows:
     async def window(self, since: Moment, until: Moment | None, topic: str | None) -> KeptWindow:
         """See :meth:`reliamq.spi.OutboxStore.kept`."""
         await self.check()
+        sent = self._tables.sent
         async with self._reading.connect() as connection:
             begin, end = await _moments(connection, since, until)
-            oldest = await connection.scalar(select(func.min(sent.sent_at)))
+            oldest = await connection.scalar(select(func.min(sent.c.sent_at)))
             gone = await connection.scalar(select(now_seconds() - self._keep))
-            of_topic = (sent.topic, func.count(), func.min(sent.sent_at), func.max(sent.sent_at))
-            query = select(*of_topic).where(*_within(begin, end, topic)).group_by(sent.topic).order_by(sent.topic)
+            of_topic = (sent.c.topic, func.count(), func.min(sent.c.sent_at), func.max(sent.c.sent_at))
+            query = (
+                select(*of_topic).where(*_within(sent, begin, end, topic)).group_by(sent.c.topic).order_by(sent.c.topic)
+            )
             found = (await connection.execute(query)).all()
         topics = [KeptTopic(name, rows, _date(first), _date(last)) for name, rows, first, last in found]
         return KeptWindow(_date(begin), _date_or_none(end), _date(gone or 0.0), _date_or_none(oldest), topics)
@@ -90,16 +92,17 @@ class SentRows:
     async def replay(self, since: Moment, until: Moment | None, topic: str | None) -> int:
         """See :meth:`reliamq.spi.OutboxStore.replay`."""
         await self.check()
+        row, sent, replays = self._tables.message, self._tables.sent, self._tables.replay
         # One transaction, because a relay that saw only some rows of a key could send later ones first
         async with self._engine.begin() as connection:
-            await _locked_number(connection, alone=True)  # waits for relays that are settling rows
+            await _locked_number(connection, self._tables.replay, alone=True)  # waits for relays that are settling rows
             await end_if_it_stands_still(connection)
-            await connection.execute(update(replays).values(number=replays.number + 1))
-            window = _within(*await _moments(connection, since, until), topic)
-            again = select(*_of(sent)).where(*window).order_by(sent.position)
+            await connection.execute(update(replays).values(number=replays.c.number + 1))
+            window = _within(sent, *await _moments(connection, since, until), topic)
+            again = select(*_of(sent)).where(*window).order_by(sent.c.position)
             await connection.execute(_insert_new(connection, row, MESSAGE, again))
             # Another row may have the position, if the database began to count anew
-            moved = exists().where(row.position == sent.position, row.message_id == sent.message_id)
+            moved = exists().where(row.c.position == sent.c.position, row.c.message_id == sent.c.message_id)
             return int((await connection.execute(delete(sent).where(*window, moved))).rowcount)
 
     # --- looking after ---------------------------------------------------------------------------------------------
@@ -107,8 +110,9 @@ class SentRows:
     async def clean(self, limit: int) -> int:
         """See :meth:`reliamq.spi.OutboxClaims.clean`."""
         await self.check()
-        is_old = sent.sent_at <= now_seconds() - self._keep
-        over = select(sent.position).where(is_old).order_by(sent.sent_at)
+        sent = self._tables.sent
+        is_old = sent.c.sent_at <= now_seconds() - self._keep
+        over = select(sent.c.position).where(is_old).order_by(sent.c.sent_at)
         async with self._reading.connect() as connection:
             positions = (await connection.scalars(over.limit(limit))).all()
         if not positions:  # then there is no need for a write lock
@@ -122,31 +126,32 @@ class SentRows:
 
     async def count(self, connection: AsyncConnection) -> tuple[int, datetime | None]:
         """Return how many sent rows are kept, and when the oldest of them was sent."""
+        sent = self._tables.sent
         number, oldest = (
-            await connection.execute(select(func.count(), func.min(sent.sent_at)).select_from(sent))
+            await connection.execute(select(func.count(), func.min(sent.c.sent_at)).select_from(sent))
         ).one()
         return int(number), _date_or_none(oldest)
 
 
-async def _locked_number(connection: AsyncConnection, *, alone: bool) -> int:
+async def _locked_number(connection: AsyncConnection, replays: Table, *, alone: bool) -> int:
     """Return how many replays there have been, and block other replays until the transaction ends.
 
     Call this first in a transaction.  alone: True also blocks relays that move confirmed rows to the sent rows.
     """
-    number = select(replays.number)
+    number = select(replays.c.number)
     if connection.dialect.name == "postgresql":
         # Locks on a table are granted in the order of the requests, so that busy relays cannot keep a replay waiting.
         # And this one is taken before the transaction sees any data
         mode = "EXCLUSIVE" if alone else "ROW SHARE"
-        await connection.exec_driver_sql(f"LOCK TABLE {replays.__tablename__} IN {mode} MODE")
+        await connection.exec_driver_sql(f"LOCK TABLE {await connection.run_sync(full_name, replays)} IN {mode} MODE")
     else:
         number = number.with_for_update(read=not alone)
     return int(await connection.scalar(number) or 0)
 
 
-def _move(connection: AsyncConnection, chosen: ColumnElement[bool]) -> list[Executable]:
+def _move(connection: AsyncConnection, tables: OutboxTables, chosen: ColumnElement[bool]) -> list[Executable]:
     """Return the statements that move the chosen rows from the outbox to the table of sent rows."""
-    names = [*MESSAGE, "sent_at"]
+    row, sent, names = tables.message, tables.sent, [*MESSAGE, "sent_at"]
     if connection.dialect.name == "postgresql":  # there one statement costs half of what two do
         gone = delete(row).where(chosen).returning(*_of(row)).cte("gone")
         return [_insert_new(connection, sent, names, select(*gone.c, now_seconds()))]
@@ -155,16 +160,16 @@ def _move(connection: AsyncConnection, chosen: ColumnElement[bool]) -> list[Exec
     return [_insert_new(connection, sent, names, there), Removal(row).where(chosen)]
 
 
-def _of(table: type[OutboxMessage | SentMessage]) -> list[Any]:
-    return [getattr(table, name) for name in MESSAGE]
+def _of(table: Table) -> list[Any]:
+    return [table.c[name] for name in MESSAGE]
 
 
-def _within(begin: float, end: float | None, topic: str | None) -> list[Any]:
-    conditions: list[Any] = [sent.sent_at >= begin]
+def _within(sent: Table, begin: float, end: float | None, topic: str | None) -> list[Any]:
+    conditions: list[Any] = [sent.c.sent_at >= begin]
     if end is not None:
-        conditions.append(sent.sent_at < end)
+        conditions.append(sent.c.sent_at < end)
     if topic is not None:
-        conditions.append(sent.topic == topic)
+        conditions.append(sent.c.topic == topic)
     return conditions
 
 
@@ -190,9 +195,7 @@ def _date_or_none(seconds: float | None) -> datetime | None:
     return None if seconds is None else _date(seconds)
 
 
-def _insert_new(
-    connection: AsyncConnection, into: type[OutboxMessage | SentMessage], names: list[str], rows: Select[Any]
-) -> Insert:
+def _insert_new(connection: AsyncConnection, into: Table, names: list[str], rows: Select[Any]) -> Insert:
     """Return a statement that copies ``rows`` into a table, except those that break one of its unique constraints."""
     # A program may have added an id again, and a standby database that lost commits may have given out a position
     # again.  One such row must not keep the other rows from being copied

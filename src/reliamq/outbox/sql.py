@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Sequence
 from datetime import UTC, datetime, timedelta
+from functools import cache
 from typing import Any
 
 from sqlalchemy import Delete, Update, bindparam, case, delete, false, func, select, update
@@ -17,11 +18,12 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import READING, REPEATED, lasting_faults, now_seconds
 from reliamq.outbox.claims import claims_on
-from reliamq.outbox.claims.rows import ROW_COLUMNS, outbox_row, waiting
+from reliamq.outbox.claims.rows import outbox_row, rows_of
 from reliamq.outbox.positions import CHUNK, Removal, still_there, these
 from reliamq.outbox.sent import SentRows
 from reliamq.outbox.standstill import end_if_it_stands_still
-from reliamq.outbox.table import BUCKETS, OutboxLease, OutboxMessage, add_missing_leases
+from reliamq.outbox.table import BUCKETS, OutboxTables, add_missing_leases, outbox_tables
+from reliamq.settings import DEFAULT_TABLES, TableSettings
 from reliamq.spi import CLAIM_BYTES, ConfigurationError, KeptWindow, OutboxRow, OutboxStatus, ParkedRow, Rejection
 
 __all__ = ["SqlOutboxStore"]
@@ -30,29 +32,33 @@ logger = logging.getLogger("reliamq.outbox")
 LONGEST_RETRY_SECONDS = 300.0
 MAX_ERROR_CHARACTERS = 2_000
 
-row, lease_of = OutboxMessage, OutboxLease
-
-
-_NO_CHANGE = (delete(row), update(row).values(attempts=row.attempts), update(lease_of).values(owner=lease_of.owner))
-_GIVE_BACK = update(lease_of).where(lease_of.owner == bindparam("relay")).values(owner=None, until=now_seconds())
-
 
 class SqlOutboxStore:
     """Reads and changes the outbox table of a SQL database, for relays and for the command line.
 
     max_attempts: a row is parked, and not sent any more, after the broker has rejected it so many times (O5).
     keep: how long sent rows are kept so that they can be sent again (O7); 0: they are deleted at once.
+    tables: the prefix and the schema of the outbox.
     """
 
-    def __init__(self, engine: AsyncEngine, *, max_attempts: int = 10, keep: timedelta = timedelta(0)) -> None:
+    def __init__(
+        self,
+        engine: AsyncEngine,
+        *,
+        max_attempts: int = 10,
+        keep: timedelta = timedelta(0),
+        tables: TableSettings = DEFAULT_TABLES,
+    ) -> None:
         if engine.dialect.name != "sqlite":
             # At a stricter level, which is MySQL's default, the claim of one relay would make others fail or wait
             engine = engine.execution_options(isolation_level="READ COMMITTED")
         self._engine, self._max_attempts = engine, max_attempts
         self._reading = engine.execution_options(**{READING: True})
         self._relaying = engine.execution_options(**{REPEATED: True})  # an undone claim or settlement sends again (O4)
-        self._sent = SentRows(engine, keep) if keep else None
-        self._claims, self._idle, self._replays = claims_on(engine), True, 0
+        self._tables = outbox_tables(tables)
+        self._rows, self._row = rows_of(self._tables), self._tables.message.c
+        self._sent = SentRows(engine, self._tables, keep) if keep else None
+        self._claims, self._idle, self._replays = claims_on(engine, self._rows), True, 0
         self._checked = False
 
     # --- sending ---------------------------------------------------------------------------------------------------
@@ -78,7 +84,7 @@ class SqlOutboxStore:
         # Without these rights, the same rows would be sent for ever
         with lasting_faults(self._engine.url):
             async with self._engine.begin() as connection:
-                for change in _NO_CHANGE:
+                for change in _every_kind_of_change(self._tables):
                     await connection.execute(change.where(false()))
         self._checked = True
 
@@ -103,9 +109,9 @@ class SqlOutboxStore:
         """Add the rows that are missing in the table of leases, which needs one for each bucket."""
         # Without them nothing is sent, for example after a test has emptied all tables
         async with connection.begin():
-            if (await connection.scalar(select(func.count()).select_from(lease_of)) or 0) < BUCKETS:
-                logger.warning("the rows of %s are gone; they are made again", lease_of.__tablename__)
-                await connection.run_sync(add_missing_leases)
+            if (await connection.scalar(select(func.count()).select_from(self._tables.lease)) or 0) < BUCKETS:
+                logger.warning("the rows of %s are gone; they are made again", self._tables.lease.name)
+                await connection.run_sync(add_missing_leases, self._tables)
 
     async def _first_rows(
         self, connection: AsyncConnection, buckets: Sequence[int], limit: int, max_bytes: int, resting: Sequence[str]
@@ -125,22 +131,24 @@ class SqlOutboxStore:
         self, relay: str, *, confirmed: Sequence[OutboxRow], rejected: Sequence[tuple[OutboxRow, Rejection]]
     ) -> None:
         """See :meth:`reliamq.spi.OutboxClaims.settle`."""
+        table = self._tables.message
         async with self._relaying.begin() as connection:
             replays = 0 if self._sent is None else await self._sent.hold(connection)
             await self._claims.plan_settlement(connection)
-            confirmed = await still_there(connection, confirmed)
+            confirmed = await still_there(connection, table, confirmed)
             if self._sent is None:
-                for chosen in these(connection, row, [one.position for one in confirmed]):
-                    await connection.execute(Removal(row).where(chosen))
+                for chosen in these(connection, table, [one.position for one in confirmed]):
+                    await connection.execute(Removal(table).where(chosen))
             else:
                 await self._sent.take_over(connection, confirmed, replays)
             for one, rejection in rejected:
                 if rejection.reason.judges_message:
                     await connection.execute(self._after_rejection(one, rejection))
-            await connection.execute(_GIVE_BACK, {"relay": relay})
+            await connection.execute(_giving_back(self._tables), {"relay": relay})
 
     def _after_rejection(self, one: OutboxRow, rejection: Rejection) -> Any:
-        change = update(row).where(row.position == one.position, row.message_id == one.message.id)
+        row = self._row
+        change = update(self._tables.message).where(row.position == one.position, row.message_id == one.message.id)
         error = f"{rejection.reason}: {rejection.detail}"[:MAX_ERROR_CHARACTERS]
         attempts = one.attempts + 1
         if attempts >= self._max_attempts:
@@ -154,13 +162,14 @@ class SqlOutboxStore:
         """See :meth:`reliamq.spi.OutboxStore.status`."""
         if self._sent is not None:
             await self._sent.check()
+        row, waiting = self._row, self._rows.waiting
         query = select(
             func.count(),
             func.count(row.parked_at),
             now_seconds() - func.min(case((waiting, row.created_at))),
             func.count(case((waiting & (row.attempts > 0), 1))),
             func.max(case((waiting, row.attempts))),
-        ).select_from(row)
+        ).select_from(self._tables.message)
         async with self._reading.connect() as connection:
             every, parked, oldest, retrying, attempts = (await connection.execute(query)).one()
             kept, since = (0, None) if self._sent is None else await self._sent.count(connection)
@@ -169,8 +178,9 @@ class SqlOutboxStore:
 
     async def parked(self, *, limit: int) -> Sequence[ParkedRow]:
         """See :meth:`reliamq.spi.OutboxStore.parked`."""
+        row = self._row
         query = (
-            select(row.error, row.parked_at, *ROW_COLUMNS)
+            select(row.error, row.parked_at, *self._rows.columns)
             .where(row.parked_at.is_not(None))
             .order_by(row.position)
             .limit(limit)
@@ -181,19 +191,20 @@ class SqlOutboxStore:
 
     async def requeue(self, message_ids: Sequence[str] | None, *, topics: Collection[str] | None = None) -> int:
         """See :meth:`reliamq.spi.OutboxStore.requeue`."""
-        back = update(row).values(parked_at=None, attempts=0, available_at=0.0)
+        back = update(self._tables.message).values(parked_at=None, attempts=0, available_at=0.0)
         requeued = await self._change_parked(back, message_ids, topics)
         self._claims.forget()
         return requeued
 
     async def purge(self, message_ids: Sequence[str] | None, *, topics: Collection[str] | None = None) -> int:
         """See :meth:`reliamq.spi.OutboxStore.purge`."""
-        return await self._change_parked(delete(row), message_ids, topics)
+        return await self._change_parked(delete(self._tables.message), message_ids, topics)
 
     async def _change_parked(
         self, change: Update | Delete, message_ids: Sequence[str] | None, topics: Collection[str] | None
     ) -> int:
         """Run ``change`` on the parked rows with these ids and topics, and return how many there were.  None: all."""
+        row = self._row
         change = change.where(row.parked_at.is_not(None))
         if topics is not None:
             change = change.where(row.topic.in_(topics))
@@ -232,3 +243,16 @@ class SqlOutboxStore:
                 "sent from then on can be"
             )
         return self._sent
+
+
+def _every_kind_of_change(tables: OutboxTables) -> Sequence[Update | Delete]:
+    """Return a statement for each right that a relay needs."""
+    row, lease = tables.message, tables.lease
+    return delete(row), update(row).values(attempts=row.c.attempts), update(lease).values(owner=lease.c.owner)
+
+
+@cache
+def _giving_back(tables: OutboxTables) -> Update:
+    """Return the statement that ends all leases of the relay whose name is the parameter ``relay``."""
+    lease = tables.lease
+    return update(lease).where(lease.c.owner == bindparam("relay")).values(owner=None, until=now_seconds())

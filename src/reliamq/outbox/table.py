@@ -4,6 +4,9 @@
 which bucket, a part of the keys.  If sent rows are kept (O7), there are ``reliamq_outbox_sent`` and
 ``reliamq_outbox_replay`` too.  Times are seconds since 1970 by the database's clock, except in the column ``time``: it
 has the message's own time as text.
+
+The classes define the tables with their default names.  Statements use :class:`OutboxTables`, which has the names that
+the settings give.
 """
 
 from __future__ import annotations
@@ -11,10 +14,12 @@ from __future__ import annotations
 import json
 import zlib
 from collections.abc import Sequence
+from functools import cache
 from typing import Any
 
 from sqlalchemy import (
     BigInteger,
+    Column,
     Connection,
     Double,
     Engine,
@@ -23,17 +28,17 @@ from sqlalchemy import (
     LargeBinary,
     MetaData,
     String,
+    Table,
     Text,
     UniqueConstraint,
     insert,
-    inspect,
     select,
     text,
 )
 from sqlalchemy.dialects.mysql import MEDIUMTEXT
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine
-from sqlalchemy.orm import DeclarativeBase, InstrumentedAttribute, Mapped, mapped_column
+from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from reliamq.database import (
     BY_BYTES,
@@ -41,9 +46,12 @@ from reliamq.database import (
     MYSQL,
     create_alone,
     create_missing_tables,
+    has_table,
     lasting_faults,
     now_seconds,
+    renamed,
 )
+from reliamq.settings import DEFAULT_TABLES, TableSettings
 from reliamq.spi import ConfigurationError, Message, rfc3339
 
 __all__ = [
@@ -54,6 +62,7 @@ __all__ = [
     "OutboxLease",
     "OutboxMessage",
     "OutboxReplay",
+    "OutboxTables",
     "SentMessage",
     "add_missing_leases",
     "bucket_of",
@@ -61,6 +70,7 @@ __all__ = [
     "create_tables",
     "create_tables_async",
     "metadata",
+    "outbox_tables",
     "what_keeping_lacks",
 ]
 
@@ -182,11 +192,29 @@ class OutboxKeyLock(_Tables):
     slot: Mapped[int] = mapped_column(Integer, primary_key=True, autoincrement=False)
 
 
-KEPT_TABLES = (metadata.tables[SentMessage.__tablename__], metadata.tables[OutboxReplay.__tablename__])
-"""The tables that are needed only where sent rows are kept."""
+class OutboxTables:
+    """The tables of one outbox, with the prefix and in the schema that ``settings`` name."""
 
-KEY_LOCK_TABLE = metadata.tables[OutboxKeyLock.__tablename__]
-_ALWAYS = [table for table in metadata.sorted_tables if table not in (*KEPT_TABLES, KEY_LOCK_TABLE)]
+    def __init__(self, settings: TableSettings) -> None:
+        self.settings, is_default = settings, settings == DEFAULT_TABLES
+        self.metadata = metadata if is_default else renamed(metadata, settings.prefix, settings.schema)
+        named = {table.name.removeprefix(settings.prefix): table for table in self.metadata.sorted_tables}
+        self.message, self.lease, self.key_lock = named["outbox"], named["outbox_lease"], named["outbox_key_lock"]
+        self.sent, self.replay = named["outbox_sent"], named["outbox_replay"]
+
+    @property
+    def kept(self) -> Sequence[Table]:
+        """The tables that are needed only where sent rows are kept."""
+        return self.sent, self.replay
+
+
+@cache  # statements are cached for each of these objects
+def outbox_tables(settings: TableSettings) -> OutboxTables:
+    """Return the tables of the outbox that these settings name."""
+    return OutboxTables(settings)
+
+
+KEPT_TABLES = outbox_tables(DEFAULT_TABLES).kept
 
 
 def columns_of(message: Message) -> dict[str, Any]:
@@ -213,65 +241,67 @@ def bucket_of(message: Message) -> int:
     return zlib.crc32(what) % BUCKETS
 
 
-def what_keeping_lacks(connection: Connection) -> list[str]:
+def what_keeping_lacks(connection: Connection, tables: OutboxTables) -> list[str]:
     """Return, in words, which tables or rows the database lacks to keep sent messages."""
-    there = inspect(connection)
-    tables = [f"table {table.name}" for table in KEPT_TABLES if not there.has_table(table.name)]
-    if not tables and connection.scalar(select(OutboxReplay.only)) is None:
-        return [f"row in table {OutboxReplay.__tablename__}"]
-    return tables
+    missing = [f"table {table.name}" for table in tables.kept if not has_table(connection, table)]
+    if not missing and connection.scalar(select(tables.replay.c.only)) is None:
+        return [f"row in table {tables.replay.name}"]
+    return missing
 
 
-def create_tables(engine: Engine, *, keep: bool = False) -> None:
+def create_tables(engine: Engine, *, keep: bool = False, tables: TableSettings = DEFAULT_TABLES) -> None:
     """Create the tables of the outbox that are missing, and the rows that must be in some of them.
 
     keep: also create the tables for sent rows, which the setting ``outbox.keep`` needs (O7).
+    tables: their prefix and their schema, such as ``app.settings.tables``.  A missing schema is created too.
     Raises ConfigurationError if the user may not create a table, or if an existing table lacks a column or an index.
     """
     with lasting_faults(engine.url), engine.begin() as connection:
-        _create(connection, keep)
+        _create(connection, outbox_tables(tables), keep)
 
 
-async def create_tables_async(engine: AsyncEngine, *, keep: bool = False) -> None:
+async def create_tables_async(
+    engine: AsyncEngine, *, keep: bool = False, tables: TableSettings = DEFAULT_TABLES
+) -> None:
     """Create the missing tables of the outbox with an async engine; see :func:`create_tables`."""
     with lasting_faults(engine.url):
         async with engine.begin() as connection:
-            await connection.run_sync(_create, keep)
+            await connection.run_sync(_create, outbox_tables(tables), keep)
 
 
-def add_missing_leases(connection: Connection) -> None:
+def add_missing_leases(connection: Connection, tables: OutboxTables) -> None:
     """Make sure that the table of leases has a row for each bucket."""
-    _add_missing(connection, OutboxLease.bucket, BUCKETS)
+    _add_missing(connection, tables.lease.c.bucket, BUCKETS)
 
 
-def _create(connection: Connection, keep: bool) -> None:
+def _create(connection: Connection, tables: OutboxTables, keep: bool) -> None:
     create_alone(connection)
     locks_keys = connection.dialect.name in MYSQL
     # A new database gets the table of key locks in any case, so that Alembic finds nothing to add
-    is_new = not inspect(connection).has_table(OutboxMessage.__tablename__)
-    create_missing_tables(connection, metadata, [*_ALWAYS, KEY_LOCK_TABLE] if locks_keys or is_new else _ALWAYS)
+    key_lock = [tables.key_lock] if not has_table(connection, tables.message) or locks_keys else []
+    create_missing_tables(connection, tables.metadata, [tables.message, tables.lease, *key_lock])
     if locks_keys:
-        _add_missing(connection, OutboxKeyLock.slot, KEY_LOCKS)
-    add_missing_leases(connection)
+        _add_missing(connection, tables.key_lock.c.slot, KEY_LOCKS)
+    add_missing_leases(connection, tables)
     if keep:
-        _create_for_keeping(connection, what_keeping_lacks(connection))
+        _create_for_keeping(connection, tables, what_keeping_lacks(connection, tables))
 
 
-def _add_missing(connection: Connection, column: InstrumentedAttribute[int], count: int) -> None:
+def _add_missing(connection: Connection, column: Column[int], count: int) -> None:
     """Insert a row for each number below ``count`` that ``column`` lacks."""
     there = set(connection.scalars(select(column)))
     if missing := [{column.key: number} for number in range(count) if number not in there]:
-        connection.execute(insert(column.class_), missing)
+        connection.execute(insert(column.table), missing)
 
 
-def _create_for_keeping(connection: Connection, lacking: Sequence[str]) -> None:
+def _create_for_keeping(connection: Connection, tables: OutboxTables, lacking: Sequence[str]) -> None:
     try:
-        create_missing_tables(connection, metadata, KEPT_TABLES)
+        create_missing_tables(connection, tables.metadata, tables.kept)
     except DBAPIError as error:
         said = str(error.orig).splitlines()[0]
         raise ConfigurationError(
             f"outbox.keep is set, but the database has no {' and no '.join(lacking)}, and it cannot be made: {said}; "
             "let a migration make it from reliamq.metadata"
         ) from error
-    if connection.scalar(select(OutboxReplay.only)) is None:
-        connection.execute(insert(OutboxReplay).values(only=1))
+    if connection.scalar(select(tables.replay.c.only)) is None:
+        connection.execute(insert(tables.replay).values(only=1))

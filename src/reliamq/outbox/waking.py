@@ -11,13 +11,16 @@ import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from reliamq.settings import TableSettings
+
 __all__ = ["Bell", "ringing", "wake_relays"]
 
 
 class Bell:
-    """An event by which any thread can wake one relay of this process."""
+    """An event by which any thread can wake one relay of this process.  tables: its outbox; None: any outbox."""
 
-    def __init__(self) -> None:
+    def __init__(self, tables: TableSettings | None = None) -> None:
+        self.tables = tables
         self._loop = asyncio.get_running_loop()
         self._rung = asyncio.Event()
 
@@ -38,9 +41,9 @@ if hasattr(os, "register_at_fork"):  # a forked child has none of its parent's r
 
 
 @contextmanager
-def ringing() -> Iterator[Bell]:
-    """Give the ``with`` block a bell.  Until the block ends, each call of :func:`wake_relays` rings it."""
-    bell = Bell()
+def ringing(tables: TableSettings | None = None) -> Iterator[Bell]:
+    """Give the ``with`` block a bell, which :func:`wake_relays` rings.  tables: only for this outbox; None: for all."""
+    bell = Bell(tables)
     _bells.add(bell)
     try:
         yield bell
@@ -48,12 +51,14 @@ def ringing() -> Iterator[Bell]:
         _bells.discard(bell)
 
 
-def wake_relays() -> None:
+def wake_relays(tables: TableSettings | None = None) -> None:
     """Make the relays of this process look for new messages at once.  Any thread may call this.
 
     Commits of SQLAlchemy sessions and of Django call it by themselves.  After a commit on a plain connection, call it
     yourself; otherwise a relay finds the messages when it next looks.  A relay that pauses because the broker or the
     database failed looks only after its pause.
+    tables: wake only the relays of the outbox with this prefix and schema; None: wake all.
     """
     for bell in _bells.copy():
-        bell.ring()
+        if tables is None or bell.tables in (None, tables):
+            bell.ring()

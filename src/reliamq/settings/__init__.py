@@ -7,10 +7,12 @@ An error names the setting and its source.  An unknown name is refused.  Secrets
 
 from reliamq.settings.masking import masked as masked
 from reliamq.settings.model import (
+    DEFAULT_TABLES as DEFAULT_TABLES,
     OutboxSettings as OutboxSettings,
     PublisherSettings as PublisherSettings,
     RelaySettings as RelaySettings,
     Settings as Settings,
+    TableSettings as TableSettings,
     WorkerSettings as WorkerSettings,
     load_settings as load_settings,
 )

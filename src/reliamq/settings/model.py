@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import warnings
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Literal, cast
@@ -22,9 +23,11 @@ from reliamq.settings.durations import Duration
 from reliamq.settings.faults import ENV_FILE, ENVIRONMENT, PYPROJECT, SETTINGS_FILE, clear_faults
 from reliamq.settings.masking import masked
 from reliamq.settings.sources import DELIMITER, PREFIX, OurVariables, PyprojectFile, SettingsFile
+from reliamq.settings.tables import DEFAULT_PREFIX, PREFIX_FORM, SCHEMA_FORM, is_prefix, is_schema
 from reliamq.spi import CLAIM_BYTES, ConfigurationError, Durability
 
-__all__ = ["OutboxSettings", "PublisherSettings", "RelaySettings", "Settings", "WorkerSettings", "load_settings"]
+__all__ = ["DEFAULT_TABLES", "OutboxSettings", "PublisherSettings", "RelaySettings", "Settings", "TableSettings"]
+__all__ += ["WorkerSettings", "load_settings"]
 
 # A longer time is a mistake, such as a number of milliseconds
 DAY, YEARS = timedelta(days=1), timedelta(days=3650)
@@ -107,6 +110,38 @@ class OutboxSettings(_Section):
     keep: Duration = Field(default=timedelta(0), ge=timedelta(0), le=YEARS)
 
 
+with warnings.catch_warnings():
+    warnings.filterwarnings("ignore", 'Field name "schema"')  # it hides a deprecated method of pydantic
+
+    class TableSettings(_Section):
+        """Says where the tables of reliamq are in the database.
+
+        prefix: begins the name of each table and index.  Services that share a schema need a prefix each.
+        schema: a schema of PostgreSQL, or a database of MySQL; None or empty: the one that the connection uses.
+        """
+
+        prefix: str = DEFAULT_PREFIX
+        schema: str | None = None  # type: ignore[assignment]  # as above
+
+        @field_validator("prefix")
+        @classmethod
+        def _is_a_prefix(cls, value: str) -> str:
+            if not is_prefix(value):
+                raise ValueError(f"must be {PREFIX_FORM}")
+            return value
+
+        @field_validator("schema")
+        @classmethod
+        def _is_a_schema(cls, value: str | None) -> str | None:
+            if value and not is_schema(value):
+                raise ValueError(f"must be {SCHEMA_FORM}")
+            return value or None  # TOML has no None
+
+
+DEFAULT_TABLES = TableSettings()
+"""The tables ``reliamq_…`` in the schema that the connection uses."""
+
+
 class Settings(BaseSettings):
     """All settings of an application.  Arguments win over the environment, and the environment wins over files.
 
@@ -147,6 +182,7 @@ class Settings(BaseSettings):
     publisher: PublisherSettings = PublisherSettings()
     outbox: OutboxSettings = OutboxSettings()
     relay: RelaySettings = RelaySettings()
+    tables: TableSettings = DEFAULT_TABLES
     backends: dict[str, dict[str, Any]] = Field(default_factory=dict, repr=False)
 
     if not TYPE_CHECKING:  # as above
@@ -189,6 +225,12 @@ class Settings(BaseSettings):
         file = _file_of(self.database) if (self.database or "").startswith("sqlite") else None
         if file is not None and file == _file_of(self.broker):
             raise ValueError(f"broker and database are the same file {file}; each needs one of its own")
+        return self
+
+    @model_validator(mode="after")
+    def _no_schema_in_a_file(self) -> Settings:
+        if self.tables.schema is not None and (self.database or "").startswith("sqlite"):
+            raise ValueError("tables.schema is set, but SQLite has no schemas; set tables.prefix instead")
         return self
 
     def __repr_args__(self) -> Any:

@@ -6,7 +6,7 @@ import builtins
 import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
-from typing import Any, Generic, Literal, Protocol, TypeVar, get_args
+from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypeVar, get_args
 
 import uuid_utils
 from pydantic import BaseModel
@@ -27,6 +27,9 @@ from reliamq.topics.foreign import CloudEvents, Plain
 from reliamq.topics.kinds import check_type, type_name
 from reliamq.topics.reading import Reader
 from reliamq.topics.versions import Upcast
+
+if TYPE_CHECKING:
+    from reliamq.settings import TableSettings
 
 __all__ = ["DEFAULT_DEADLINE", "DEFAULT_MAX_MESSAGE_BYTES", "DEFAULT_RETENTION", "Topic", "new_message_id"]
 
@@ -89,10 +92,12 @@ class Topic(Generic[M]):
         self._check_limits()
         need(unknown in get_args(Unknown), f"topic '{name}': unknown", f"one of {get_args(Unknown)}", unknown)
         self.foreign, self.unknown = foreign, unknown
-        self.reader = Reader(name, models, foreign, None if key is None else self._key_of)
+        self.reader = Reader(name, models, foreign, key)
         self._by_model, self._by_name = self.reader.by_model, self.reader.by_type
         self._plain = foreign if isinstance(foreign, Plain) else None
         self._publish: PublishCall | None = None
+        self.tables: TableSettings | None = None
+        self.has_tenants = False
 
     def __repr__(self) -> str:
         return f"<Topic '{self.name}' of {', '.join(self._by_name)}>"
@@ -257,11 +262,14 @@ class Topic(Generic[M]):
             keyed=self.key is not None,
         )
 
-    def bind(self, publish: PublishCall) -> None:
-        """Set the function that publishes for the topic.  Raises ConfigurationError if another application did so."""
+    def bind(self, publish: PublishCall, tables: TableSettings | None = None, *, has_tenants: bool = False) -> None:
+        """Set the function that publishes for the topic.  Raises ConfigurationError if another application did so.
+
+        tables: where the application has its outbox.  has_tenants: whether it has one for each tenant.
+        """
         if self._publish is not None and self._publish != publish:
             raise ConfigurationError(f"topic '{self.name}' belongs to another application already")
-        self._publish = publish
+        self._publish, self.tables, self.has_tenants = publish, tables, has_tenants
 
     async def publish(
         self,

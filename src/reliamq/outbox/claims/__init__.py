@@ -14,6 +14,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from reliamq.database import MYSQL
 from reliamq.outbox.claims.mysql import MysqlClaims
 from reliamq.outbox.claims.postgresql import PostgresqlClaims
+from reliamq.outbox.claims.rows import Rows
 from reliamq.outbox.claims.sqlite import SqliteClaims
 
 __all__ = ["Claims", "claims_on"]
@@ -50,7 +51,7 @@ class Claims(Protocol):
     async def first_rows(
         self, connection: AsyncConnection, buckets: Sequence[int], limit: int, max_bytes: int, resting: Sequence[str]
     ) -> Sequence[Sequence[Any]]:
-        """Return the first rows to send in these buckets, ordered by position, as values of ``ROW_COLUMNS``.
+        """Return the first rows to send in these buckets, ordered by position, as values of ``Rows.columns``.
 
         limit: the most rows of all buckets together.  resting: topics whose rows are left out.
         max_bytes: when the bodies together have this size, no more rows are taken.
@@ -58,8 +59,8 @@ class Claims(Protocol):
         ...
 
 
-def claims_on(engine: AsyncEngine) -> Claims:
+def claims_on(engine: AsyncEngine, rows: Rows) -> Claims:
     """Return the queries that are written for the engine's database."""
     if engine.dialect.name == "postgresql":
-        return PostgresqlClaims(engine)
-    return MysqlClaims() if engine.dialect.name in MYSQL else SqliteClaims()
+        return PostgresqlClaims(engine, rows)
+    return MysqlClaims(rows) if engine.dialect.name in MYSQL else SqliteClaims(rows)

@@ -17,6 +17,7 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass
 from datetime import datetime
+from functools import cache
 from typing import Any
 
 from sqlalchemy import (
@@ -35,16 +36,15 @@ from sqlalchemy.dialects.postgresql import REGCLASS
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from sqlalchemy.sql.elements import Grouping
 
+from reliamq.database import name_of
 from reliamq.outbox.claims.plans import by_index
-from reliamq.outbox.claims.rows import waiting
-from reliamq.outbox.table import BUCKETS, OutboxMessage
+from reliamq.outbox.claims.rows import Rows
+from reliamq.outbox.table import BUCKETS
 
 __all__ = ["Floors", "floor_of"]
 
 LOOK_SECONDS, WHOLE_SECONDS = 0.2, 5.0
 """How often a relay raises floors while it sends rows, and how often it looks for rows from the beginning."""
-
-row = OutboxMessage
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,8 +58,8 @@ class Mark:
 class Floors:
     """Knows where one relay begins to read each bucket.  positions: the first position to read, by bucket number."""
 
-    def __init__(self, engine: AsyncEngine) -> None:
-        self._engine = engine
+    def __init__(self, engine: AsyncEngine, rows: Rows) -> None:
+        self._engine, self._rows = engine, rows
         self._looked_at, self._whole_at = float("-inf"), time.monotonic()
         self._server: datetime | None = None
         self._looking = False
@@ -103,47 +103,50 @@ class Floors:
             self._whole_at = now
             await self._look_below(connection)
         if (mark := self._mark) is not None:
-            if mark.writers & await _writers(connection):
+            if mark.writers & await _writers(connection, self._rows):
                 return
             await self._raise(connection, mark.last + 1)
         last = self._last  # read before the writers, so that a transaction that is not among them draws a later one
-        self._mark = Mark(last, await _writers(connection))
+        self._mark = Mark(last, await _writers(connection, self._rows))
 
     async def _look_below(self, connection: AsyncConnection) -> None:
         """Forget all floors if a row waits below one of them."""
         known = self.positions
-        found = await connection.execute(_BEGINNINGS, {"floors": [0] * BUCKETS})
+        found = await connection.execute(_beginnings(self._rows), {"floors": [0] * BUCKETS})
         if any(one.position < known[one.number] for one in found):  # put back, or the database counts positions anew
             self.forget()
 
     async def _raise(self, connection: AsyncConnection, most: int) -> None:
         """Raise each floor to its bucket's first row, but not above the position ``most``."""
         known = self.positions
-        rows = await connection.execute(_BEGINNINGS, {"floors": known})
+        rows = await connection.execute(_beginnings(self._rows), {"floors": known})
         found = {one.number: one.position for one in rows}
         if self.positions is known:  # else the floors were forgotten meanwhile
             # From ``most`` on, rows may still appear
             self.positions = [min(found.get(bucket, most), most) for bucket in range(BUCKETS)]
 
 
-async def _writers(connection: AsyncConnection) -> frozenset[str]:
-    return frozenset(await connection.scalars(_WRITERS))
+async def _writers(connection: AsyncConnection, rows: Rows) -> frozenset[str]:
+    return frozenset(await connection.scalars(_holders_of_the_table(rows)))
 
 
-def _beginnings() -> Select[Any]:
+@cache
+def _beginnings(rows: Rows) -> Select[Any]:
     """Return a query for the position of each bucket's first waiting row at or above its floor."""
     bucket = func.generate_series(0, BUCKETS - 1).table_valued("number", name="bucket").render_derived()
+    row = rows.row
     of_bucket = row.bucket.between(bucket.c.number, bucket.c.number), row.position >= floor_of(bucket.c.number)
-    first = select(row.position).where(*of_bucket, waiting).order_by(row.bucket, row.position).limit(1)
+    first = select(row.position).where(*of_bucket, rows.waiting).order_by(row.bucket, row.position).limit(1)
     found = select(bucket.c.number, first.scalar_subquery().label("position")).subquery()
     return select(found).where(found.c.position.is_not(None))
 
 
-def _holders_of_the_table() -> Select[Any]:
+@cache
+def _holders_of_the_table(rows: Rows) -> Select[Any]:
     names = ("virtualtransaction", "database", "relation", "mode")
     lock, database = table("pg_locks", *map(column, names)), table("pg_database", column("oid"), column("datname"))
     here = select(database.c.oid).where(database.c.datname == func.current_database()).scalar_subquery()
-    ours = lock.c.database == here, lock.c.relation == cast(OutboxMessage.__tablename__, REGCLASS)
+    ours = lock.c.database == here, lock.c.relation == cast(name_of(rows.tables.message), REGCLASS)
     # Transactions in a two-phase commit have such a number too
     return select(lock.c.virtualtransaction).where(*ours, lock.c.mode == "RowExclusiveLock")
 
@@ -156,6 +159,3 @@ def floor_of(bucket: Any) -> ColumnElement[int]:
     """Return SQL for the floor of a bucket, the position from which it is read.  bucket: SQL for its number."""
     floor: ColumnElement[int] = Grouping(FLOORS)[bucket + 1]
     return floor
-
-
-_WRITERS, _BEGINNINGS = _holders_of_the_table(), _beginnings()

@@ -17,19 +17,17 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 
 from reliamq.database import now_seconds
 from reliamq.outbox.claims.plain import PlainClaims
-from reliamq.outbox.claims.rows import awake, due, free_buckets, resting_parameters, waiting, waiting_for_retry
-from reliamq.outbox.table import BUCKETS, OutboxLease, OutboxMessage
+from reliamq.outbox.claims.rows import Rows, resting_parameters
+from reliamq.outbox.table import BUCKETS
 
 __all__ = ["MysqlClaims"]
-
-row, lease_of = OutboxMessage, OutboxLease
 
 
 class MysqlClaims(PlainClaims):
     """See :class:`reliamq.outbox.claims.Claims`."""
 
-    def __init__(self) -> None:
-        super().__init__(_first)
+    def __init__(self, rows: Rows) -> None:
+        super().__init__(rows, _first)
         self._most = 0  # how many rows this relay reads at once; 0: as many as the limit allows
 
     async def first_rows(
@@ -47,21 +45,23 @@ class MysqlClaims(PlainClaims):
 
     async def free_buckets(self, connection: AsyncConnection, relay: str, resting: Sequence[str]) -> Sequence[int]:
         """See :meth:`PlainClaims.free_buckets`."""
+        rows, row, lease_of = self._rows, self._rows.row, self._rows.lease_of
         somewhere = row.bucket.in_(range(BUCKETS))  # so that each bucket is a range of the index
-        later = select(row.bucket).where(somewhere, waiting, row.available_at > now_seconds()).distinct()
+        later = select(row.bucket).where(somewhere, rows.waiting, row.available_at > now_seconds()).distinct()
         held = (await connection.scalars(later)).all()
         some_rest, parameters = bool(resting), resting_parameters(resting)
         # Each bucket with rows in retry gets a query of its own, with its number as a constant
-        firsts = {bucket: _first(literal(bucket), limit=1, some_rest=some_rest) for bucket in held}
+        firsts = {bucket: _first(rows, literal(bucket), limit=1, some_rest=some_rest) for bucket in held}
         ready = [bucket for bucket, one in firsts.items() if await connection.scalar(one, parameters) is not None]
-        of_bucket = row.bucket == lease_of.bucket, *due, *awake(some_rest)
+        of_bucket = row.bucket == lease_of.bucket, *rows.due, *rows.awake(some_rest)
         first = select(row.bucket).where(*of_bucket).order_by(row.position).limit(1)
         free_of_holds = lease_of.bucket.not_in(held) & first.scalar_subquery().is_not(None)
-        query = free_buckets(or_(lease_of.bucket.in_(ready), free_of_holds))
+        query = rows.free_buckets(or_(lease_of.bucket.in_(ready), free_of_holds))
         return (await connection.scalars(query, {"relay": relay, **parameters})).all()
 
 
-def _first(bucket: Any, limit: Any, some_rest: bool) -> Select[Any]:
+def _first(rows: Rows, bucket: Any, limit: Any, some_rest: bool) -> Select[Any]:
     """Return a query for the positions of a bucket's first rows to send.  some_rest: True leaves out resting topics."""
-    of_bucket = (row.bucket == bucket, *due, *awake(some_rest), ~waiting_for_retry(bucket).exists())
+    row = rows.row
+    of_bucket = (row.bucket == bucket, *rows.due, *rows.awake(some_rest), ~rows.waiting_for_retry(bucket).exists())
     return select(row.position).where(*of_bucket).order_by(row.position).limit(limit)

@@ -10,37 +10,23 @@ from typing import Any
 from sqlalchemy import Integer, Select, bindparam, select, union_all
 from sqlalchemy.ext.asyncio import AsyncConnection
 
-from reliamq.outbox.claims.rows import (
-    LIMIT,
-    MAX_BYTES,
-    ROW_COLUMNS,
-    SHARE,
-    bytes_before,
-    lease,
-    may_go,
-    resting_parameters,
-    share_of,
-)
-from reliamq.outbox.table import OutboxLease, OutboxMessage
+from reliamq.outbox.claims.rows import LIMIT, MAX_BYTES, SHARE, Rows, bytes_before, resting_parameters, share_of
 
 __all__ = ["PlainClaims"]
 
-row = OutboxMessage
-_ANYTHING = {
-    some_rest: select(row.bucket).where(*may_go(some_rest)).order_by(row.bucket, row.position).limit(1)
-    for some_rest in (False, True)
-}
-_LEASE = lease(OutboxLease.bucket.in_(bindparam("buckets", expanding=True)))
+First = Callable[[Rows, Any, Any, bool], Select[Any]]
+"""Takes an outbox, a bucket's number, a limit and ``some_rest``.  Returns a query for the bucket's first positions."""
 
 
 class PlainClaims(ABC):
     """See :class:`reliamq.outbox.claims.Claims`.
 
-    first: returns the query for the first positions of one bucket; see :func:`_chosen_rows`.
+    first: returns the query for the first positions of one bucket.
     """
 
-    def __init__(self, first: Callable[[Any, Any, bool], Select[Any]]) -> None:
-        self._first = first
+    def __init__(self, rows: Rows, first: First) -> None:
+        self._rows, self._first = rows, first
+        self._lease = rows.lease(rows.lease_of.bucket.in_(bindparam("buckets", expanding=True)))
 
     async def prepare(self, *, idle: bool) -> None:  # noqa: B027  # the databases with these claims need none of it
         """Do nothing, because these queries need no preparation."""
@@ -53,7 +39,7 @@ class PlainClaims(ABC):
 
     async def anything(self, connection: AsyncConnection, resting: Sequence[str]) -> bool:
         """See :meth:`reliamq.outbox.claims.Claims.anything`."""
-        return await connection.scalar(_ANYTHING[bool(resting)], resting_parameters(resting)) is not None
+        return await connection.scalar(_anything(self._rows, bool(resting)), resting_parameters(resting)) is not None
 
     async def lease(
         self, connection: AsyncConnection, relay: str, seconds: float, resting: Sequence[str]
@@ -62,7 +48,7 @@ class PlainClaims(ABC):
         free = await self.free_buckets(connection, relay, resting)
         half = free[: (len(free) + 1) // 2]  # so that other relays find some too
         if half:
-            await connection.execute(_LEASE, {"buckets": half, "relay": relay, "seconds": seconds})
+            await connection.execute(self._lease, {"buckets": half, "relay": relay, "seconds": seconds})
         return half
 
     @abstractmethod
@@ -78,25 +64,30 @@ class PlainClaims(ABC):
         """See :meth:`reliamq.outbox.claims.Claims.first_rows`."""
         chosen = {f"bucket_{number}": bucket for number, bucket in enumerate(buckets)}
         parameters = {**chosen, "share": share_of(buckets, limit), "limit": limit, "max_bytes": max_bytes}
-        question = _chosen_rows(len(buckets), self._first, bool(resting))
+        question = _chosen_rows(self._rows, len(buckets), self._first, bool(resting))
         found: Sequence[Any] = (await connection.execute(question, {**parameters, **resting_parameters(resting)})).all()
         return found
 
 
+@cache
+def _anything(rows: Rows, some_rest: bool) -> Select[Any]:
+    """Return a query that finds one row to send, if there is any.  some_rest: True leaves out resting topics."""
+    return select(rows.row.bucket).where(*rows.may_go(some_rest)).order_by(rows.row.bucket, rows.row.position).limit(1)
+
+
 @cache  # for each number of buckets, because making the query anew costs more than the database's work
-def _chosen_rows(buckets: int, first: Callable[[Any, Any, bool], Select[Any]], some_rest: bool) -> Select[Any]:
+def _chosen_rows(rows: Rows, buckets: int, first: First, some_rest: bool) -> Select[Any]:
     """Return the query for the first rows of several buckets.
 
     buckets: how many there are.  some_rest: True leaves out resting topics.
-    first: takes a bucket's number, a limit and ``some_rest``, and returns the query for the bucket's first positions.
     """
     numbers = [bindparam(f"bucket_{number}", type_=Integer) for number in range(buckets)]
     # Each bucket is read by the index: one ORDER BY over all of them would sort the whole backlog
-    union = union_all(*[select(first(number, SHARE, some_rest).subquery()) for number in numbers]).subquery()
+    union = union_all(*[select(first(rows, number, SHARE, some_rest).subquery()) for number in numbers]).subquery()
     chosen = select(union.c.position).order_by(union.c.position).limit(LIMIT).subquery()
+    row = rows.row
     # Only lengths are read here, or the database would copy the bodies to a table on disk
-    sized = (
-        select(row.position, bytes_before().label("before")).join(chosen, chosen.c.position == row.position).subquery()
-    )
+    before = bytes_before(row.body, row.position).label("before")
+    sized = select(row.position, before).join(chosen, chosen.c.position == row.position).subquery()
     fits = (sized.c.position == row.position) & (sized.c.before < MAX_BYTES)
-    return select(*ROW_COLUMNS).join(sized, fits).order_by(row.position)
+    return select(*rows.columns).join(sized, fits).order_by(row.position)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cache
 from typing import Any
 
 from sqlalchemy import ARRAY, Integer, Select, bindparam, func, select, true
@@ -12,35 +13,26 @@ from sqlalchemy.sql.dml import ReturningUpdate
 from reliamq.outbox.claims.floors import Floors, floor_of
 from reliamq.outbox.claims.plans import NO_OTHER_PLANS, by_index
 from reliamq.outbox.claims.rows import (
+    COLUMNS,
     LIMIT,
     MAX_BYTES,
-    ROW_COLUMNS,
     SHARE,
-    awake,
+    Rows,
     bytes_before,
-    due,
-    earlier,
-    first_positions,
-    free_buckets,
-    idle_since,
-    lease,
     resting_parameters,
     share_of,
-    waiting_for_retry,
 )
 from reliamq.outbox.standstill import settings_of
-from reliamq.outbox.table import BUCKETS, OutboxLease, OutboxMessage
+from reliamq.outbox.table import BUCKETS
 
 __all__ = ["PostgresqlClaims"]
-
-row, lease_of = OutboxMessage, OutboxLease
 
 
 class PostgresqlClaims:
     """See :class:`reliamq.outbox.claims.Claims`."""
 
-    def __init__(self, engine: AsyncEngine) -> None:
-        self._floors = Floors(engine)
+    def __init__(self, engine: AsyncEngine, rows: Rows) -> None:
+        self._rows, self._floors = rows, Floors(engine, rows)
 
     async def prepare(self, *, idle: bool) -> None:
         """See :meth:`reliamq.outbox.claims.Claims.prepare`."""
@@ -59,7 +51,7 @@ class PostgresqlClaims:
         """See :meth:`reliamq.outbox.claims.Claims.anything`."""
         await by_index(connection)
         parameters = {"floors": self._floors.positions, **resting_parameters(resting)}
-        return await connection.scalar(_ANYTHING[bool(resting)], parameters) is not None
+        return await connection.scalar(_anything(self._rows, bool(resting)), parameters) is not None
 
     async def lease(
         self, connection: AsyncConnection, relay: str, seconds: float, resting: Sequence[str]
@@ -67,7 +59,8 @@ class PostgresqlClaims:
         """See :meth:`reliamq.outbox.claims.Claims.lease`."""
         await connection.execute(_FOR_A_LEASE)
         parameters = {"relay": relay, "seconds": seconds, "floors": self._floors.positions}
-        return (await connection.scalars(_LEASE[bool(resting)], {**parameters, **resting_parameters(resting)})).all()
+        statement = _lease(self._rows, bool(resting))
+        return (await connection.scalars(statement, {**parameters, **resting_parameters(resting)})).all()
 
     async def first_rows(
         self, connection: AsyncConnection, buckets: Sequence[int], limit: int, max_bytes: int, resting: Sequence[str]
@@ -76,62 +69,61 @@ class PostgresqlClaims:
         await by_index(connection)
         parameters = {"buckets": buckets, "floors": self._floors.positions, "share": share_of(buckets, limit)}
         most = {"limit": limit, "max_bytes": max_bytes, **resting_parameters(resting)}
-        found: Sequence[Any] = (await connection.execute(_FIRST_ROWS[bool(resting)], {**parameters, **most})).all()
+        question = _first_rows(self._rows, bool(resting))
+        found: Sequence[Any] = (await connection.execute(question, {**parameters, **most})).all()
         if found:
             self._floors.claimed(found[-1].position)
         return found
 
 
-# The condition is written so that only the index of rows in retry fits, and OFFSET keeps PostgreSQL from making it a
-# join
-_HELD_BACK = waiting_for_retry(not_parked=func.coalesce(earlier.parked_at, 0) == 0).offset(0).exists()
-
-
-def _first(bucket: Any, some_rest: bool) -> Select[Any]:
+def _first(rows: Rows, bucket: Any, some_rest: bool) -> Select[Any]:
     """Return a query for the positions of a bucket's rows to send.  some_rest: True leaves out resting topics."""
-    return first_positions(bucket, row.position >= floor_of(bucket), *due, *awake(some_rest), ~_HELD_BACK)
+    # The condition is written so that only the index of rows in retry fits, and OFFSET keeps PostgreSQL from making it
+    # a join
+    not_parked = func.coalesce(rows.earlier.parked_at, 0) == 0
+    held_back = rows.waiting_for_retry(rows.row.bucket, not_parked).offset(0).exists()
+    from_floor = rows.row.position >= floor_of(bucket)
+    return rows.first_positions(bucket, from_floor, *rows.due, *rows.awake(some_rest), ~held_back)
 
 
-def _anything(some_rest: bool) -> Select[Any]:
+@cache
+def _anything(rows: Rows, some_rest: bool) -> Select[Any]:
     """Return a query that finds one row to send, if there is any.  some_rest: True leaves out resting topics."""
     bucket = func.generate_series(0, BUCKETS - 1).table_valued("number", name="bucket").render_derived()
-    first = _first(bucket.c.number, some_rest).limit(1).lateral("first")
+    first = _first(rows, bucket.c.number, some_rest).limit(1).lateral("first")
     return select(first.c.position).select_from(bucket.join(first, true())).limit(1)
 
 
-def _first_rows(some_rest: bool) -> Select[Any]:
+@cache
+def _first_rows(rows: Rows, some_rest: bool) -> Select[Any]:
     """Return the query for the first rows to send in some buckets.  some_rest: True leaves out resting topics."""
     buckets = func.unnest(bindparam("buckets", type_=ARRAY(Integer)))
     bucket = buckets.table_valued("number", name="bucket").render_derived()
-    first = _first(bucket.c.number, some_rest).limit(SHARE).lateral("first")
+    first = _first(rows, bucket.c.number, some_rest).limit(SHARE).lateral("first")
     positions = select(first.c.position).select_from(bucket.join(first, true()))
     chosen = positions.order_by(first.c.position).limit(LIMIT).subquery("chosen")
     # OFFSET makes PostgreSQL read the rows one by one.  By the statistics of an empty table it would read removed rows
     # too
-    one = select(*ROW_COLUMNS).where(row.position == chosen.c.position).offset(0).lateral("one")
+    one = select(*rows.columns).where(rows.row.position == chosen.c.position).offset(0).lateral("one")
     # PostgreSQL keeps large bodies apart from their rows, and does not read them for their length
     before = bytes_before(one.c.body, one.c.position)
     found = select(one, before.label("before")).select_from(chosen.join(one, true())).subquery()
-    wanted = [found.c[column.key] for column in ROW_COLUMNS]
+    wanted = [found.c[name] for name in COLUMNS]
     return select(*wanted).where(found.c.before < MAX_BYTES).order_by(found.c.position)
 
 
-def _lease(some_rest: bool) -> ReturningUpdate[int]:
+@cache
+def _lease(rows: Rows, some_rest: bool) -> ReturningUpdate[int]:
     """Return the statement that leases half of the free buckets with rows to send, and returns their numbers.
 
     some_rest: True leaves out rows of resting topics.
     """
-    has_rows = _first(lease_of.bucket, some_rest).limit(1).scalar_subquery().is_not(None)
-    free = free_buckets(has_rows).add_columns(idle_since.label("since")).cte("free")
+    has_rows = _first(rows, rows.lease_of.bucket, some_rest).limit(1).scalar_subquery().is_not(None)
+    free = rows.free_buckets(has_rows).add_columns(rows.idle_since.label("since")).cte("free")
     # Half of them, so that other relays find some too
     half = select((func.count() + 1) // 2).select_from(free).scalar_subquery()
     chosen = select(free.c.bucket).order_by(free.c.since).limit(half)
-    return lease(lease_of.bucket.in_(chosen)).returning(lease_of.bucket)
-
-
-_ANYTHING = {some_rest: _anything(some_rest) for some_rest in (False, True)}
-_FIRST_ROWS = {some_rest: _first_rows(some_rest) for some_rest in (False, True)}
-_LEASE = {some_rest: _lease(some_rest) for some_rest in (False, True)}
+    return rows.lease(rows.lease_of.bucket.in_(chosen)).returning(rows.lease_of.bucket)
 
 
 # A claim need not survive a crash of the database, because a lost one is only a lease that ended early

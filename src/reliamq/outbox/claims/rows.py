@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 from datetime import datetime
+from functools import cache
 from types import MappingProxyType
 from typing import Any
 
@@ -28,90 +29,103 @@ from sqlalchemy import (
     text,
     update,
 )
-from sqlalchemy.orm import InstrumentedAttribute, aliased
 
 from reliamq.database import now_seconds
-from reliamq.outbox.table import OutboxLease, OutboxMessage
+from reliamq.outbox.table import OutboxTables
 from reliamq.spi import Message, OutboxRow
 from reliamq.spi.messages import NO_HEADERS
 
-__all__ = [
-    "LIMIT",
-    "MAX_BYTES",
-    "ROW_COLUMNS",
-    "SHARE",
-    "awake",
-    "bytes_before",
-    "due",
-    "earlier",
-    "first_positions",
-    "free_buckets",
-    "idle_since",
-    "lease",
-    "may_go",
-    "outbox_row",
-    "resting_parameters",
-    "share_of",
-    "waiting",
-    "waiting_for_retry",
-]
+__all__ = ["COLUMNS", "LIMIT", "MAX_BYTES", "SHARE", "Rows", "bytes_before", "outbox_row", "resting_parameters"]
+__all__ += ["rows_of", "share_of"]
 
 FAIRNESS = 4
 """One bucket may fill up to four times its even part of a claim, so that a full bucket gets on."""
 
-row, lease_of = OutboxMessage, OutboxLease
-ROW_COLUMNS: Sequence[InstrumentedAttribute[Any]] = (
-    row.position,
-    row.attempts,
-    row.topic,
-    row.body,
-    row.message_id,
-    row.type,
-    row.source,
-    row.time,
-    row.key,
-    row.content_type,
-    row.only_group,
-    row.headers,
+COLUMNS = (
+    *("position", "attempts", "topic", "body", "message_id", "type", "source", "time"),
+    *("key", "content_type", "only_group", "headers"),
 )
 SHARE, LIMIT = bindparam("share", type_=Integer), bindparam("limit", type_=Integer)
 """The parameters for the most rows of one bucket, and of a whole claim."""
 MAX_BYTES = bindparam("max_bytes", type_=BigInteger)
 """The parameter for the most bytes: a row with so many ``bytes_before`` does not belong to the claim."""
-earlier = aliased(row, name="earlier")
-_earlier_waits = earlier.parked_at.is_(None)
 
 
-def waiting_for_retry(bucket: Any = row.bucket, not_parked: Any = _earlier_waits) -> Select[Any]:
-    """Return a subquery for rows that wait for a retry and have the same key as the row of the outer query.
+class Rows:
+    """Makes the parts of queries for one outbox.
 
-    While there are any, that row must wait too (O3).  bucket: the number of the key's bucket, in SQL.
-    not_parked: the condition that a row of the subquery is not parked, in SQL.
+    row, lease_of: the columns of its messages and of its leases.  columns: those that :func:`outbox_row` reads.
+    earlier: the columns of another row, in a subquery.  waiting, due: the conditions that a row is not parked, and
+        that it waits for no retry either.
+    idle_since: since when a free bucket has had no relay; 0, if the clock was set back since.
     """
-    return select(earlier.position).where(
-        # Only if the bucket is a constant does MySQL use the whole index (bucket, available_at)
-        earlier.bucket == bucket,
-        not_parked,
-        text("earlier.available_at > 0"),  # in the words of the partial index
-        earlier.available_at > now_seconds(),
-        earlier.key == row.key,
-        earlier.topic == row.topic,
-    )
+
+    def __init__(self, tables: OutboxTables) -> None:
+        self.tables, self.row, self.lease_of = tables, tables.message.c, tables.lease.c
+        self.columns: Sequence[ColumnElement[Any]] = [self.row[name] for name in COLUMNS]
+        self.earlier = tables.message.alias("earlier").c
+        self.waiting = self.row.parked_at.is_(None)
+        self.due = (self.waiting, self.row.available_at <= now_seconds())
+        self.idle_since = case((self.lease_of.until > now_seconds(), 0.0), else_=self.lease_of.until)
+
+    def waiting_for_retry(self, bucket: Any, not_parked: Any = None) -> Select[Any]:
+        """Return a subquery for rows that wait for a retry and have the same key as the row of the outer query.
+
+        While there are any, that row must wait too (O3).  bucket: the number of the key's bucket, in SQL.
+        not_parked: the condition that a row of the subquery is not parked, in SQL; None: the plain one.
+        """
+        earlier = self.earlier
+        return select(earlier.position).where(
+            # Only if the bucket is a constant does MySQL use the whole index (bucket, available_at)
+            earlier.bucket == bucket,
+            earlier.parked_at.is_(None) if not_parked is None else not_parked,
+            text("earlier.available_at > 0"),  # in the words of the partial index
+            earlier.available_at > now_seconds(),
+            earlier.key == self.row.key,
+            earlier.topic == self.row.topic,
+        )
+
+    def awake(self, some_rest: bool) -> tuple[ColumnElement[bool], ...]:
+        """Return the condition that leaves out resting topics, if there are any (``some_rest``)."""
+        # The condition costs time, because the database reads every row of these topics
+        return (self.row.topic.not_in(bindparam("resting", type_=String, expanding=True)),) if some_rest else ()
+
+    def may_go(self, some_rest: bool) -> tuple[ColumnElement[bool], ...]:
+        """Return the conditions for rows that may be sent now.  some_rest: True leaves out resting topics."""
+        held_back = self.waiting_for_retry(self.row.bucket).exists()
+        return (*self.due, *self.awake(some_rest), ~held_back)  # the last condition costs the most
+
+    def first_positions(self, bucket: Any, *conditions: Any) -> Select[Any]:
+        """Return a query for the positions of the rows in one bucket that fulfil the conditions, lowest first."""
+        # With BETWEEN, not ``=``, and sorted as the index is, the database uses the index, and does not read the whole
+        # table when it guesses wrong how full a bucket is
+        first = select(self.row.position).where(self.row.bucket.between(bucket, bucket), *conditions)
+        return first.order_by(self.row.bucket, self.row.position)
+
+    def free_buckets(self, has_rows: ColumnElement[bool]) -> Select[int]:
+        """Return a query that locks the buckets that a relay may lease, and returns their numbers, longest free first.
+
+        has_rows: the SQL condition that a bucket has rows to send.  The parameter ``relay`` is the relay's name.
+        """
+        lease_of = self.lease_of
+        of_this_relay = lease_of.owner == bindparam("relay", type_=String)
+        free = or_(lease_of.owner.is_(None), lease_of.until <= now_seconds(), of_this_relay)
+        query = select(lease_of.bucket).where(free, has_rows).order_by(self.idle_since)
+        return query.with_for_update(skip_locked=True, of=self.tables.lease)
+
+    def lease(self, chosen: ColumnElement[bool]) -> Update:
+        """Return an UPDATE that leases buckets to a relay.  chosen: the condition for these buckets, in SQL.
+
+        Its parameters are ``relay``, the relay's name, and ``seconds``, the length of the lease.
+        """
+        until = now_seconds() + bindparam("seconds", type_=Double)
+        return update(self.tables.lease).where(chosen).values(owner=bindparam("relay"), until=until)
 
 
-waiting = row.parked_at.is_(None)
-due = (waiting, row.available_at <= now_seconds())
-
-
-def awake(some_rest: bool) -> tuple[ColumnElement[bool], ...]:
-    """Return the condition that leaves out resting topics, if there are any (``some_rest``)."""
-    # The condition costs time, because the database reads every row of these topics
-    return (row.topic.not_in(bindparam("resting", type_=String, expanding=True)),) if some_rest else ()
-
-
-def may_go(some_rest: bool) -> tuple[ColumnElement[bool], ...]:
-    """Return the conditions for rows that may be sent now.  some_rest: True leaves out resting topics."""
-    return (*due, *awake(some_rest), ~waiting_for_retry().exists())  # the last condition costs the most
+@cache  # queries are cached for each of these objects
+def rows_of(tables: OutboxTables) -> Rows:
+    """Return the parts of queries for the outbox with these tables."""
+    return Rows(tables)
 
 
 def resting_parameters(resting: Sequence[str]) -> dict[str, Any]:
@@ -119,44 +133,12 @@ def resting_parameters(resting: Sequence[str]) -> dict[str, Any]:
     return {"resting": list(resting)} if resting else {}
 
 
-def bytes_before(body: Any = row.body, position: Any = row.position) -> ColumnElement[int]:
+def bytes_before(body: Any, position: Any) -> ColumnElement[int]:
     """Return SQL for a running total: at each row of a query, the bytes of all bodies before it.
 
     A claim ends where this reaches its limit.  body, position: the columns to use.
     """
     return func.coalesce(func.sum(func.length(body)).over(order_by=position, rows=(None, -1)), 0)
-
-
-def first_positions(bucket: Any, *conditions: Any) -> Select[Any]:
-    """Return a query for the positions of the rows in one bucket that fulfil the conditions, lowest first."""
-    # With BETWEEN, not ``=``, and sorted as the index is, the database uses the index, and does not read the whole
-    # table when it guesses wrong how full a bucket is
-    first = select(row.position).where(row.bucket.between(bucket, bucket), *conditions)
-    return first.order_by(row.bucket, row.position)
-
-
-idle_since: ColumnElement[float] = case((lease_of.until > now_seconds(), 0.0), else_=lease_of.until)
-"""Since when a free bucket has had no relay; 0, if the clock was set back since."""
-
-
-def free_buckets(has_rows: ColumnElement[bool]) -> Select[int]:
-    """Return a query that locks the buckets which a relay may lease, and returns their numbers, the longest free first.
-
-    has_rows: the SQL condition that a bucket has rows to send.  The query's parameter ``relay`` is the relay's name.
-    """
-    of_this_relay = lease_of.owner == bindparam("relay", type_=String)
-    free = or_(lease_of.owner.is_(None), lease_of.until <= now_seconds(), of_this_relay)
-    query = select(lease_of.bucket).where(free, has_rows).order_by(idle_since)
-    return query.with_for_update(skip_locked=True, of=lease_of)
-
-
-def lease(chosen: ColumnElement[bool]) -> Update:
-    """Return an UPDATE that leases buckets to a relay.  chosen: the condition for these buckets, in SQL.
-
-    Its parameters are ``relay``, the relay's name, and ``seconds``, the length of the lease.
-    """
-    until = now_seconds() + bindparam("seconds", type_=Double)
-    return update(lease_of).where(chosen).values(owner=bindparam("relay"), until=until)
 
 
 def share_of(buckets: Sequence[int], limit: int) -> int:
@@ -165,7 +147,7 @@ def share_of(buckets: Sequence[int], limit: int) -> int:
 
 
 def outbox_row(found: Sequence[Any], replays: int = 0) -> OutboxRow:
-    """Make an OutboxRow of the values of ``ROW_COLUMNS``.  replays: how many replays there were before the claim."""
+    """Make an OutboxRow of the values of ``Rows.columns``.  replays: how many replays there were before the claim."""
     position, attempts, topic, body, message_id, kind, source, time, key, content_type, only_group, headers = found
     message = Message(
         topic,

@@ -1,0 +1,45 @@
+"""Gives tables the prefix and the schema that the user has chosen, and names them inside statements."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from sqlalchemy import ColumnElement, Connection, MetaData, String, Table, quoted_name
+from sqlalchemy.ext.compiler import compiles
+from sqlalchemy.sql.compiler import SQLCompiler
+from sqlalchemy.sql.visitors import InternalTraversal
+
+__all__ = ["full_name", "name_of", "renamed"]
+
+DEFINED_AS = "reliamq_"
+
+
+def renamed(tables: MetaData, prefix: str, schema: str | None) -> MetaData:
+    """Return a copy of tables that are defined as ``reliamq_…``, with another prefix and schema, indexes included."""
+    copies = MetaData(schema=schema)
+    for table in tables.sorted_tables:
+        copy = table.to_metadata(copies, name=prefix + table.name.removeprefix(DEFINED_AS))
+        for index in copy.indexes:
+            index.name = quoted_name(prefix + str(index.name).removeprefix(DEFINED_AS), None)
+    return copies
+
+
+def full_name(connection: Connection, table: Table) -> str:
+    """Return the name of a table for a statement that is written as text, with its schema on this connection."""
+    quote, schema = connection.dialect.identifier_preparer.quote, connection.schema_for_object(table)
+    return quote(table.name) if schema is None else f"{quote(schema)}.{quote(table.name)}"
+
+
+class name_of(ColumnElement[str]):  # noqa: N801  # reads as an SQL function in statements
+    """The name of a table as a text in SQL.  It follows ``schema_translate_map``, as the table itself does."""
+
+    type = String()
+    _traverse_internals = [("table", InternalTraversal.dp_clauseelement)]  # noqa: RUF012  # for the cache of statements
+
+    def __init__(self, table: Table) -> None:
+        self.table = table
+
+
+@compiles(name_of)
+def _name_as_text(element: name_of, compiler: SQLCompiler, **_: Any) -> str:
+    return f"'{compiler.preparer.format_table(element.table)}'"

@@ -1,0 +1,41 @@
+"""Decides to which outbox a topic's messages are added: to that of the application to which the topic belongs."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import cache
+from typing import Any
+
+from reliamq.outbox.table import OutboxTables, outbox_tables
+from reliamq.settings import DEFAULT_TABLES, Settings, TableSettings
+from reliamq.topics import Topic
+
+__all__ = ["Target", "target_of"]
+
+
+@dataclass(frozen=True, eq=False)
+class Target:
+    """An outbox as those see it who add messages.
+
+    has_own_locks: whether its locks on keys are kept apart from those of other outboxes in the database.  The default
+        outbox has fixed locks, because processes of all versions must take the same ones.
+    """
+
+    tables: OutboxTables
+    has_own_locks: bool
+
+
+def target_of(topic: Topic[Any]) -> Target:
+    """Return the outbox of a topic's application.  Without an application, the environment and the files name it."""
+    return _target(topic.tables or configured_tables(), topic.has_tenants)
+
+
+@cache
+def configured_tables() -> TableSettings:
+    """Return the section ``tables`` of the environment and the files, which are read once."""
+    return Settings().tables
+
+
+@cache
+def _target(tables: TableSettings, has_tenants: bool) -> Target:
+    return Target(outbox_tables(tables), has_own_locks=has_tenants or tables != DEFAULT_TABLES)

@@ -1,0 +1,45 @@
+"""A small application on the memory broker, whose tables and tenants each test chooses."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from typing import Any
+
+import anyio
+from pydantic import BaseModel
+from sqlalchemy import text
+
+from reliamq.database import open_engine
+from tests.outbox.conftest import PATIENCE_SECONDS
+
+
+class Order(BaseModel):
+    account: str = "a"
+    number: int
+
+
+async def sql(url: str, *statements: str) -> list[Any]:
+    """Run statements in one transaction, and return the first column of the last one's rows."""
+    async with open_engine(url) as engine, engine.begin() as connection:
+        results = [await connection.execute(text(statement)) for statement in statements]
+        return list(results[-1].scalars()) if results[-1].returns_rows else []
+
+
+async def until(condition: Callable[[], object]) -> None:
+    with anyio.fail_after(PATIENCE_SECONDS):
+        while not condition():
+            await anyio.sleep(0.01)
+
+
+@asynccontextmanager
+async def running(*parts: Callable[[anyio.Event], Awaitable[None]]) -> AsyncIterator[None]:
+    """Run relays and workers inside the block, and let them finish at its end."""
+    stop = anyio.Event()
+    async with anyio.create_task_group() as tasks:
+        for part in parts:
+            tasks.start_soon(part, stop)
+        try:
+            yield
+        finally:
+            stop.set()
