@@ -311,10 +311,10 @@ async def test_a_worker_starts_after_unread_records_were_removed_and_says_which(
     seen = collecting(app, topic)
 
     async with open_owner(kafka, topic, partitions=1) as owner:
-        await app.declare()
-        await owner.write([invoice(number) for number in range(5)])
-        await remove_before(settings, topic, 3)
-        assert [one.unfinished for one in (await app.status()).groups or () if one.topic == topic] == [2]
+        async with app:
+            await owner.write([invoice(number) for number in range(5)])
+            await remove_before(settings, topic, 3)
+            assert [one.unfinished for one in (await app.status()).groups or () if one.topic == topic] == [2]
         async with app, working(app):
             await eventually(lambda: numbers(seen) == [3, 4])
 
