@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import subprocess
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
@@ -145,7 +146,7 @@ class KafkaCluster(Cluster):
 
     async def _clear(self) -> None:
         async with self._admin() as admin:
-            topics = [topic for topic in await admin.list_topics() if not topic.startswith(("__", "reliamq."))]
+            topics = [topic for topic in await admin.list_topics() if not re.match(r"__|reliamq\.(?!again\.)", topic)]
             if topics:
                 await admin.delete_topics(topics)
 
