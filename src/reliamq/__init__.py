@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from reliamq.app import Reliamq as Reliamq
     from reliamq.app.metadata import metadata_for as metadata_for
     from reliamq.handlers import Backoff as Backoff, DeadLetter as DeadLetter, RetryAfter as RetryAfter
-    from reliamq.settings import Settings as Settings
+    from reliamq.settings import Settings as Settings, Tenant as Tenant
     from reliamq.spi import (
         BrokerUnavailable as BrokerUnavailable,
         ConfigurationError as ConfigurationError,
@@ -69,6 +69,7 @@ _HOME = {
     "Settings": "reliamq.settings",
     "StorageFull": "reliamq.spi",
     "StoreUnavailable": "reliamq.spi",
+    "Tenant": "reliamq.settings",
     "TooLarge": "reliamq.spi",
     "Topic": "reliamq.topics",
     "Unconfirmed": "reliamq.spi",
@@ -103,6 +104,7 @@ __all__ = [  # in the order of the table above, which a test compares
     "Settings",
     "StorageFull",
     "StoreUnavailable",
+    "Tenant",
     "TooLarge",
     "Topic",
     "Unconfirmed",

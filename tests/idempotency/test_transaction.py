@@ -134,7 +134,8 @@ async def test_a_thread_that_waits_for_the_database_fails_no_attempt_for_long(
     guard, one, late = TransactionGuard(engine, sync_engine, wait=timedelta(seconds=0.5)), identity(), Late()
     late.release.set()
     async with engine.connect() as other:
-        await other.execute(transaction.MARK, guard._mark(one))  # and nobody knows yet whether it will be committed
+        # Nobody knows yet whether this will be committed
+        await other.execute(transaction._marking(processed), guard._mark(one))
         with anyio.move_on_after(0.3):
             await guard.apply_in_thread(one, late.work)
         with pytest.raises(EffectBusy, match="has not answered the thread of an earlier attempt"):

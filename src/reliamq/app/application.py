@@ -7,7 +7,13 @@ without the required durability is refused before it gets a message (S3).  Leavi
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, asynccontextmanager
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    asynccontextmanager,
+    nullcontext,
+)
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -17,16 +23,19 @@ from typing import Any, ParamSpec, Self, TypeAlias, TypeVar
 import anyio
 from pydantic import BaseModel
 
-from reliamq.app.departure import open_publisher, relay_from
-from reliamq.app.findings import log_findings
+from reliamq.app.databases import create_tables, open_outbox
+from reliamq.app.departure import Relaying, open_publisher
 from reliamq.app.foreign import joining, specs_on
 from reliamq.app.guards import OwnStores, check_effects
-from reliamq.app.leases import check_place, database_of, open_locks
+from reliamq.app.leases import check_place, open_locks
 from reliamq.app.lifespan import check_lifespan, lifespan_of
 from reliamq.app.locks import DEFAULT_LEASE, check_lock
 from reliamq.app.lookout import look_out
 from reliamq.app.registry import Registry
+from reliamq.app.shelter import check_shelter, default_durability
 from reliamq.app.status import Status, asking_all
+from reliamq.app.tenants.current import TenantHandler
+from reliamq.app.tenants.listing import Tenants, check_tenants
 from reliamq.app.vitals import Vitals
 from reliamq.app.waiting import once_there
 from reliamq.app.working import Worker
@@ -34,14 +43,13 @@ from reliamq.backends import open_backend
 from reliamq.consuming import DeadLetterDesk, Middleware
 from reliamq.handlers import Backoff, Effects, Handler
 from reliamq.publishing import ConfirmingPublisher
-from reliamq.settings import Settings, masked
+from reliamq.settings import Settings, Tenant, masked
 from reliamq.spi import (
     Backend,
     ConfigurationError,
     Confirmation,
     DistributedLock,
     Durability,
-    DurabilityError,
     EffectGuard,
     FencingToken,
     Finding,
@@ -50,12 +58,11 @@ from reliamq.spi import (
     Message,
     OutboxClaims,
     OutboxStore,
-    Severity,
     TopicSpec,
 )
 from reliamq.spi.arguments import check_time, need
 from reliamq.telemetry import otel
-from reliamq.telemetry.health import Health, Pulse
+from reliamq.telemetry.health import Health
 from reliamq.topics import (
     DEFAULT_DEADLINE,
     DEFAULT_MAX_MESSAGE_BYTES,
@@ -88,6 +95,8 @@ class Reliamq:
         Handlers then get no session, and the guard removes old processed ids itself.
     lifespan: a function that takes the application and returns an async context manager.  It is entered before
         everything else opens, and left after everything else is closed.
+    tenants: a function, async or not, that returns each :class:`Tenant`.  It is called every few seconds, and when a
+        message names an unknown tenant.  Commands call it without the lifespan.
     Raises ConfigurationError that names the wrong argument or setting.
     """
 
@@ -99,14 +108,16 @@ class Reliamq:
         lease_store: IdempotencyStore | None = None,
         transactions: Callable[[], AbstractAsyncContextManager[EffectGuard]] | None = None,
         lifespan: Callable[[Reliamq], AbstractAsyncContextManager[object]] | None = None,
+        tenants: Tenants | None = None,
     ) -> None:
         wanted = "Settings, such as Settings(broker='embedded:///app.db')"
         need(settings is None or isinstance(settings, Settings), "Reliamq: settings", wanted, settings)
         check_lifespan(lifespan)
+        check_tenants(tenants, has_own_transactions=transactions is not None)
         self.settings = Settings() if settings is None else settings
-        self._backend, self._stores, self._lifespan = backend, OwnStores(lease_store, transactions), lifespan
-        self._registry = Registry()
-        self._vitals = Vitals(lambda pulse: look_out(self.backend, self.specs(), self.settings, pulse))
+        self._backend, self._lifespan, self.tenants = backend, lifespan, tenants
+        self._stores, self._registry = OwnStores(lease_store, transactions, tenants), Registry()
+        self._vitals = Vitals(lambda pulse: look_out(self.backend, self.specs(), self.settings, tenants, pulse))
         self._publisher: ConfirmingPublisher | None = None
         self._locks: DistributedLock | None = None
         self._stack: AsyncExitStack | None = None
@@ -170,7 +181,7 @@ class Reliamq:
         """Add topics that were made with ``Topic(...)``, in modules that do not import the application."""
         self._registry.include(*topics)
         for topic in topics:
-            topic.bind(self._hand_over, self.settings.tables)
+            topic.bind(self._hand_over, self.settings.tables, has_tenants=self.tenants is not None)
 
     def handler(
         self,
@@ -199,9 +210,10 @@ class Reliamq:
         filled, ConfigurationError if an option is wrong, and DuplicateHandler if the group has such a handler already.
         """
         self.include(topic)
+        kind, of_message = (Handler, ()) if self.tenants is None else (TenantHandler, (Tenant,))
 
         def register(function: Callable[P, R]) -> Callable[P, R]:
-            handler = Handler.read(
+            handler = kind.read(
                 function,
                 topic=topic,
                 group=group,
@@ -209,7 +221,7 @@ class Reliamq:
                 concurrency=concurrency,
                 timeout=timeout,
                 retry=Backoff() if retry is None else retry,
-                provided=tuple(self._registry.providers),
+                provided=(*self._registry.providers, *of_message),
                 has_session=self._stores.transactions is None,
             )
             self._registry.add(handler)
@@ -262,9 +274,8 @@ class Reliamq:
             wait = partial(once_there, self.backend, patience=self.settings.start_deadline.total_seconds())
             otel.find_metrics()  # only now, because the lifespan may set up the SDK
             with otel.quiet():
-                await wait(self._check_shelter)
-                if self.settings.database is not None:
-                    await self.create_tables()
+                await wait(lambda: check_shelter(self.backend, self.specs(), self.required_durability))
+                await self._prepare_tables()
                 self._locks = await wait(lambda: stack.enter_async_context(open_locks(self.settings)))
                 opening = partial(open_publisher, joining(self.backend, self.topics.values()), self.settings.publisher)
                 self._publisher = await wait(lambda: stack.enter_async_context(opening()))
@@ -286,26 +297,21 @@ class Reliamq:
         finally:
             self._stack = self._publisher = self._locks = None
 
-    async def _check_shelter(self) -> None:
-        specs = self.specs()
-        async with self.backend.storage() as storage:
-            findings = dict.fromkeys([*await storage.declare(specs), *await storage.audit(specs)])
-        losing = [one for one in findings if one.severity is Severity.LOSES]
-        if losing and self.required_durability > Durability.DEVELOPMENT:
-            raise DurabilityError(losing)
-        log_findings(list(findings), self.required_durability)
+    async def _prepare_tables(self) -> None:
+        if self.tenants is not None:
+            from reliamq.app.tenants.tables import prepare_tenants
+
+            await prepare_tenants(self.tenants, self.settings)
+        elif self.settings.database is not None:
+            await self.create_tables()
 
     # --- the broker ------------------------------------------------------------------------------------------------
 
     @property
     def required_durability(self) -> Durability:
         """The setting ``durability``.  If it is None: the broker's default, as a rule replicated or its best (S3)."""
-        capabilities = self.backend.capabilities
-        if self.settings.durability is not None:
-            return self.settings.durability
-        if capabilities.default_durability is not None:
-            return capabilities.default_durability
-        return Durability.REPLICATED if capabilities.networked else capabilities.durability
+        default = default_durability(self.backend.capabilities)
+        return default if self.settings.durability is None else self.settings.durability
 
     def specs(self) -> Sequence[TopicSpec]:
         """Return what the broker must have for each topic: its groups, its durability and its limits."""
@@ -323,17 +329,13 @@ class Reliamq:
         async with self.backend.storage() as storage:
             return await storage.audit(self.specs())
 
-    async def create_tables(self) -> None:
+    async def create_tables(self, *, tenant: str | None = None) -> None:
         """Create missing tables for the outbox, processed ids, leases and locks.  Existing tables are not changed.
 
+        tenant: only for the tenant with this name; None: for all, and StoreUnavailable names those that failed.
         Raises ConfigurationError if an existing table lacks a column or an index, or if no database is configured.
         """
-        from reliamq import idempotency, outbox
-        from reliamq.database import open_engine
-
-        async with open_engine(database_of(self.settings, "a table")) as engine:
-            await outbox.create_tables_async(engine, keep=bool(self.settings.outbox.keep), tables=self.settings.tables)
-            await idempotency.create_tables_async(engine, tables=self.settings.tables)
+        await create_tables(self.settings, self.tenants, tenant)
 
     # --- publishing ------------------------------------------------------------------------------------------------
 
@@ -355,33 +357,21 @@ class Reliamq:
         sending = self._publisher.publish(message, deadline=deadline)
         return sending if span is None else spans.end_after(span, sending)
 
-    @asynccontextmanager
-    async def outbox_store(self) -> AsyncIterator[OutboxStore]:
-        """Open the outbox in the configured database, to look at its rows, send them again or remove them."""
-        from reliamq.database import open_engine
-        from reliamq.outbox import SqlOutboxStore
-
-        settings = self.settings
-        async with open_engine(database_of(settings, "the outbox")) as engine:
-            yield SqlOutboxStore(
-                engine, max_attempts=settings.relay.attempts, keep=settings.outbox.keep, tables=settings.tables
-            )
+    def outbox_store(self, *, tenant: str | None = None) -> AbstractAsyncContextManager[OutboxStore]:
+        """Open the outbox, to look at its rows, send them again or remove them.  tenant: whose outbox it is."""
+        return open_outbox(self.settings, self.tenants, tenant)
 
     async def run_relay(self, stop: anyio.Event, *, store: OutboxClaims | None = None) -> None:
-        """Send the messages in the outbox until ``stop`` is set (O1–O8).  store: replaces the configured outbox."""
-        from reliamq.outbox.listening import listening
+        """Send the messages in the outbox, or in those of all tenants, until ``stop`` is set (O1–O8).
 
-        pulse = Pulse("the relay")
-        async with AsyncExitStack() as stack:
-            await stack.enter_async_context(self._vitals.running([pulse], stop))
-            stack.enter_context(otel.quiet())
-            if store is None:
-                store = await stack.enter_async_context(self.outbox_store())
-            if self.settings.relay.listen:
-                await stack.enter_async_context(
-                    listening(database_of(self.settings, "the outbox"), self.settings.tables)
-                )
-            await relay_from(store, joining(self.backend, self.topics.values()), self.settings, pulse, stop)
+        store: replaces the configured outbox.  It is refused with tenants, whose names its messages would lack.
+        """
+        need(store is None or self.tenants is None, "run_relay: store", "None if there are tenants", store)
+        relaying = Relaying(self.settings, joining(self.backend, self.topics.values()), self._vitals, stop)
+        if self.tenants is not None:
+            await relaying.of_tenants(self.tenants)
+        else:
+            await relaying.of_outbox(self.outbox_store if store is None else partial(nullcontext, store))
 
     # --- locks -----------------------------------------------------------------------------------------------------
 
@@ -426,7 +416,7 @@ class Reliamq:
 
         Raises BrokerUnavailable, NotPermitted, and OSError or an error of SQLAlchemy if the database does not answer.
         """
-        async with asking_all(self.backend, self.specs(), self.settings) as ask:
+        async with asking_all(self.backend, self.specs(), self.settings, self.tenants) as ask:
             return await ask()
 
     def health(self) -> Health:

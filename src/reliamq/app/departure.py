@@ -4,21 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+from typing import Any
 
 import anyio
 import anyio.lowlevel
 
+from reliamq.app.leases import database_of
+from reliamq.app.tenants.listing import Tenants
+from reliamq.app.vitals import Vitals
 from reliamq.app.waiting import once_open
 from reliamq.parts.closing import end_tasks, keep_until_it_ends
 from reliamq.publishing import ConfirmingPublisher
 from reliamq.settings import PublisherSettings, Settings
-from reliamq.spi import Backend, OutboxClaims
+from reliamq.spi import Backend, OutboxClaims, Publisher
+from reliamq.telemetry import otel
 from reliamq.telemetry.health import Pulse
 from reliamq.telemetry.sending import counted, traced
 
-__all__ = ["open_publisher", "relay_from"]
+__all__ = ["Relaying", "open_publisher", "relay_options"]
 
 logger = logging.getLogger("reliamq")
 
@@ -50,23 +56,54 @@ async def open_publisher(backend: Backend, limits: PublisherSettings) -> AsyncIt
                 logger.error("closed with %d unconfirmed: %s", len(unconfirmed), ", ".join(unconfirmed))
 
 
-async def relay_from(
-    store: OutboxClaims, backend: Backend, settings: Settings, pulse: Pulse, stop: anyio.Event
-) -> None:
-    """Send the messages of an outbox until ``stop`` is set.  pulse: is told whether they get sent."""
-    from reliamq.outbox import Relay
+@dataclass(frozen=True, slots=True)
+class Relaying:
+    """Sends the messages of an application's outboxes until ``stop`` is set; see :meth:`reliamq.Reliamq.run_relay`."""
 
-    limits = settings.relay
-    async with once_open(backend, backend.publisher, stop=stop) as sender:
-        relay = Relay(
-            store,
-            traced(counted(sender, backend.name), backend.name, continues=settings.traces == "continue"),
-            batch=limits.batch,
-            batch_bytes=limits.batch_bytes,
-            poll=limits.poll,
-            lease=limits.lease,
-            deadline=limits.deadline,
-            pulse=pulse,
-            tables=settings.tables,
-        )
-        await relay.run(stop)
+    settings: Settings
+    backend: Backend
+    vitals: Vitals
+    stop: anyio.Event
+
+    async def of_outbox(self, open_store: Callable[[], AbstractAsyncContextManager[OutboxClaims]]) -> None:
+        """Send the messages of one outbox, which ``open_store`` opens."""
+        from reliamq.outbox import Relay
+
+        pulse = Pulse("the relay")
+        async with self._watched(pulse), open_store() as store, self._publisher() as publisher:
+            await Relay(store, publisher, pulse=pulse, **relay_options(self.settings)).run(self.stop)
+
+    async def of_tenants(self, tenants: Tenants) -> None:
+        """Send the messages of each tenant's outbox."""
+        from reliamq.app.tenants.relaying import RelayOfTenants
+        from reliamq.app.tenants.sites import open_sites
+
+        async with open_sites(tenants, self.settings) as sites:
+            relay = RelayOfTenants(sites, self.settings)
+            async with self._watched(relay.pulse), self._publisher() as publisher:
+                await relay.run(publisher, self.stop)
+
+    @asynccontextmanager
+    async def _watched(self, pulse: Pulse) -> AsyncIterator[None]:
+        """Include a relay in the health, and keep its statements out of traces."""
+        async with self.vitals.running([pulse], self.stop):
+            with otel.quiet():
+                yield
+
+    @asynccontextmanager
+    async def _publisher(self) -> AsyncIterator[Publisher]:
+        """Listen to the database if the settings say so, and open a publisher as soon as the broker is there."""
+        from reliamq.outbox.listening import listening
+
+        settings, backend = self.settings, self.backend
+        async with AsyncExitStack() as stack:
+            if settings.relay.listen:
+                await stack.enter_async_context(listening(database_of(settings, "the outbox"), settings.tables))
+            sender = await stack.enter_async_context(once_open(backend, backend.publisher, stop=self.stop))
+            yield traced(counted(sender, backend.name), backend.name, continues=settings.traces == "continue")
+
+
+def relay_options(settings: Settings) -> dict[str, Any]:
+    """Return the arguments of :class:`reliamq.outbox.Relay` that the settings decide."""
+    names = ("batch", "batch_bytes", "poll", "lease", "deadline")
+    return {"tables": settings.tables, **{name: getattr(settings.relay, name) for name in names}}

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import anyio
 
 from reliamq.app.leases import check_place, database_of, open_lease_store
+from reliamq.app.tenants.listing import Tenants
 from reliamq.handlers import Handler
 from reliamq.handlers.repeatable import RepeatableGuard
 from reliamq.settings import Settings
@@ -19,6 +20,8 @@ from reliamq.spi import ConfigurationError, EffectGuard, IdempotencyStore
 from reliamq.telemetry import otel
 
 if TYPE_CHECKING:  # reliamq.idempotency loads SQLAlchemy, which an application without a store does not need
+    from reliamq.app.tenants.guards import TenantTransactions
+    from reliamq.app.tenants.sites import Sites
     from reliamq.idempotency import TransactionGuard
     from reliamq.idempotency.cleaning import Cleanable
 
@@ -37,6 +40,7 @@ class OwnStores:
 
     leases: IdempotencyStore | None = None
     transactions: Callable[[], AbstractAsyncContextManager[EffectGuard]] | None = None
+    tenants: Tenants | None = None
 
 
 def check_effects(settings: Settings, handlers: Sequence[Handler], own: OwnStores) -> None:
@@ -47,7 +51,7 @@ def check_effects(settings: Settings, handlers: Sequence[Handler], own: OwnStore
     from reliamq.idempotency import check_window
 
     effects = {handler.effects for handler in handlers}
-    if "transaction" in effects and own.transactions is None:
+    if "transaction" in effects and own.transactions is None and own.tenants is None:
         database_of(settings, 'effects="transaction"')
     if "lease" in effects and own.leases is None:
         check_place(settings, 'effects="lease"')
@@ -66,9 +70,12 @@ def check_effects(settings: Settings, handlers: Sequence[Handler], own: OwnStore
 
 @asynccontextmanager
 async def open_guards(
-    settings: Settings, handlers: Sequence[Handler], own: OwnStores
+    settings: Settings, handlers: Sequence[Handler], own: OwnStores, sites: Sites | None = None
 ) -> AsyncIterator[Mapping[str, EffectGuard]]:
-    """Open the guards that the handlers need, and yield a mapping from their values of ``effects`` to the guards."""
+    """Open the guards that the handlers need, and yield a mapping from their values of ``effects`` to the guards.
+
+    sites: those of the tenants, if the application has tenants.
+    """
     check_effects(settings, handlers, own)
     effects = {handler.effects for handler in handlers}
     guards: dict[str, EffectGuard] = {"repeatable": RepeatableGuard()}
@@ -76,19 +83,21 @@ async def open_guards(
         if effects == {"repeatable"}:
             yield guards
             return
+        from reliamq.app.tenants.guards import TenantLeases
         from reliamq.idempotency import LeaseGuard, run_cleaning
 
         marked: list[Cleanable] = []
         if "transaction" in effects and own.transactions is not None:
             guards["transaction"] = await stack.enter_async_context(own.transactions())
         elif "transaction" in effects:
-            guards["transaction"] = guard = await _transaction_guard(settings, handlers, stack)
+            guards["transaction"] = guard = await _transaction_guard(settings, handlers, sites, stack)
             marked.append(guard)
         if "lease" in effects:
             store = own.leases or await stack.enter_async_context(open_lease_store(settings))
             worker = settings.worker
             lease_guard = LeaseGuard(store, lease=worker.lease, keep=worker.processed_window)
-            guards["lease"] = await stack.enter_async_context(lease_guard)
+            leases = await stack.enter_async_context(lease_guard)
+            guards["lease"] = leases if sites is None else TenantLeases(leases)
             marked.append(store)
         tasks = await stack.enter_async_context(anyio.create_task_group())
         stack.callback(tasks.cancel_scope.cancel)
@@ -98,21 +107,20 @@ async def open_guards(
 
 
 async def _transaction_guard(
-    settings: Settings, handlers: Sequence[Handler], stack: AsyncExitStack
-) -> TransactionGuard:
+    settings: Settings, handlers: Sequence[Handler], sites: Sites | None, stack: AsyncExitStack
+) -> TransactionGuard | TenantTransactions:
+    from reliamq.app.tenants.guards import TenantTransactions
     from reliamq.database import open_engine, open_sync_engine
     from reliamq.idempotency import TransactionGuard
 
-    url = database_of(settings, 'effects="transaction"')
     in_threads = any(handler.effects == "transaction" and not handler.is_async for handler in handlers)
-    engine = await stack.enter_async_context(open_engine(url))
-    sync_engine = stack.enter_context(open_sync_engine(url)) if in_threads else None
     longest = max(handler.timeout for handler in handlers if handler.effects == "transaction")
-    return TransactionGuard(
-        engine,
-        sync_engine,
-        keep=settings.worker.processed_window,
-        wait=settings.worker.lease,
-        idle=min(longest, LONGEST_IDLE) + (FOR_THREADS if in_threads else PATIENCE),
-        tables=settings.tables,
-    )
+    idle, worker = min(longest, LONGEST_IDLE) + (FOR_THREADS if in_threads else PATIENCE), settings.worker
+    make = partial(TransactionGuard, keep=worker.processed_window, wait=worker.lease, idle=idle, tables=settings.tables)
+    if sites is not None:
+        guard = TenantTransactions(sites, make, in_threads=in_threads)
+        stack.push_async_callback(guard.close)
+        return guard
+    url = database_of(settings, 'effects="transaction"')
+    engine = await stack.enter_async_context(open_engine(url))
+    return make(engine, stack.enter_context(open_sync_engine(url)) if in_threads else None)

@@ -14,7 +14,8 @@ from typing import TypeVar
 
 import anyio
 
-from reliamq.app.status import asking_broker, asking_outbox
+from reliamq.app.status import ByTenant, asking_broker, asking_outbox, asking_tenants
+from reliamq.app.tenants.listing import Tenants
 from reliamq.settings import Settings
 from reliamq.spi import Backend, GroupStatus, NotPermitted, OutboxStatus, TopicSpec
 from reliamq.telemetry import names
@@ -30,18 +31,26 @@ EVERY_SECONDS, AGAIN_SECONDS, LONGEST_SECONDS = 10.0, 2.0, 300.0
 REFUSED_SECONDS = 60.0
 OUTBOX_FACTOR = 20
 """To spare a slow database, the pause after counting the outbox lasts at least this many times as long as the count."""
+TENANTS_FACTOR = 2
+"""With tenants the pause is shorter, because one tenant that does not answer makes the whole count take long."""
+TENANT = "reliamq.tenant"
 OF_BROKER = (names.BROKER_UP, names.UNFINISHED, names.GROUP_AGE, names.RETRYING, names.MEMBERS, names.DEAD_LETTERS)
 OF_OUTBOX = (names.OUTBOX_UP, names.WAITING, names.OUTBOX_AGE, names.PARKED)
 
 
-async def look_out(backend: Backend, specs: Sequence[TopicSpec], settings: Settings, pulse: Pulse) -> None:
+async def look_out(
+    backend: Backend, specs: Sequence[TopicSpec], settings: Settings, tenants: Tenants | None, pulse: Pulse
+) -> None:
     """Keep the gauges up to date until cancelled, and log errors.  Note in ``pulse`` whether the broker answers."""
     try:
         async with anyio.create_task_group() as tasks:
             asking = partial(asking_broker, backend, specs)
             tasks.start_soon(_keep_asking, "the broker", asking, _Broker(pulse).take, 0)
-            if settings.database is not None and tally.wanted:
-                counting = partial(asking_outbox, settings.database, settings.tables)
+            if tenants is not None and tally.wanted:
+                counting_all = partial(asking_tenants, settings, tenants)
+                tasks.start_soon(_keep_asking, "the list of tenants", counting_all, _take_tenants, TENANTS_FACTOR)
+            elif settings.database is not None and tally.wanted:
+                counting = partial(asking_outbox, settings)
                 tasks.start_soon(_keep_asking, "the outbox", counting, _take_outbox, OUTBOX_FACTOR)
     finally:
         tally.replace((*OF_BROKER, *OF_OUTBOX), ())
@@ -110,8 +119,20 @@ def _gauges(status: GroupStatus) -> Iterator[Gauge]:
 
 
 def _take_outbox(answer: OutboxStatus | Exception) -> None:
+    tally.replace(OF_OUTBOX, _outbox_gauges(answer, ()))
+
+
+def _take_tenants(answer: ByTenant | Exception) -> None:
+    if isinstance(answer, Exception):
+        _take_outbox(answer)
+    else:
+        gauges = [one for name, status in answer.items() for one in _outbox_gauges(status, ((TENANT, name),))]
+        tally.replace(OF_OUTBOX, gauges)
+
+
+def _outbox_gauges(answer: OutboxStatus | Exception, labels: Labels) -> list[Gauge]:
     values: dict[names.Metric, float] = {names.OUTBOX_UP: 0}
     if not isinstance(answer, Exception):
         values = {names.OUTBOX_UP: 1, names.OUTBOX_AGE: answer.oldest_seconds or 0}
         values |= {names.WAITING: answer.waiting, names.PARKED: answer.parked}
-    tally.replace(OF_OUTBOX, [(metric, (), value) for metric, value in values.items()])
+    return [(metric, labels, value) for metric, value in values.items()]

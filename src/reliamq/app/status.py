@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from datetime import timedelta
 
-from reliamq.settings import Settings, TableSettings
+from reliamq.app.leases import database_of
+from reliamq.app.tenants.listing import Tenants
+from reliamq.settings import Settings
 from reliamq.spi import Backend, BrokerUnavailable, GroupStatus, OutboxStatus, StatusReader, TellsStatus, TopicSpec
 
-__all__ = ["Status", "asking_all", "asking_broker", "asking_outbox"]
+__all__ = ["Status", "asking_all", "asking_broker", "asking_outbox", "asking_tenants", "sum_of"]
 
 ANSWER_SECONDS = 10.0
 """A broker must answer within this many seconds, plus one second for each group."""
 COUNT_SECONDS = 60.0
 """A database must count the rows of the outbox within this many seconds."""
+ByTenant = Mapping[str, OutboxStatus | Exception]
 
 
 @dataclass(frozen=True, slots=True)
@@ -27,12 +30,14 @@ class Status:
     undeclared: the topic and the name of each group that is not declared yet.  The application declares these groups
         when it first starts.
     outbox: the status of the outbox; None if no database is configured.  The rows of other applications are counted
-        too, but kept rows are not.
+        too, but kept rows are not.  With tenants, it is the sum of those that answered.
+    tenants: the status of each tenant's outbox, or the error that its database gave; None without tenants.
     """
 
     groups: Sequence[GroupStatus] | None
     undeclared: Sequence[tuple[str, str]]
     outbox: OutboxStatus | None
+    tenants: ByTenant | None = None
 
 
 @asynccontextmanager
@@ -63,7 +68,7 @@ async def asking_broker(
 
 
 @asynccontextmanager
-async def asking_outbox(database: str, tables: TableSettings) -> AsyncIterator[Callable[[], Awaitable[OutboxStatus]]]:
+async def asking_outbox(settings: Settings) -> AsyncIterator[Callable[[], Awaitable[OutboxStatus]]]:
     """Yield a function that returns the status of the outbox, or raises OSError or an error of SQLAlchemy."""
     from reliamq.database import open_engine
     from reliamq.outbox import SqlOutboxStore
@@ -75,14 +80,46 @@ async def asking_outbox(database: str, tables: TableSettings) -> AsyncIterator[C
         except TimeoutError as error:
             raise TimeoutError(f"the database has not counted the outbox within {COUNT_SECONDS:g} s") from error
 
-    async with open_engine(database) as engine:
-        store = SqlOutboxStore(engine, keep=timedelta(0), tables=tables)  # kept rows are too many to count
+    async with open_engine(database_of(settings, "the outbox")) as engine:
+        store = SqlOutboxStore(engine, keep=timedelta(0), tables=settings.tables)  # kept rows are too many to count
         yield ask
 
 
 @asynccontextmanager
+async def asking_tenants(
+    settings: Settings, tenants: Tenants, *, keep: timedelta = timedelta(0)
+) -> AsyncIterator[Callable[[], Awaitable[ByTenant]]]:
+    """Yield a function that lists the tenants and returns the status of their outboxes.  keep: counts kept rows too."""
+    from reliamq.app.tenants.site import Site
+    from reliamq.app.tenants.sites import on_each, open_sites
+    from reliamq.outbox import SqlOutboxStore
+
+    async def count(site: Site) -> OutboxStatus:
+        return await SqlOutboxStore(await site.engine(), keep=keep, tables=settings.tables).status()
+
+    async def ask() -> ByTenant:
+        await sites.refresh()
+        return await on_each(sites.current.values(), count)
+
+    async with open_sites(tenants, settings) as sites:
+        yield ask
+
+
+def sum_of(tenants: ByTenant) -> OutboxStatus:
+    """Return the status of all outboxes that answered, as if they were one.  Kept rows are left out."""
+    known = [one for one in tenants.values() if isinstance(one, OutboxStatus)]
+    return OutboxStatus(
+        waiting=sum(one.waiting for one in known),
+        parked=sum(one.parked for one in known),
+        oldest_seconds=max((one.oldest_seconds for one in known if one.oldest_seconds is not None), default=None),
+        retrying=sum(one.retrying for one in known),
+        attempts=max((one.attempts for one in known), default=0),
+    )
+
+
+@asynccontextmanager
 async def asking_all(
-    backend: Backend, specs: Sequence[TopicSpec], settings: Settings
+    backend: Backend, specs: Sequence[TopicSpec], settings: Settings, tenants: Tenants | None
 ) -> AsyncIterator[Callable[[], Awaitable[Status]]]:
     """Yield a function that returns the status of broker and outbox.  Do not call it again after it has raised."""
     wanted = [(spec.name, group.name) for spec in specs for group in spec.groups]
@@ -90,8 +127,13 @@ async def asking_all(
     async def ask() -> Status:
         groups = await ask_broker()
         there = set(wanted) if groups is None else {(one.topic, one.group) for one in groups}
-        return Status(groups, [one for one in wanted if one not in there], ask_outbox and await ask_outbox())
+        undeclared = [one for one in wanted if one not in there]
+        if ask_tenants is None:
+            return Status(groups, undeclared, ask_outbox and await ask_outbox())
+        by_tenant = await ask_tenants()
+        return Status(groups, undeclared, sum_of(by_tenant), by_tenant)
 
-    outbox = nullcontext() if settings.database is None else asking_outbox(settings.database, settings.tables)
-    async with asking_broker(backend, specs) as ask_broker, outbox as ask_outbox:
+    outbox = asking_outbox(settings) if settings.database is not None and tenants is None else nullcontext()
+    outboxes = nullcontext() if tenants is None else asking_tenants(settings, tenants)
+    async with asking_broker(backend, specs) as ask_broker, outbox as ask_outbox, outboxes as ask_tenants:
         yield ask

@@ -7,21 +7,27 @@ from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from functools import partial
+from typing import TYPE_CHECKING
 
 import anyio
 
 from reliamq.app.foreign import is_joined, joining
 from reliamq.app.guards import OwnStores, open_guards
 from reliamq.app.registry import GroupKey, Registry
+from reliamq.app.tenants.current import for_its_tenant
 from reliamq.app.vitals import Vitals
 from reliamq.app.waiting import once_open
 from reliamq.consuming import GroupMember, Pipeline
 from reliamq.consuming.observing import Observer
 from reliamq.consuming.suspects import Suspects
+from reliamq.parts.closing import running_beside
 from reliamq.settings import Settings
 from reliamq.spi import Backend, DeadLetters, EffectGuard, return_topic
 from reliamq.telemetry import otel
 from reliamq.telemetry.health import STUCK_SECONDS, Pulse
+
+if TYPE_CHECKING:  # it loads SQLAlchemy
+    from reliamq.app.tenants.sites import Sites
 
 __all__ = ["Worker"]
 
@@ -38,6 +44,7 @@ class Worker:
     stores: OwnStores
     stop: anyio.Event
     _suspects: Suspects = field(default_factory=Suspects)
+    _sites: Sites | None = None
 
     async def run(self, vitals: Vitals) -> None:
         """Open what the handlers need, and run all members; see :meth:`reliamq.Reliamq.run_worker`."""
@@ -48,7 +55,8 @@ class Worker:
             vitals.expect(list(pulses.values()))
             providers = await stack.enter_async_context(self.registry.open_providers())  # this may block for a while
             await stack.enter_async_context(vitals.running(list(pulses.values()), self.stop))
-            guarding = partial(open_guards, self.settings, self.registry.all_handlers(), self.stores)
+            self._sites = await self._follow_tenants(stack)
+            guarding = partial(open_guards, self.settings, self.registry.all_handlers(), self.stores, self._sites)
             guards = await stack.enter_async_context(once_open(backend, guarding, stop=self.stop))
             # Open the guards first, because SQLAlchemy's instrumentation skips engines that are made inside ``quiet``
             stack.enter_context(otel.quiet())
@@ -61,6 +69,17 @@ class Worker:
             async with anyio.create_task_group() as working:
                 for member in members:
                     working.start_soon(member.run, self.stop)
+
+    async def _follow_tenants(self, stack: AsyncExitStack) -> Sites | None:
+        """Return the sites of the tenants, which stay up to date until ``stack`` closes; None: there are no tenants."""
+        if self.stores.tenants is None:
+            return None
+        from reliamq.app.tenants.sites import open_sites
+
+        sites = await stack.enter_async_context(open_sites(self.stores.tenants, self.settings))
+        with otel.quiet():
+            await stack.enter_async_context(running_beside(sites.keep_current()))
+        return sites
 
     def _sources_of(self, topic: str) -> Sequence[str]:
         """Return the topics on the broker from which the messages of a topic come."""
@@ -93,13 +112,14 @@ class Worker:
         topic, group = self.registry.topics[key[0]], key[1]
         continues = self.settings.traces == "continue"
         observer = Observer(backend.name, source, group, topic.reader.by_type, pulse, continues=continues)
+        outermost = [] if self._sites is None else [partial(for_its_tenant, self._sites)]
         pipeline = Pipeline(
             topic,
             group,
             self.registry.handlers[key],
             guards=guards,
             providers=providers,
-            middleware=self.registry.middleware,
+            middleware=[*outermost, *self.registry.middleware],
             note_error=observer.failed,
             unknown_patience=self.settings.worker.unknown_patience,
             is_foreign=is_joined(backend, topic),

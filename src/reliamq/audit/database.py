@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
-from sqlalchemy import TextClause, bindparam, text
+from sqlalchemy import BindParameter, TextClause, bindparam, text
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
@@ -270,5 +270,5 @@ def _about(tables: TableSettings, query: str) -> TextClause:
     """Return a query with the names of the tables, if it asks about tables."""
     if ":tables" not in query:
         return text(query)
-    names = bindparam("tables", [tables.prefix + name for name in TABLES], expanding=True)
+    names: BindParameter[list[str]] = bindparam("tables", [tables.prefix + name for name in TABLES], expanding=True)
     return text(query).bindparams(names, schema=tables.schema)

@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 __all__ = ["App", "HealthFile", "HealthPort", "Ids", "Json", "Limit", "LogFormat", "LogFormatOption", "LogLevel"]
-__all__ += ["LogLevelOption", "MetricsPort", "Target", "Yes", "command_group"]
+__all__ += ["LogLevelOption", "MetricsPort", "Target", "TenantName", "Yes", "command_group"]
 
 
 class LogLevel(StrEnum):
@@ -50,6 +50,7 @@ App = Annotated[str, typer.Option(metavar="MODULE:APP", help="The application.")
 Ids = Annotated[list[str] | None, typer.Argument(metavar="[MESSAGE_ID]...", help="Which ones; all must be there.")]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 Limit = Annotated[int, typer.Option(min=1, help="At most so many.")]
+TenantName = Annotated[str | None, typer.Option("--tenant", help="Which tenant, if the application has tenants.")]
 Yes = Annotated[bool, typer.Option("--yes", help="Do not ask.")]
 
 

@@ -12,13 +12,15 @@ from typing import Annotated
 import typer
 
 from reliamq.app import Reliamq
+from reliamq.app.tenants.listing import list_tenants
 from reliamq.audit import audit_database, audit_durability
 from reliamq.cli.application import load_app
 from reliamq.cli.serving import run_async
 from reliamq.cli.terminal import plain, refuse
 from reliamq.database import open_engine
-from reliamq.settings import load_settings
-from reliamq.spi import Finding, Severity
+from reliamq.parts.rules import Audit
+from reliamq.settings import TableSettings, load_settings, masked
+from reliamq.spi import Durability, Finding, ReliamqError, Severity
 
 __all__ = ["audit"]
 
@@ -65,4 +67,19 @@ async def _findings(loaded: Reliamq | None, broker: str | None, database: str | 
     if app.settings.database is not None:
         async with open_engine(app.settings.database) as engine:
             findings += await audit_database(engine, tables=app.settings.tables)
+    if app.tenants is not None:
+        tenants = await list_tenants(app.tenants, app.settings)
+        for url in dict.fromkeys(one.database for one in tenants.values() if one.database != app.settings.database):
+            findings += () if url is None else await _of_tenants_database(url, app.settings.tables)
     return findings
+
+
+async def _of_tenants_database(url: str, tables: TableSettings) -> Sequence[Finding]:
+    """Audit the database of a tenant.  If it cannot be opened, that is a finding, so that the others are audited."""
+    try:
+        async with open_engine(url) as engine:
+            return await audit_database(engine, tables=tables)
+    except ReliamqError as error:
+        unopened = Audit(Durability.REPLICATED)
+        unopened.unseen(f"database {masked(url)}", "durability", str(error), "Audit it again when it can be opened.")
+        return unopened.findings

@@ -7,11 +7,12 @@ from collections.abc import Iterator
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError, TimeoutError as PoolTimeout
 
 from reliamq.database import lacks_table
-from reliamq.spi import BrokerUnavailable, DurabilityError, ReliamqError
+from reliamq.spi import BrokerUnavailable, DurabilityError, ReliamqError, StoreUnavailable
 
 __all__ = ["what_failed", "what_passes"]
 
 OUTBOX_TABLE = "outbox"  # after any prefix
+PASSING = (BrokerUnavailable, StoreUnavailable, DBAPIError, PoolTimeout, OSError)  # others mean a wrong URL
 
 
 def what_failed(error: Exception) -> str | None:
@@ -30,7 +31,7 @@ def what_passes(error: Exception) -> str | None:
 def _passes(error: BaseException) -> bool:
     if isinstance(error, DurabilityError):
         return error.passing
-    return isinstance(error, (BrokerUnavailable, DBAPIError, PoolTimeout, OSError))  # others mean a wrong URL
+    return isinstance(error, PASSING)
 
 
 def _line(error: BaseException) -> str:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from dataclasses import asdict
+from dataclasses import asdict, dataclass
 from datetime import datetime, timedelta
 from typing import Annotated, TypeVar
 
@@ -13,12 +13,14 @@ import typer
 from pydantic import TypeAdapter
 
 from reliamq.app import Reliamq
+from reliamq.app.status import ByTenant, asking_tenants
+from reliamq.app.tenants.listing import Tenants, in_one_line
 from reliamq.cli.application import check_topic, load_app
-from reliamq.cli.arguments import App, Ids, Json, Limit, Yes, command_group
+from reliamq.cli.arguments import App, Ids, Json, Limit, TenantName, Yes, command_group
 from reliamq.cli.serving import run_async
-from reliamq.cli.terminal import ask, check_choice, print_records, refuse, say, whole_message
+from reliamq.cli.terminal import REFUSED, ask, check_choice, plain, print_records, refuse, say, whole_message
 from reliamq.settings.durations import Duration
-from reliamq.spi import KeptWindow, OutboxStore, ParkedRow
+from reliamq.spi import KeptWindow, OutboxStatus, OutboxStore, ParkedRow
 
 __all__ = ["commands"]
 
@@ -29,71 +31,112 @@ WRITTEN = "how long ago, such as 2h, or a moment, such as 2026-11-25T10:00:00Z"
 T = TypeVar("T")
 
 
-def _in_store(app: Reliamq, question: Callable[[OutboxStore], Awaitable[T]]) -> T:
-    """Open the outbox of an application, call ``question`` with it, and return the answer."""
+@dataclass(frozen=True, slots=True)
+class _Outbox:
+    """The outbox of an application, or of one of its tenants."""
 
-    async def work() -> T:
-        async with app.outbox_store() as store:
-            return await question(store)
+    app: Reliamq
+    tenant: str | None
 
-    return run_async(work)
+    def ask(self, question: Callable[[OutboxStore], Awaitable[T]]) -> T:
+        """Open the outbox, call ``question`` with it, and return the answer."""
+
+        async def work() -> T:
+            async with self.app.outbox_store(tenant=self.tenant) as store:
+                return await question(store)
+
+        return run_async(work)
 
 
 @commands.command()
-def status(app: App, as_json: Json = False) -> None:
-    """Show how many rows wait, how long the oldest has waited, and how many rows are parked or kept."""
-    found = _in_store(load_app(app), lambda store: store.status())
-    if as_json:
-        typer.echo(json.dumps({**asdict(found), "kept_since": found.kept_since and _written(found.kept_since)}))
+def status(app: App, as_json: Json = False, tenant: TenantName = None) -> None:
+    """Show how many rows wait, how long the oldest has waited, and how many rows are parked or kept.
+
+    Without --tenant, each tenant has a line.  Exit code 2 if the database of one does not answer.
+    """
+    application = load_app(app)
+    if (tenants := application.tenants) is not None and tenant is None:
+        _show_tenants(run_async(lambda: _count_all(application, tenants)), as_json)
         return
+    found = _Outbox(application, tenant).ask(lambda store: store.status())
+    typer.echo(json.dumps(_for_json(found)) if as_json else _in_words(found))
+
+
+async def _count_all(app: Reliamq, tenants: Tenants) -> ByTenant:
+    async with asking_tenants(app.settings, tenants, keep=app.settings.outbox.keep) as count:
+        return await count()
+
+
+def _show_tenants(found: ByTenant, as_json: bool) -> None:
+    if as_json:
+        typer.echo(json.dumps({name: _for_json(one) for name, one in found.items()}))
+    else:
+        typer.echo(
+            plain("\n".join(f"{name}: {_in_words(one)}" for name, one in found.items())) or "no tenant is listed"
+        )
+    if any(isinstance(one, Exception) for one in found.values()):
+        raise typer.Exit(REFUSED)
+
+
+def _for_json(found: OutboxStatus | Exception) -> dict[str, object]:
+    if isinstance(found, Exception):
+        return {"error": in_one_line(found)}
+    return {**asdict(found), "kept_since": found.kept_since and _written(found.kept_since)}
+
+
+def _in_words(found: OutboxStatus | Exception) -> str:
+    if isinstance(found, Exception):
+        return f"unknown: {in_one_line(found)}"
     age = "" if found.oldest_seconds is None else f", the oldest for {found.oldest_seconds:.0f} s"
     if found.retrying:
         age += f", {found.retrying} of them rejected before, up to {found.attempts} times"
     kept = "" if found.kept_since is None else f"; {found.kept} sent ones kept, since {_written(found.kept_since)}"
-    typer.echo(f"{found.waiting} waiting{age}; {found.parked} parked{kept}")
+    return f"{found.waiting} waiting{age}; {found.parked} parked{kept}"
 
 
 @commands.command()
-def parked(app: App, limit: Limit = 100, as_json: Json = False) -> None:
+def parked(app: App, limit: Limit = 100, as_json: Json = False, tenant: TenantName = None) -> None:
     """List parked rows, which the broker rejected at every attempt.  In a pipe, tabs separate the values of a row."""
-    rows = _in_store(load_app(app), lambda store: store.parked(limit=limit))
+    rows = _Outbox(load_app(app), tenant).ask(lambda store: store.parked(limit=limit))
     print_records(("message", "topic", "attempts", "parked at", "error"), [_short(one) for one in rows], as_json)
 
 
 @commands.command()
-def requeue(app: App, ids: Ids = None, everything: Everything = False) -> None:
+def requeue(app: App, ids: Ids = None, everything: Everything = False, tenant: TenantName = None) -> None:
     """Have the relay send parked rows again, counting attempts from 0.  If one id is not parked, nothing is sent."""
     check_choice(ids, everything)
-    application = load_app(app)
-    chosen, topics = _names(_parked(application, ids))
-    typer.echo(f"{_in_store(application, lambda store: store.requeue(chosen, topics=topics))} requeued")
+    outbox = _Outbox(load_app(app), tenant)
+    chosen, topics = _names(_parked(outbox, ids))
+    typer.echo(f"{outbox.ask(lambda store: store.requeue(chosen, topics=topics))} requeued")
 
 
 @commands.command()
-def show(message_id: str, app: App) -> None:
+def show(message_id: str, app: App, tenant: TenantName = None) -> None:
     """Show all of a parked row: the body, the headers, and why the broker rejected the message."""
-    for found in _parked(load_app(app), [message_id]):
+    for found in _parked(_Outbox(load_app(app), tenant), [message_id]):
         whole = {**_short(found), "attempts": found.row.attempts, **whole_message(found.row.message)}
         typer.echo(json.dumps(whole, indent=2))
 
 
 @commands.command()
-def purge(app: App, ids: Ids = None, everything: Everything = False, yes: Yes = False) -> None:
+def purge(
+    app: App, ids: Ids = None, everything: Everything = False, yes: Yes = False, tenant: TenantName = None
+) -> None:
     """Remove parked rows for good: their messages are never sent.  If one id is not parked, nothing is removed."""
     check_choice(ids, everything)
-    application = load_app(app)
-    chosen, topics = _names(_parked(application, ids))
+    outbox = _Outbox(load_app(app), tenant)
+    chosen, topics = _names(_parked(outbox, ids))
     if chosen:
         ask(f"Remove {len(chosen)} messages that were never sent?", yes)
-    typer.echo(f"{_in_store(application, lambda store: store.purge(chosen, topics=topics))} removed")
+    typer.echo(f"{outbox.ask(lambda store: store.purge(chosen, topics=topics))} removed")
 
 
-def _parked(app: Reliamq, ids: Sequence[str] | None) -> Sequence[ParkedRow]:
+def _parked(outbox: _Outbox, ids: Sequence[str] | None) -> Sequence[ParkedRow]:
     """Return the parked rows with these message ids; None: all parked rows of the application's topics.
 
     Exits with 2 if an id has no parked row.
     """
-    rows = _in_store(app, lambda store: store.parked(limit=MOST))
+    app, rows = outbox.app, outbox.ask(lambda store: store.parked(limit=MOST))
     if not ids:  # other applications may share the database
         others = [one for one in rows if one.row.message.topic not in app.topics]
         if others:
@@ -129,21 +172,22 @@ def replay(
     topic: Annotated[str | None, typer.Option(help="Only of this topic.")] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would be sent, and change nothing.")] = False,
     yes: Yes = False,
+    tenant: TenantName = None,
 ) -> None:
     """Send kept rows again after a broker has lost data.  Groups skip messages that they have applied already.
 
     The setting outbox.keep says how long rows are kept.  A running relay sends them.  Repeatable effects happen again.
     """
     begin, end = _moment("--since", since), None if until is None else _moment("--until", until)
-    application = load_app(app)
-    window = _in_store(application, lambda store: store.kept(since=begin, until=end, topic=topic))
-    _show(application, window, topic)
+    outbox = _Outbox(load_app(app), tenant)
+    window = outbox.ask(lambda store: store.kept(since=begin, until=end, topic=topic))
+    _show(outbox.app, window, topic)
     if dry_run or not window.rows:
         typer.echo(f"{window.rows} would be replayed" if dry_run else "0 replayed")
         return
     ask(f"Send {window.rows} rows again?", yes)
     # The window that was shown: "two hours ago" is another moment once somebody has thought it over
-    sent = _in_store(application, lambda store: store.replay(since=window.since, until=window.until, topic=topic))
+    sent = outbox.ask(lambda store: store.replay(since=window.since, until=window.until, topic=topic))
     typer.echo(f"{sent} replayed")
 
 

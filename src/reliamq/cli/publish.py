@@ -26,11 +26,13 @@ import typer
 from pydantic import RootModel
 
 from reliamq.app import Reliamq
+from reliamq.app.tenants.listing import list_tenants
 from reliamq.cli.application import check_topic, load_shared_app
+from reliamq.cli.arguments import TenantName
 from reliamq.cli.serving import keep_reporting, run_async
 from reliamq.cli.terminal import REFUSED, plain, refuse, say
 from reliamq.parts.closing import running_beside
-from reliamq.spi import PublishError, Unconfirmed
+from reliamq.spi import ConfigurationError, PublishError, Unconfirmed
 from reliamq.topics import Topic, type_name
 from reliamq.topics.topic import new_message_id
 
@@ -66,6 +68,7 @@ def publish(
     run_id: Annotated[
         str | None, typer.Option(help="Go on with this run: lines that it stored keep their ids.")
     ] = None,
+    tenant: TenantName = None,
 ) -> None:
     """Publish each line of a file as a message.  If a line is wrong, the other lines are still published.
 
@@ -79,14 +82,21 @@ def publish(
     check_topic(application, topic)
     the_topic = application.topics[topic]
     _check_type(the_topic, message_type, id_field)
+    if tenant is not None:
+        run_async(lambda: _check_tenant(application, tenant))
     with _open(file) as lines:
         _check_form(the_topic, file, lines, app)
-        run = _Run(the_topic, str(file), message_type, id_field, run_id or new_message_id())
+        run = _Run(the_topic, str(file), message_type, id_field, run_id or new_message_id(), tenant)
         signal.signal(signal.SIGINT, signal.default_int_handler)  # a script's background jobs ignore it
         signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
         with suppress(KeyboardInterrupt):  # the run knows how far it came
             run_async(lambda: _publish(application, run, lines, concurrency))
     run.conclude()
+
+
+async def _check_tenant(app: Reliamq, name: str) -> None:
+    if app.tenants is None or name not in await list_tenants(app.tenants, app.settings):
+        raise ConfigurationError(f"--tenant {name}: the application has no such tenant")
 
 
 def _check_type(topic: Topic[Any], message_type: str | None, id_field: str | None) -> None:
@@ -175,6 +185,7 @@ class _Run:
     message_type: str | None
     id_field: str | None
     id: str
+    tenant: str | None = None
     line: int = 0
     is_read: bool = False
     begun: int = 0
@@ -195,7 +206,7 @@ class _Run:
                 raise ValueError(f"it is far over the topic's limit of {self.topic.max_message_bytes} bytes")
             line.decode()  # pydantic's error would not name the encoding
             model = self.topic.parse(line, self.message_type)
-            message = self.topic.message(model, id=self._id_of(model, number, line))
+            message = self.topic.message(model, id=self._id_of(model, number, line), tenant=self.tenant)
         except (PublishError, ValueError) as error:
             self.wrong += 1
             self._show(self.wrong, number, f"{error} (not sent)")

@@ -56,6 +56,10 @@ def _health(app: Reliamq) -> Health:
 
 
 async def _relay(app: Reliamq, stop: anyio.Event) -> None:
+    if app.tenants is not None:
+        logger.info("relaying from the outboxes of all tenants to %s", masked(app.backend.url))
+        await app.run_relay(stop)
+        return
     async with app.outbox_store() as store:
         counted = _Counted(store)
         logger.info("relaying from %s to %s", masked(app.settings.database or ""), masked(app.backend.url))

@@ -16,6 +16,7 @@ from pydantic import TypeAdapter
 
 from reliamq.app import Reliamq, Status
 from reliamq.app.status import asking_all
+from reliamq.app.tenants.listing import in_one_line
 from reliamq.cli.application import load_shared_app
 from reliamq.cli.arguments import Json, Target
 from reliamq.cli.serving import run_async
@@ -62,7 +63,7 @@ async def _watch(app: Reliamq, show: Callable[[Status], object], *, clears: bool
 
     while True:
         try:
-            async with asking_all(app.backend, app.specs(), app.settings) as ask:
+            async with asking_all(app.backend, app.specs(), app.settings, app.tenants) as ask:
                 while found := await ask():
                     if clears:
                         typer.echo("\x1b[H\x1b[2J", nl=False)
@@ -94,19 +95,30 @@ def _too_old(found: Status, limit: float) -> Iterator[str]:
             yield f"{where}: the broker does not tell how old some messages are, so they may be too old"
     if found.groups is None:
         yield "the backend does not tell how old messages are, so they may be too old"
-    if found.outbox is not None and (age := found.outbox.oldest_seconds or 0) > limit:
-        yield f"the outbox: the oldest row has waited for {_age(age)}"
+    outboxes = {f"the outbox of tenant '{name}'": rows for name, rows in (found.tenants or {}).items()}
+    for whose, rows in (outboxes or {"the outbox": found.outbox}).items():
+        if isinstance(rows, Exception):
+            yield f"{whose}: its database does not answer, so its rows may be too old"
+        elif rows is not None and (age := rows.oldest_seconds or 0) > limit:
+            yield f"{whose}: the oldest row has waited for {_age(age)}"
 
 
 def _for_json(found: Status) -> dict[str, object]:
     groups = [{**asdict(one), "estimates": sorted(one.estimates)} for one in found.groups or ()]
-    rows = ("waiting", "oldest_seconds", "retrying", "parked")
+    tenants = {name: _rows_for_json(rows) for name, rows in (found.tenants or {}).items()}
     return {
         "time": datetime.now(UTC).isoformat(timespec="seconds"),
         "groups": None if found.groups is None else groups,
         "undeclared": [{"topic": topic, "group": group} for topic, group in found.undeclared],
-        "outbox": found.outbox and {name: getattr(found.outbox, name) for name in rows},
+        "outbox": found.outbox and _rows_for_json(found.outbox),
+        **({} if found.tenants is None else {"tenants": tenants}),
     }
+
+
+def _rows_for_json(rows: OutboxStatus | Exception) -> dict[str, object]:
+    if isinstance(rows, Exception):
+        return {"error": in_one_line(rows)}
+    return {name: getattr(rows, name) for name in ("waiting", "oldest_seconds", "retrying", "parked")}
 
 
 # --- for people -------------------------------------------------------------------------------------------------------
@@ -126,7 +138,12 @@ def _lines(found: Status) -> Iterator[str]:
     for topic, group in found.undeclared:
         yield f"{topic}/{group}: not declared on the broker; the first start of the application does that"
     if found.outbox is not None:
-        yield from ("", _outbox(found.outbox))
+        yield from ("", f"outbox: {_outbox(found.outbox)}")
+    for name, rows in (found.tenants or {}).items():
+        if isinstance(rows, Exception):
+            yield f"tenant {name}: not counted: {in_one_line(rows)}"
+        elif rows.waiting or rows.parked:
+            yield f"tenant {name}: {_outbox(rows)}"
 
 
 def _row(one: GroupStatus) -> tuple[str, ...]:
@@ -154,7 +171,7 @@ def _table(rows: list[tuple[str, ...]]) -> Iterator[str]:
 def _outbox(rows: OutboxStatus) -> str:
     age = "" if rows.oldest_seconds is None else f", the oldest for {_age(rows.oldest_seconds)}"
     retrying = f", {rows.retrying:,} of them rejected before" if rows.retrying else ""
-    return f"outbox: {rows.waiting:,} waiting{age}{retrying}; {rows.parked:,} parked"
+    return f"{rows.waiting:,} waiting{age}{retrying}; {rows.parked:,} parked"
 
 
 def _age(seconds: float) -> str:

@@ -14,6 +14,7 @@ import socket
 import time
 import uuid
 from collections.abc import Awaitable, Collection, Iterable, Sequence
+from contextlib import AbstractContextManager
 from datetime import timedelta
 from typing import TypeVar
 
@@ -70,6 +71,8 @@ class Relay:
     Raises ConfigurationError that names the wrong argument.
     """
 
+    _log: logging.Logger | logging.LoggerAdapter[logging.Logger] = logger
+
     def __init__(
         self,
         store: OutboxClaims,
@@ -106,7 +109,7 @@ class Relay:
         Cancelled, or out of time: messages of the batch may be sent again, with the same ids.
         """
         tally.count(names.CLAIMS_LOST, number=0)
-        with ringing(self._tables) as bell:
+        with self._ringing() as bell:
             loops = [asyncio.ensure_future(one) for one in (self._lead(stop, bell), self._help(stop))]
             try:
                 await self._see_out(loops, stop)
@@ -131,7 +134,9 @@ class Relay:
         for loop in done:
             loop.result()
         if left:
-            logger.warning("the relay stops without an answer within %g s; what it has in hand is sent again", patience)
+            self._log.warning(
+                "the relay stops without an answer within %g s; what it has in hand is sent again", patience
+            )
 
     async def _lead(self, stop: anyio.Event, bell: Bell) -> None:
         while not stop.is_set():
@@ -139,7 +144,15 @@ class Relay:
             if rest := self._resting.seconds():
                 await _sleep(rest, stop)
             else:
-                await _sleep(self._poll, stop, bell)
+                await _sleep(self._idle_seconds(), stop, bell)
+
+    def _ringing(self) -> AbstractContextManager[Bell]:
+        """Return the bell that ends the sleep of an idle relay."""
+        return ringing(self._tables)
+
+    def _idle_seconds(self) -> float:
+        """Return how long to sleep, now that no row waits."""
+        return self._poll
 
     async def _help(self, stop: anyio.Event) -> None:
         """Act as a second relay while many rows wait, so that one relay can claim rows while the other one sends."""
@@ -172,7 +185,7 @@ class Relay:
             if rows:
                 await self._relay_in_time(owner, rows, began)
         except (SQLAlchemyError, BrokerUnavailable, OSError) as error:  # asyncpg's connect raises OSError
-            logger.warning("the relay waits: %s", error)
+            self._log.warning("the relay waits: %s", error)
             self._pulse.trouble = "it waits for the database or the broker"
             return None
         if self._is_full(rows):
@@ -183,7 +196,7 @@ class Relay:
     async def _relay_in_time(self, owner: str, rows: Sequence[OutboxRow], began: float) -> None:
         """Send claimed rows, and tell if that took too long.  began: when the claim did, in monotonic seconds."""
         if time.monotonic() >= began + self._patience:
-            logger.warning(SLOW_CLAIM, len(rows), self._patience)
+            self._log.warning(SLOW_CLAIM, len(rows), self._patience)
         self._pulse.has_work()
         try:
             await self._relay(owner, rows, began + self._patience)
@@ -228,7 +241,7 @@ class Relay:
             # Two batches are enough to keep up, and few enough that sending waits only briefly
             removed = await self._answered(self._store.clean(limit=2 * self._batch))
         except (SQLAlchemyError, OSError) as error:  # sending must not wait until old rows are gone
-            logger.warning("removing old sent rows waits: %s", error)
+            self._log.warning("removing old sent rows waits: %s", error)
             removed = 0
         if removed < 2 * self._batch:
             self._clean_at = time.monotonic() + self._clean_every
@@ -247,7 +260,7 @@ class Relay:
                     confirmed.append(one)
                 elif isinstance(outcome, Rejection) and _judges_row(outcome):
                     rejected.append((one, outcome))
-                    logger.warning("row %d (%s) rejected: %s", one.position, one.message.id, outcome.detail)
+                    self._log.warning("row %d (%s) rejected: %s", one.position, one.message.id, outcome.detail)
                 else:  # an outage is no fault of the row, so nothing is stored, and one line is logged for all rows
                     left.append(outcome)
         finally:
@@ -257,7 +270,7 @@ class Relay:
             self._pulse.made_progress()
             tally.raise_to(names.RELAY_PROGRESS, (), time.time())
         if left:
-            logger.warning("%d of %d rows still wait; the first because: %s", len(left), len(rows), left[0].detail)
+            self._log.warning("%d of %d rows still wait; the first because: %s", len(left), len(rows), left[0].detail)
         # A topic works, too, if the broker has rejected a message for a fault of its own.  But if messages that nobody
         # receives fill a whole claim, their topic rests, so that they do not slow down all others
         full = self._is_full(rows)

@@ -16,3 +16,4 @@ from reliamq.settings.model import (
     WorkerSettings as WorkerSettings,
     load_settings as load_settings,
 )
+from reliamq.settings.tenant import Tenant as Tenant

@@ -5,12 +5,15 @@ from __future__ import annotations
 import builtins
 import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, TypeVar, get_args
+from typing import Any, Generic, Literal, Protocol, TypeVar, get_args
 
 import uuid_utils
 from pydantic import BaseModel
 
+from reliamq.settings import TableSettings
+from reliamq.settings.tenant import check_tenant_name
 from reliamq.spi import (
     ConfigurationError,
     Confirmation,
@@ -26,10 +29,8 @@ from reliamq.spi.messages import JSON, MAX_ID_CHARACTERS, NO_HEADERS
 from reliamq.topics.foreign import CloudEvents, Plain
 from reliamq.topics.kinds import check_type, type_name
 from reliamq.topics.reading import Reader
+from reliamq.topics.tenant import TENANT_HEADER, of_tenant
 from reliamq.topics.versions import Upcast
-
-if TYPE_CHECKING:
-    from reliamq.settings import TableSettings
 
 __all__ = ["DEFAULT_DEADLINE", "DEFAULT_MAX_MESSAGE_BYTES", "DEFAULT_RETENTION", "Topic", "new_message_id"]
 
@@ -136,11 +137,13 @@ class Topic(Generic[M]):
         *,
         id: str | None = None,  # the field's name in CloudEvents
         headers: Mapping[str, str] = NO_HEADERS,
+        tenant: str | None = None,
     ) -> Message:
         """Make a message from a model.
 
         id: 1 to 200 printable characters; None: a new id is made.  A plain topic whose ids are in the body takes that.
-        Raises TooLarge, and InvalidMessage if the model, its key, the id or a header cannot be sent.
+        tenant: the name of the tenant to which the message belongs.  It is put before the id and the key.
+        Raises TooLarge, and InvalidMessage if the model, its key, the id, the tenant or a header cannot be sent.
         If a program changed the model after its validation, two mistakes are not noticed: a value that breaks a rule of
         its field (``gt=0``, ``Literal``), and None inside a field's value, such as a list.  Such a message becomes a
         dead letter.  Pydantic's setting ``validate_assignment`` prevents both mistakes.
@@ -161,6 +164,8 @@ class Topic(Generic[M]):
         )
         if self._plain is not None:
             message = self._as_plain(self._plain, message)
+        if tenant is not None:
+            message = self._of_tenant(tenant, message)
         if message.size > self.max_message_bytes:
             what = f"{message.size} bytes are over the topic's limit of {self.max_message_bytes}"
             raise TooLarge(self.name, message_id, what)
@@ -171,6 +176,14 @@ class Topic(Generic[M]):
             return plain.prepare(message)
         except ValueError as error:
             raise InvalidMessage(self.name, message.id, str(error)) from error
+
+    def _of_tenant(self, tenant: str, message: Message) -> Message:
+        try:
+            check_tenant_name(tenant)
+        except ConfigurationError as error:
+            raise InvalidMessage(self.name, message.id, str(error)) from error
+        # After Unconfirmed, the caller publishes again with the id in the error, which has the name already (P4)
+        return of_tenant(tenant, replace(message, id=message.id.removeprefix(f"{tenant}/")))
 
     def _checked_id(self, id: Any) -> str:
         if isinstance(id, str) and 0 < len(id) <= MAX_ID_CHARACTERS and id.isprintable():
@@ -278,12 +291,14 @@ class Topic(Generic[M]):
         id: str | None = None,  # the field's name in CloudEvents
         headers: Mapping[str, str] = NO_HEADERS,
         deadline: timedelta = DEFAULT_DEADLINE,
+        tenant: str | None = None,
     ) -> Confirmation:
         """Publish a message.  Return when it is stored to the durability of the topic (P1).
 
         id: None makes a new id.  After Unconfirmed, publish again with the error's ``message_id`` (P4).  Your own ids
             must be unique in the topic, because a broker that deduplicates stores only the first message with an id.
         deadline: how long to wait for the confirmation.
+        tenant: the name of the tenant to which the message belongs.  It is put before the id and the key.
         Raises Rejected (certainly not stored), Unconfirmed (perhaps stored), or ConfigurationError if the application
         is not open.  Cancelled: the message may be stored.
         """
@@ -291,7 +306,9 @@ class Topic(Generic[M]):
             raise ConfigurationError(
                 f"topic '{self.name}' is not bound to an application; use app.topic or app.include"
             )
-        return await self._publish(self.message(model, id=id, headers=headers), deadline=deadline)
+        if self.has_tenants and tenant is None and isinstance(headers, Mapping):
+            tenant = headers.get(TENANT_HEADER)  # a handler may pass on the headers of its own message
+        return await self._publish(self.message(model, id=id, headers=headers, tenant=tenant), deadline=deadline)
 
 
 def _is_unicode(text: str) -> bool:

@@ -1,0 +1,72 @@
+"""Creates the tables of an application, and opens its outbox, where its settings say.
+
+SQLAlchemy is loaded only when it is needed, because an application without a database starts faster without it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import TYPE_CHECKING
+
+from reliamq.app.leases import database_of
+from reliamq.app.tenants.listing import Tenants
+from reliamq.settings import Settings
+from reliamq.spi import ConfigurationError, OutboxStore
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncEngine
+
+__all__ = ["create_tables", "create_tables_in", "open_outbox", "outbox_in"]
+
+
+async def create_tables(settings: Settings, tenants: Tenants | None, tenant: str | None) -> None:
+    """See :meth:`reliamq.Reliamq.create_tables`."""
+    from reliamq.app.tenants.tables import create_tables_of
+    from reliamq.database import open_engine
+
+    if tenants is not None:
+        await create_tables_of(tenant, tenants, settings)
+        return
+    _refuse_tenant(tenant)
+    async with open_engine(database_of(settings, "a table")) as engine:
+        await create_tables_in(engine, settings)
+
+
+async def create_tables_in(engine: AsyncEngine, settings: Settings) -> None:
+    """Create the missing tables for the outbox, processed ids, leases and locks in one database."""
+    from reliamq import idempotency, outbox
+
+    await outbox.create_tables_async(engine, keep=bool(settings.outbox.keep), tables=settings.tables)
+    await idempotency.create_tables_async(engine, tables=settings.tables)
+
+
+@asynccontextmanager
+async def open_outbox(settings: Settings, tenants: Tenants | None, tenant: str | None) -> AsyncIterator[OutboxStore]:
+    """See :meth:`reliamq.Reliamq.outbox_store`."""
+    from reliamq.app.tenants.sites import open_sites
+    from reliamq.database import open_engine
+
+    if tenants is None:
+        _refuse_tenant(tenant)
+        async with open_engine(database_of(settings, "the outbox")) as engine:
+            yield outbox_in(engine, settings)
+        return
+    if tenant is None:
+        raise ConfigurationError("each tenant has an outbox of its own; name one with tenant=…, or --tenant")
+    async with open_sites(tenants, settings) as sites:
+        await sites.refresh()
+        yield outbox_in(await sites.named(tenant).engine(), settings)
+
+
+def outbox_in(engine: AsyncEngine, settings: Settings) -> OutboxStore:
+    """Return the outbox in one database."""
+    from reliamq.outbox import SqlOutboxStore
+
+    attempts, keep = settings.relay.attempts, settings.outbox.keep
+    return SqlOutboxStore(engine, max_attempts=attempts, keep=keep, tables=settings.tables)
+
+
+def _refuse_tenant(tenant: str | None) -> None:
+    if tenant is not None:
+        raise ConfigurationError(f"there is no tenant '{tenant}', because the application has no tenants")

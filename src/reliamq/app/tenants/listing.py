@@ -1,0 +1,72 @@
+"""Asks the user's function which tenants there are."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from typing import Any, TypeAlias
+
+import anyio.to_thread
+
+from reliamq.settings import Settings, Tenant, masked
+from reliamq.spi import ConfigurationError, ReliamqError, StoreUnavailable
+from reliamq.spi.arguments import need
+
+__all__ = ["Tenants", "check_tenants", "in_one_line", "list_tenants"]
+
+Tenants: TypeAlias = Callable[[], Iterable[Tenant] | Awaitable[Iterable[Tenant]]]
+ANSWER_SECONDS = 10.0
+
+
+def check_tenants(tenants: object, *, has_own_transactions: bool) -> None:
+    """Raise ConfigurationError if the argument ``tenants`` of an application cannot be used."""
+    if tenants is not None and not callable(tenants):
+        raise ConfigurationError("Reliamq: tenants must be a function, such as lambda: [Tenant('acme', schema='acme')]")
+    if tenants is not None and has_own_transactions:
+        raise ConfigurationError("Reliamq: give tenants or transactions, because a guard of your own knows no tenant")
+
+
+async def list_tenants(tenants: Tenants, settings: Settings) -> Mapping[str, Tenant]:
+    """Return the tenants by name.
+
+    Raises StoreUnavailable if the function fails or takes longer than ten seconds, and ConfigurationError if its answer
+    is wrong.  Cancelled: a plain function runs on in its thread.
+    """
+    try:
+        async with asyncio.timeout(ANSWER_SECONDS):
+            listed = await _call(tenants)
+    except ReliamqError:
+        raise
+    except Exception as error:  # the user's function
+        raise StoreUnavailable("the function that lists the tenants", in_one_line(error)) from error
+    return _by_name(listed, settings)
+
+
+def in_one_line(error: BaseException) -> str:
+    """Describe an error for the log or a terminal, without the passwords of URLs."""
+    said = " ".join(masked(word) for word in str(error).partition("\n")[0].split(" "))
+    return said if isinstance(error, ReliamqError) else f"{type(error).__name__}: {said or 'no answer in time'}"
+
+
+async def _call(tenants: Tenants) -> list[Any]:
+    def in_thread() -> Any:
+        answer = tenants()
+        return answer if inspect.isawaitable(answer) else list(answer)  # a generator may block too
+
+    answer = await anyio.to_thread.run_sync(in_thread, abandon_on_cancel=True)
+    return list(await answer if inspect.isawaitable(answer) else answer)
+
+
+def _by_name(listed: Iterable[Any], settings: Settings) -> Mapping[str, Tenant]:
+    """Raise ConfigurationError if two tenants have one name or one place, because their messages would be mixed up."""
+    by_name, by_place = dict[str, Tenant](), dict[tuple[str | None, str | None], Tenant]()
+    for tenant in listed:
+        need(isinstance(tenant, Tenant), "each of the tenants", "a Tenant(name, schema=…, database=…)", type(tenant))
+        if by_name.setdefault(tenant.name, tenant) != tenant:
+            raise ConfigurationError(f"there are two tenants named '{tenant.name}'; give each a name of its own")
+        if (other := by_place.setdefault((tenant.database or settings.database, tenant.schema), tenant)) != tenant:
+            raise ConfigurationError(
+                f"tenants '{other.name}' and '{tenant.name}' have the same tables; give each its own schema or database"
+            )
+    return by_name

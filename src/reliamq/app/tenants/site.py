@@ -1,0 +1,104 @@
+"""Connects to the place where a tenant has its tables.  Tenants in one database share its connections."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack
+from dataclasses import dataclass
+
+from sqlalchemy import Connection, Engine, select
+from sqlalchemy.ext.asyncio import AsyncEngine
+
+from reliamq.app.databases import create_tables_in
+from reliamq.database import READING, has_table, lasting_faults, open_engine, open_sync_engine
+from reliamq.idempotency.tables import placed, processed
+from reliamq.outbox.table import outbox_tables, what_keeping_lacks
+from reliamq.settings import Settings, Tenant
+from reliamq.spi import ConfigurationError
+
+__all__ = ["Database", "Site"]
+
+TURNS = 8
+"""So many tenants of one database are relayed, counted or cleaned at once.  It is less than a pool's connections."""
+
+
+class Database:
+    """The engines of one database, which are made at their first use.
+
+    url: None if neither the tenant nor the settings name a database.  turns: is held for work in the background.
+    tenants: how many tenants the database has.
+    """
+
+    def __init__(self, url: str | None) -> None:
+        self.url, self.turns, self.tenants = url, asyncio.Semaphore(TURNS), 0
+        self._stack = AsyncExitStack()
+        self._engine: AsyncEngine | None = None
+        self._sync_engine: Engine | None = None
+
+    async def engine(self) -> AsyncEngine:
+        """Return the async engine.  Raises the errors of :func:`reliamq.database.open_engine`."""
+        self._engine = self._engine or await self._stack.enter_async_context(open_engine(self._known_url()))
+        return self._engine
+
+    def sync_engine(self) -> Engine:
+        """Return the engine for threads.  Raises the errors of :meth:`engine`."""
+        self._sync_engine = self._sync_engine or self._stack.enter_context(open_sync_engine(self._known_url()))
+        return self._sync_engine
+
+    async def close(self) -> None:
+        """Close the connections that are not in use."""
+        await self._stack.aclose()
+
+    def _known_url(self) -> str:
+        if self.url is None:
+            raise ConfigurationError("it has no database; give it one, or set 'database' in the settings")
+        return self.url
+
+
+@dataclass(frozen=True, eq=False)
+class Site:
+    """The tables of one tenant.  Its methods raise ConfigurationError if the tenant cannot be where it says."""
+
+    tenant: Tenant
+    database: Database
+    settings: Settings
+
+    async def engine(self) -> AsyncEngine:
+        """Return an engine that finds the tables without a schema in the tenant's schema."""
+        engine = await self.database.engine()
+        if self.tenant.schema is None:
+            return engine
+        self._check_schema(engine.dialect.name)
+        return engine.execution_options(schema_translate_map={None: self.tenant.schema})
+
+    def sync_engine(self) -> Engine:
+        """Return the same for threads.  Call :meth:`engine` first, which checks the schema."""
+        engine, schema = self.database.sync_engine(), self.tenant.schema
+        return engine if schema is None else engine.execution_options(schema_translate_map={None: schema})
+
+    async def create_tables(self) -> None:
+        """Create the tenant's missing tables, and check the columns and indexes of the others."""
+        await create_tables_in(await self.engine(), self.settings)
+
+    async def prepare(self) -> None:
+        """Create the tables of a tenant that is new.  For any other tenant this takes only a few short queries."""
+        engine = await self.engine()
+        with lasting_faults(engine.url):
+            async with engine.execution_options(**{READING: True}).connect() as connection:
+                is_prepared = await connection.run_sync(self._is_prepared)
+        if not is_prepared:
+            await self.create_tables()
+
+    def _is_prepared(self, connection: Connection) -> bool:
+        tables = outbox_tables(self.settings.tables)
+        if not all(has_table(connection, table) for table in (tables.lease, placed(processed, tables.settings))):
+            return False
+        # A migration makes the tables, but not the rows that must be in some of them
+        has_rows = connection.scalar(select(tables.lease.c.bucket).limit(1)) is not None
+        return has_rows and not (self.settings.outbox.keep and what_keeping_lacks(connection, tables))
+
+    def _check_schema(self, dialect: str) -> None:
+        if dialect != "postgresql":
+            raise ConfigurationError(f"a tenant's schema needs PostgreSQL; on {dialect} give it a database of its own")
+        if self.settings.tables.schema is not None:
+            raise ConfigurationError("its tables cannot be both in its schema and in tables.schema; leave one out")

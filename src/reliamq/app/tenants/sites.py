@@ -1,0 +1,133 @@
+"""Keeps the sites of all tenants up to date with the user's list."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from contextlib import asynccontextmanager
+from typing import TypeVar
+
+import anyio
+from sqlalchemy.exc import SQLAlchemyError
+
+from reliamq.app.tenants.listing import Tenants, list_tenants
+from reliamq.app.tenants.site import Database, Site
+from reliamq.settings import Settings, Tenant
+from reliamq.spi import ConfigurationError, ReliamqError
+
+__all__ = ["FAULTS", "Sites", "on_each", "open_sites"]
+
+logger = logging.getLogger("reliamq.tenants")
+T = TypeVar("T")
+EVERY_SECONDS = 5.0
+"""How often a relay or a worker asks for the list of tenants."""
+ANSWER_SECONDS = 10.0
+FAULTS = (ReliamqError, SQLAlchemyError, OSError)
+"""The errors that concern one tenant alone.  Any other error is a fault in the program."""
+
+
+class Sites:
+    """Knows the tenants, and their databases.
+
+    current: the site of each tenant by its name, as it was last listed.  fault: why the last listing failed, or None.
+    asked: is set when :meth:`keep_current` has asked for the first time.
+    """
+
+    def __init__(self, tenants: Tenants, settings: Settings) -> None:
+        self._tenants, self._settings = tenants, settings
+        self._databases: dict[str | None, Database] = {}
+        self._asking, self._missed, self.asked = asyncio.Lock(), set[str](), asyncio.Event()
+        self.current: Mapping[str, Site] = {}
+        self.fault: ReliamqError | None = None
+
+    async def refresh(self) -> None:
+        """Ask for the list of tenants.  Raises the errors of ``list_tenants``; then the tenants stay as they were."""
+        listed = await list_tenants(self._tenants, self._settings)
+        self.current = {name: self._site_of(tenant) for name, tenant in listed.items()}
+        counts = Counter(site.database for site in self.current.values())
+        for database in self._databases.values():
+            database.tenants = counts[database]
+
+    async def keep_current(self, then: Callable[[], None] = lambda: None) -> None:
+        """Ask for the list every few seconds, and log errors, until cancelled.  then: is called after each question."""
+        while True:
+            await self._close([one for one in self._databases.values() if not one.tenants])
+            async with self._asking:
+                await self._try_to_refresh()
+                self._missed.clear()
+            self.asked.set()
+            then()
+            await anyio.sleep(EVERY_SECONDS)
+
+    async def find(self, name: str) -> Site | None:
+        """Return the site of a tenant, or None.  An unknown name makes this ask for the list, once in a few seconds."""
+        if name not in self.current and name not in self._missed:
+            async with self._asking:
+                if name not in self.current and name not in self._missed:
+                    await self._try_to_refresh()
+                    self._missed.add(name)
+        return self.current.get(name)
+
+    def named(self, name: str) -> Site:
+        """Return the site of a listed tenant.  Raises ConfigurationError for any other name."""
+        if name not in self.current:
+            raise ConfigurationError(f"there is no tenant '{name}' among the {len(self.current)} that are listed")
+        return self.current[name]
+
+    async def close(self) -> None:
+        """Close the connections to all databases."""
+        await self._close(list(self._databases.values()))
+
+    async def _try_to_refresh(self) -> None:
+        try:
+            await self.refresh()
+            self.fault = None
+        except ReliamqError as error:
+            logger.warning("the tenants stay as they were last listed: %s", error)
+            self.fault = error
+
+    def _site_of(self, tenant: Tenant) -> Site:
+        if (known := self.current.get(tenant.name)) is not None and known.tenant == tenant:
+            return known
+        url = tenant.database or self._settings.database
+        return Site(tenant, self._databases.setdefault(url, Database(url)), self._settings)
+
+    async def _close(self, databases: list[Database]) -> None:
+        for database in databases:
+            del self._databases[database.url]
+        with anyio.CancelScope(shield=True):  # each closes in limited time, and all at once
+            await asyncio.gather(*(database.close() for database in databases))
+
+
+@asynccontextmanager
+async def open_sites(tenants: Tenants, settings: Settings) -> AsyncIterator[Sites]:
+    """Yield the sites of an application, which are not listed yet, and close their connections at the end."""
+    sites = Sites(tenants, settings)
+    try:
+        yield sites
+    finally:
+        await sites.close()
+
+
+async def on_each(
+    sites: Iterable[Site], work: Callable[[Site], Awaitable[T]], *, seconds: float = ANSWER_SECONDS
+) -> Mapping[str, T | Exception]:
+    """Do some work for many tenants at once, and return by their names what it returned, or the error of the tenant.
+
+    seconds: how long the work for one tenant may take; after that its error is TimeoutError.
+    """
+    results: dict[str, T | Exception] = {}
+
+    async def on_one(site: Site) -> None:
+        try:
+            async with site.database.turns, asyncio.timeout(seconds):
+                results[site.tenant.name] = await work(site)
+        except FAULTS as error:
+            results[site.tenant.name] = error
+
+    async with anyio.create_task_group() as tasks:
+        for site in sites:
+            tasks.start_soon(on_one, site)
+    return dict(sorted(results.items()))
