@@ -255,8 +255,8 @@ async def test_queues_with_few_members_are_named_and_the_command_mends_them(
 def policy(
     rabbitmq: RabbitmqCluster, name: str, definition: dict[str, Any], *, operator: bool = False, to: str = "queues"
 ) -> Iterator[None]:
-    """For the first queue of this topic's group alone, or the topic's exchange."""
-    pattern = f"^{name}$" if to == "exchanges" else f"^g@{name}/0$"
+    """For the first queue of this topic's group alone, or else the exchange or the queue of this name."""
+    pattern = f"^g@{name}/0$" if to == "queues" else f"^{name}$"
     url = f"{rabbitmq.management_url}/api/{'operator-' if operator else ''}policies/%2F/{name}"
     with httpx.Client(auth=(USER, PASSWORD), trust_env=False) as client:
         client.put(url, json={"pattern": pattern, "definition": definition, "apply-to": to}).raise_for_status()
