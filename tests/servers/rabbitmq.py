@@ -236,7 +236,7 @@ class RabbitmqCluster(Cluster):
         """
         with suppress(OSError), ThreadPoolExecutor() as pool:
             found = [(queue["vhost"], queue["name"]) for queue in self.call("queues?columns=vhost,name")]
-            list(pool.map(self._delete, [queue for queue in found if not queue[1].startswith("reliamq.")]))
+            list(pool.map(self._delete, [queue for queue in found if not re.match(r"reliamq\.(?!again\.)", queue[1])]))
 
     def _delete(self, queue: Queue) -> None:
         with suppress(OSError):
