@@ -19,8 +19,8 @@ test: lint
 checks: types imports docs
 
 lint: $(VENV)/.installed-dev
-	$(BIN)/ruff format --check src tests benchmarks docs/*.py
-	$(BIN)/ruff check src tests benchmarks docs/*.py
+	$(BIN)/ruff format --check src tests benchmarks examples/django docs/*.py
+	$(BIN)/ruff check src tests benchmarks examples/django docs/*.py
 
 types: $(VENV)/.installed-dev
 	$(BIN)/mypy
@@ -84,8 +84,8 @@ bench-postgresql: $(VENV)/.installed-dev
 	$(BIN)/python -m benchmarks.postgresql
 
 format: $(VENV)/.installed-dev
-	$(BIN)/ruff check --fix src tests benchmarks docs/*.py
-	$(BIN)/ruff format src tests benchmarks docs/*.py
+	$(BIN)/ruff check --fix src tests benchmarks examples/django docs/*.py
+	$(BIN)/ruff format src tests benchmarks examples/django docs/*.py
 
 clean:
 	rm -rf $(VENV) build site .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache

@@ -43,6 +43,8 @@ BREACHES = [
     ("reliamq.backends", "reliamq_embedded"),
     ("reliamq_embedded.publisher", "reliamq.app"),
     ("reliamq_kafka.publisher", "reliamq.topics"),  # backend past the SPI
+    ("reliamq.outbox.insert", "django"),
+    ("reliamq.cli.run", "reliamq.django"),
 ]
 
 
@@ -84,7 +86,7 @@ def test_importing_the_spi_loads_nothing_heavy() -> None:
 
 
 def test_importing_reliamq_loads_no_client_and_nothing_heavy() -> None:
-    clients = ("aiokafka", "aio_pika", "redis", "pydantic", "sqlalchemy")
+    clients = ("aiokafka", "aio_pika", "redis", "pydantic", "sqlalchemy", "django")
 
     assert loaded_by("import reliamq", clients) == []
 

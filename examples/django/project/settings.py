@@ -1,0 +1,56 @@
+"""The settings of the example.  They are for a developer's machine: the key is no secret, and DEBUG is on."""
+
+from pathlib import Path
+
+import django
+
+FOLDER = Path(__file__).resolve().parent.parent
+
+INSTALLED_APPS = [
+    "django.contrib.admin",
+    "django.contrib.auth",
+    "django.contrib.contenttypes",
+    "django.contrib.messages",
+    "django.contrib.sessions",
+    "django.contrib.staticfiles",
+    "reliamq.django",
+    "shop",
+]
+RELIAMQ = {"broker": f"embedded:///{FOLDER}/broker.db"}
+DATABASES = {
+    "default": {
+        "ENGINE": "django.db.backends.sqlite3",
+        "NAME": FOLDER / "shop.db",
+        "OPTIONS": {"transaction_mode": "IMMEDIATE"},  # several processes write
+    }
+}
+if django.VERSION >= (6, 0):
+    TASKS = {
+        "default": {"BACKEND": "reliamq.django.task_backend.OutboxBackend", "OPTIONS": {"effects": "transaction"}},
+    }
+
+# Nothing below is about reliamq
+DEBUG = True
+SECRET_KEY = "an example"  # noqa: S105  # as said above
+ROOT_URLCONF = "project.urls"
+STATIC_URL = "static/"
+DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
+MIDDLEWARE = [
+    "django.contrib.sessions.middleware.SessionMiddleware",
+    "django.middleware.csrf.CsrfViewMiddleware",
+    "django.contrib.auth.middleware.AuthenticationMiddleware",
+    "django.contrib.messages.middleware.MessageMiddleware",
+]
+TEMPLATES = [
+    {
+        "BACKEND": "django.template.backends.django.DjangoTemplates",
+        "APP_DIRS": True,
+        "OPTIONS": {
+            "context_processors": [
+                "django.template.context_processors.request",
+                "django.contrib.auth.context_processors.auth",
+                "django.contrib.messages.context_processors.messages",
+            ]
+        },
+    }
+]

@@ -1,0 +1,28 @@
+"""Finds the project's topics, handlers and tasks when Django starts."""
+
+from __future__ import annotations
+
+import django
+from django.apps import AppConfig
+from django.utils.module_loading import autodiscover_modules
+
+__all__ = ["ReliamqConfig"]
+
+
+class ReliamqConfig(AppConfig):
+    """The app ``reliamq.django``."""
+
+    name = "reliamq.django"
+    label = verbose_name = "reliamq"
+
+    def ready(self) -> None:
+        """Register the system checks, and import the modules that declare topics, handlers and tasks."""
+        from reliamq.django.checks import register_checks
+        from reliamq.django.project import app
+
+        register_checks()
+        autodiscover_modules(*app.modules)
+        if django.VERSION >= (6, 0):
+            from reliamq.django.task_backend import declare_queues
+
+            declare_queues()

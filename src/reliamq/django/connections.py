@@ -1,0 +1,90 @@
+"""Closes Django's stale connections around each handler, as Django does around each request.
+
+A connection belongs to a thread, so it is closed in the thread that runs the handler's queries.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import threading
+import weakref
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, contextmanager
+from functools import wraps
+from queue import Empty, LifoQueue
+from typing import Any
+
+from asgiref.sync import ThreadSensitiveContext
+from django.db import close_old_connections, connections, reset_queries
+
+__all__ = ["fresh_connections", "with_fresh_connections"]
+
+logger = logging.getLogger("reliamq.django")
+_this_thread = threading.local()
+_idle_threads: LifoQueue[ThreadPoolExecutor] = LifoQueue()
+
+
+def with_fresh_connections(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a handler, async or not, that calls ``function``, and closes stale connections before and after."""
+    if inspect.iscoroutinefunction(function):
+        return _in_a_thread_for_queries()(function)
+
+    @wraps(function)
+    def handler(**arguments: object) -> object:
+        with fresh_connections():
+            return function(**arguments)
+
+    return handler
+
+
+@contextmanager
+def fresh_connections() -> Iterator[None]:
+    """Close the stale connections of this thread before and after the block, and all of them when the thread ends."""
+    if not hasattr(_this_thread, "life"):
+        _this_thread.life = _Life()
+        weakref.finalize(_this_thread.life, _close_all, connections.all()).atexit = False
+    _close_stale()
+    try:
+        yield
+    finally:
+        _close_stale()
+
+
+class _Life:
+    """Lives as long as its thread.  Idle threads end, and Django would leave their lasting connections open."""
+
+
+def _close_all(of_a_thread: Sequence[Any]) -> None:
+    for connection in of_a_thread:
+        connection.inc_thread_sharing()  # when the process ends, another thread calls this
+        connection.close()
+
+
+def _close_stale() -> None:
+    reset_queries()  # with DEBUG, each connection remembers its statements
+    try:
+        close_old_connections()
+    except Exception:  # it must not fail an attempt, whose effect may have happened
+        logger.exception("a stale connection to the database could not be closed")
+
+
+@asynccontextmanager
+async def _in_a_thread_for_queries() -> AsyncIterator[None]:
+    """Give the async ORM a thread that no other handler uses meanwhile, and close stale connections there."""
+    # By default all coroutines share one thread, where a handler would close the connection of another
+    thread = _idle_thread()
+    thread.submit(_close_stale)  # a thread does its work in order, so nobody has to wait for this
+    try:
+        async with ThreadSensitiveContext(executor=thread):
+            yield
+    finally:  # after a timeout a query may still run there
+        thread.submit(_close_stale).add_done_callback(lambda _: _idle_threads.put(thread))
+
+
+def _idle_thread() -> ThreadPoolExecutor:
+    try:
+        return _idle_threads.get_nowait()
+    except Empty:
+        return ThreadPoolExecutor(max_workers=1, thread_name_prefix="reliamq-django")

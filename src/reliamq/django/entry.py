@@ -1,0 +1,16 @@
+"""Gives the application, with all its handlers, to a process that ``manage.py`` did not start, such as a worker.
+
+Its name for the program ``reliamq`` is ``reliamq.django.entry:app``.  ``DJANGO_SETTINGS_MODULE`` must be set.
+"""
+
+from __future__ import annotations
+
+import django
+from django.apps import apps
+
+from reliamq.django.project import app
+
+__all__ = ["app"]
+
+if not apps.ready:
+    django.setup()

@@ -1,0 +1,204 @@
+"""Guards ``effects="transaction"`` in Django: the handler runs in ``transaction.atomic()``, with its processed id (I1).
+
+Threads, time limits and the removal of old ids are those of :class:`reliamq.idempotency.TransactionGuard`, and so is
+the row of a processed id.  Only the transaction is Django's.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from contextlib import ExitStack, asynccontextmanager, contextmanager
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import cache, partial
+from typing import Any
+
+import anyio
+from django.db import DataError, Error, IntegrityError, InterfaceError, OperationalError, connections, transaction
+from sqlalchemy import Insert, Select, Table, bindparam, select
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.ext.asyncio import AsyncEngine
+
+from reliamq.app.guards import CLEAN_EVERY, FOR_THREADS, LONGEST_IDLE
+from reliamq.app.leases import database_of
+from reliamq.database import open_engine
+from reliamq.django.connections import fresh_connections
+from reliamq.django.statements import execute
+from reliamq.idempotency import TransactionGuard, is_conflict, run_cleaning
+from reliamq.idempotency.late_threads import OUTAGE_PAUSE
+from reliamq.idempotency.transaction import COMMITS_ON_MYSQL, ENDS_A_TRANSACTION, _marking, _marking_and_limiting
+from reliamq.idempotency.versions import ATTEMPTS, pause_seconds
+from reliamq.settings import Settings
+from reliamq.spi import ConfigurationError, EffectBusy, ProcessedId, TransactionRequired
+from reliamq.telemetry import otel
+
+__all__ = ["AtomicGuard", "open_guard"]
+
+logger = logging.getLogger("reliamq.django")
+THREADS = 15
+"""How many transactions a worker has open at most, each on a connection of its own.  SQLite allows one."""
+ADVICE = "Raise an exception to roll back; put transaction.atomic() around a part that may fail by itself"
+
+
+@asynccontextmanager
+async def open_guard(settings: Settings, alias: str, longest: timedelta) -> AsyncIterator[AtomicGuard]:
+    """Open the guard, and remove old processed ids meanwhile (I5).  longest: the longest timeout of its handlers."""
+    if not connections[alias].settings_dict["AUTOCOMMIT"]:
+        raise ConfigurationError(f"DATABASES['{alias}'] has AUTOCOMMIT off, so no effect would commit; turn it on")
+    url = database_of(settings, 'effects="transaction"')
+    async with open_engine(url) as engine, anyio.create_task_group() as tasks:
+        guard = AtomicGuard(engine, alias, settings, longest)
+        with otel.quiet():
+            tasks.start_soon(partial(run_cleaning, [guard], every=CLEAN_EVERY, stop=anyio.Event()))
+        yield guard
+        tasks.cancel_scope.cancel()
+
+
+class AtomicGuard(TransactionGuard):
+    """Runs plain functions in Django's transactions on the database ``alias``.  engine: removes old ids there."""
+
+    def __init__(self, engine: AsyncEngine, alias: str, settings: Settings, longest: timedelta) -> None:
+        super().__init__(
+            engine,
+            keep=settings.worker.processed_window,
+            threads=1 if engine.dialect.name == "sqlite" else THREADS,
+            wait=settings.worker.lease,
+            idle=min(longest, LONGEST_IDLE) + FOR_THREADS,
+            tables=settings.tables,
+        )
+        self._alias = alias
+
+    def _apply_plainly(self, identity: ProcessedId, effect: Callable[[Any], None]) -> bool:
+        """Run the transaction in this thread, and again at once after a conflict with another transaction (I4)."""
+        for attempt in range(1, ATTEMPTS):
+            try:
+                return self._once_plainly(identity, effect)
+            except Error as error:
+                if not _is_conflict(error):
+                    raise
+            time.sleep(pause_seconds(attempt))
+        return self._once_plainly(identity, effect)
+
+    def _once_plainly(self, identity: ProcessedId, effect: Callable[[Any], None]) -> bool:
+        connection, values = connections[self._alias], {**self._mark(identity), "idle": self._idle}
+        marking = _marking_and_limiting if connection.vendor == "postgresql" else _marking
+        with fresh_connections():
+            return _Transaction(connection, marking(self._table), values).run(effect)
+
+
+class _ProcessedBefore(Exception):
+    """The processed id is there already."""
+
+
+@dataclass(slots=True)
+class _Transaction:
+    """One transaction of a handler.  marking: inserts the processed id.  values: the parameters of that statement."""
+
+    connection: Any
+    marking: Insert
+    values: Mapping[str, object]
+    is_handled: bool = False
+    is_committed: bool = False
+
+    def run(self, effect: Callable[[None], None]) -> bool:
+        """Commit the effect with its processed id and return True, or return False if the id was there before."""
+        try:
+            with self._marked():
+                self._handle(effect)
+        except _ProcessedBefore:
+            return False
+        except Exception as error:
+            if self.is_committed:  # another attempt would find the id, and would not run the callbacks either
+                logger.exception("message %s is applied, but an on_commit callback failed", self.values["message_id"])
+            elif not self._has_committed_despite(error):
+                raise
+        return True
+
+    @contextmanager
+    def _marked(self) -> Iterator[None]:
+        """Run the block in a transaction that has inserted the processed id.  Raises _ProcessedBefore, EffectBusy."""
+        with _outages_count_no_attempt(self.connection), ExitStack() as beginning:
+            beginning.enter_context(transaction.atomic(using=self.connection.alias, durable=True))
+            # As the first statement it takes SQLite's write lock, for which a transaction that has read cannot wait.
+            # It waits for another worker that handles the same message, and fails if that worker commits
+            execute(self.connection, self.marking, **self.values)
+            begun = beginning.pop_all()
+        with begun:
+            yield
+
+    def _handle(self, effect: Callable[[None], None]) -> None:
+        self.connection.on_commit(self._note_commit)  # before the callbacks of the handler
+        with self.connection.execute_wrapper(_keep_transaction_open):
+            effect(None)
+        # In these cases ``atomic()`` would end without an error, and without a commit
+        if self.connection.needs_rollback or self.connection.savepoint_ids or not self._is_still_marked():
+            raise TransactionRequired(
+                "the transaction cannot commit: the handler marked it for rollback, caught an error of the database, "
+                f"or left an atomic() open. {ADVICE}"
+            )
+        self.is_handled = True
+
+    def _note_commit(self) -> None:
+        self.is_committed = True
+
+    def _is_still_marked(self) -> bool:
+        # Django does not know of errors that were caught around a cursor.  After some of them MySQL and SQLite have
+        # rolled back, and after any of them PostgreSQL refuses this query
+        try:
+            return execute(self.connection, _finding(self.marking.table), **self.values)
+        except Error as error:
+            if _is_conflict(error) or isinstance(error, OperationalError | InterfaceError):
+                raise
+            return False
+
+    def _has_committed_despite(self, error: Exception) -> bool:
+        """If the connection was lost in the commit, ask the database how that ended.  Raises EffectBusy."""
+        if not self.is_handled or not isinstance(error, OperationalError | InterfaceError) or _is_conflict(error):
+            return False
+        self.connection.close()
+        try:
+            with self._marked():  # it waits if the database is still busy with the commit
+                self.connection.set_rollback(True)
+        except _ProcessedBefore:
+            logger.warning("message %s is applied, but no on_commit callback ran: %s", self.values["message_id"], error)
+            return True
+        return False
+
+
+@contextmanager
+def _outages_count_no_attempt(connection: Any) -> Iterator[None]:
+    """Turn the errors of beginning a transaction and inserting the processed id into _ProcessedBefore or EffectBusy."""
+    try:
+        yield
+    except IntegrityError:  # it comes from this one statement, and so from no constraint of the user's
+        raise _ProcessedBefore from None
+    except DataError:  # the database would refuse this id again
+        raise
+    except Error as error:
+        connection.close()  # after a failover it may lead to a server that takes no writes
+        said = str(error).partition("\n")[0]
+        raise EffectBusy(OUTAGE_PAUSE, f"the database takes no processed ids: {said}") from error
+
+
+def _keep_transaction_open(run: Callable[..., object], sql: object, params: object, many: bool, context: Any) -> object:
+    """Run a statement of the handler, or raise TransactionRequired if the statement would end the transaction."""
+    first, *more = [word.rstrip(";").upper() for word in str(sql).split(None, 4)[:4]] or [""]
+    commits = first in COMMITS_ON_MYSQL and context["connection"].vendor == "mysql" and "TEMPORARY" not in more
+    if commits or (first in ENDS_A_TRANSACTION and "TO" not in more):
+        raise TransactionRequired(
+            f"a handler must not end its transaction: reliamq commits it together with the processed id. {ADVICE}"
+        )
+    return run(sql, params, many, context)
+
+
+def _is_conflict(error: Exception) -> bool:
+    """Return whether an error of Django means that another transaction was faster.  The driver's error is its cause."""
+    return error.__cause__ is not None and is_conflict(DBAPIError(None, None, error.__cause__))
+
+
+@cache
+def _finding(table: Table) -> Select[Any]:
+    """Return the query for one processed id."""
+    return select(table.c.message_id).where(*(column == bindparam(column.name) for column in table.primary_key))

@@ -1,0 +1,80 @@
+"""``manage.py reliamq COMMAND``: runs a command of the program ``reliamq`` with the project's application."""
+
+from __future__ import annotations
+
+import os
+import sys
+import sysconfig
+from argparse import REMAINDER, ArgumentParser, RawDescriptionHelpFormatter
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+import typer.main
+from django.core.management.base import BaseCommand, DjangoHelpFormatter, SystemCheckError
+
+from reliamq.cli.commands import COMMANDS, command
+from reliamq.cli.terminal import REFUSED
+
+__all__ = ["Command"]
+
+APPLICATION = "reliamq.django.entry:app"
+
+
+class _Help(DjangoHelpFormatter, RawDescriptionHelpFormatter):
+    """Keeps the lines of the list of commands."""
+
+
+class Command(BaseCommand):
+    """Passes its arguments to the program ``reliamq``, which also chooses the exit code and takes the signals."""
+
+    help = "\n".join(["Run a command of reliamq:", *(f"  {name:14}{line}" for name, (_, line) in COMMANDS.items())])
+    requires_system_checks = ("reliamq",)
+
+    def create_parser(self, prog_name: str, subcommand: str, **options: Any) -> Any:
+        return super().create_parser(prog_name, subcommand, formatter_class=_Help, **options)
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        parser.add_argument("name", metavar="COMMAND", choices=list(COMMANDS))
+        parser.add_argument("arguments", nargs=REMAINDER, help="Those of the command; see COMMAND --help.")
+
+    def check(self, *arguments: Any, **options: Any) -> None:
+        try:
+            super().check(*arguments, **options)
+        except SystemCheckError as error:
+            error.returncode = REFUSED
+            raise
+
+    def handle(self, *_: object, name: str, arguments: Sequence[str], **options: object) -> None:
+        os.environ["PYTHONPATH"] = os.pathsep.join(_folders_of_the_project())  # for the workers
+        program = typer.main.get_command(command(name))
+        _fill_in_application(program)
+        try:
+            program(_without_options_of_django(arguments), prog_name=f"manage.py reliamq {name}")
+        except SystemExit as end:
+            if end.code:  # after a success, whoever uses ``call_command`` goes on
+                raise
+
+
+def _fill_in_application(program: Any) -> None:
+    """Replace the parameter ``MODULE:APP`` of a command, and of the commands below it, by the project's application."""
+    for parameter in [one for one in program.params if "MODULE:APP" in (one.metavar or "")]:
+        program.params.remove(parameter)
+        program.callback = partial(program.callback, **{parameter.name: APPLICATION})
+    for below in getattr(program, "commands", {}).values():
+        _fill_in_application(below)
+
+
+def _without_options_of_django(arguments: Sequence[str]) -> list[str]:
+    """Leave out the two options that ``manage.py`` has applied already, wherever they stand."""
+    parser = ArgumentParser(add_help=False, allow_abbrev=False)
+    parser.add_argument("--settings")
+    parser.add_argument("--pythonpath")
+    return parser.parse_known_args(arguments)[1]
+
+
+def _folders_of_the_project() -> list[str]:
+    """Return the folders in ``sys.path`` that are not Python's own, such as the folder of ``manage.py``."""
+    paths = sysconfig.get_paths()
+    of_python = tuple(paths[name] for name in ("stdlib", "platstdlib", "purelib", "platlib"))
+    return [os.path.abspath(one) for one in sys.path if os.path.isdir(one) and not one.startswith(of_python)]
