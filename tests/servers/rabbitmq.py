@@ -6,6 +6,7 @@ Each node listens for AMQP, for AMQP over TLS, and for the HTTP of the managemen
 from __future__ import annotations
 
 import json
+import re
 import secrets
 import subprocess
 from base64 import b64encode

@@ -26,7 +26,8 @@ class Foreign:
 
     read: takes a message as the broker has it, and returns it with its id, its type and its key.  It raises nothing; a
         message that it cannot read keeps an empty type (C11).  What is no CloudEvent is given with an empty type, with
-        all its headers as text, and with an id that names its place, which no other message of the topic ever has.
+        all its headers as text, and with an id that is the same at each delivery: its place, if the broker has places.
+        No other message of the topic may ever have the same place.
     plain: True if messages have no CloudEvents attributes: none are looked for, and none are written.
     by_place: True if the place of a plain message stays its id.  A broker without places refuses such a topic.
     body_field: where a message consists of fields, the one with the body; None: the fields are a JSON object's.
