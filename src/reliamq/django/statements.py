@@ -21,12 +21,12 @@ def execute(connection: Any, statement: ClauseElement, **values: object) -> bool
 
     values: its parameters; others are ignored.  Raises the errors of Django.
     """
-    compiled = _compiled(statement, connection.vendor)
+    compiled = _compiled(statement, connection.vendor, tuple(values))
     with connection.cursor() as cursor:
         cursor.execute(compiled.string, compiled.construct_params(values))
         return cursor.description is not None and cursor.fetchone() is not None
 
 
 @cache  # compiling costs more than the database's work
-def _compiled(statement: ClauseElement, vendor: str) -> Any:
-    return statement.compile(dialect=dialect_of(vendor))
+def _compiled(statement: ClauseElement, vendor: str, names: tuple[str, ...]) -> Any:
+    return statement.compile(dialect=dialect_of(vendor), column_keys=list(names))

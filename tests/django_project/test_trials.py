@@ -1,0 +1,27 @@
+"""Runs the tests in ``trials/tests`` as a user runs tests: by ``manage.py test``, on Django's test database."""
+
+from __future__ import annotations
+
+import re
+
+from tests.django_project.conftest import matrix
+from tests.django_project.project import Project
+
+NOTHING_BY_DEFAULT = """
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3"}, "orders": DATABASES["default"]}
+DATABASES["orders"].setdefault("OPTIONS", {}).update(sslmode="disable", server_side_binding=False)
+DATABASE_ROUTERS = ["trials.router.Router"]
+RELIAMQ |= {"alias": "orders", "tables": {"prefix": "mq_", "schema": "Mess-ages"}}
+"""
+
+
+@matrix("installed-sqlite", "newest-postgresql")
+def test_guard_connections_admin_checks_and_tasks_work_in_a_project(project: Project) -> None:
+    project.configure("DATABASES['default']['ATOMIC_REQUESTS'] = True")
+    if project.url.startswith("postgresql"):
+        project.configure(NOTHING_BY_DEFAULT)
+
+    said = project.manage("test", "--noinput", "--failfast", "trials")
+
+    assert int(re.findall(r"Ran (\d+) tests", said)[0]) > 40
+    assert "skipped" not in said

@@ -1,0 +1,26 @@
+from django.tasks import TaskContext, task
+from trials.handlers import AT_ONCE
+from trials.models import Note
+
+from reliamq import DeadLetter, RetryAfter
+
+
+@task
+def write_note(text: str, times: int = 1) -> None:
+    Note.objects.create(text=text * times)
+
+
+@task(takes_context=True)
+def fail_at_first(context: TaskContext) -> None:
+    Note.objects.create(text=f"attempt {context.attempt} of {context.task_result.id}")
+    if context.attempt == 1:
+        raise RetryAfter(AT_ONCE.first)
+
+
+@task
+def give_up() -> None:
+    raise DeadLetter("never")
+
+
+def no_task() -> None:
+    Note.objects.create(text="this must not run")

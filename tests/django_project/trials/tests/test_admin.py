@@ -1,0 +1,169 @@
+"""The admin's pages for parked rows and for dead letters."""
+
+import html
+import re
+import socket
+from dataclasses import replace
+from datetime import UTC, datetime
+from unittest import mock
+
+import anyio
+from django.conf import settings
+from django.contrib.admin.models import LogEntry
+from django.contrib.auth.models import Permission, User
+from django.db import transaction
+from django.test import Client
+from sqlalchemy import select, update
+from trials.handlers import Query, queries
+from trials.tests.case import TABLES, Case, dead_letters, notes, sql, work_until
+
+from reliamq import BrokerUnavailable
+from reliamq.consuming import DeadLetterDesk
+from reliamq.django import app, desks, outbox
+from reliamq.spi import DeadLetterRecord
+from shop.models import Account
+from shop.topics import OrderPlaced, orders
+
+PARKED, DEAD = "/admin/reliamq/parkedrow/", "/admin/reliamq/deadletter/"
+MARKUP = '"><script>alert(1)</script>'
+PLACED = OrderPlaced(order=1, account=MARKUP, amount=7)
+
+
+def park(*ids: str) -> None:
+    with transaction.atomic(using=app.alias):
+        for one in ids:
+            outbox.add(orders, PLACED, id=one)
+            outbox.add(queries, Query(), id=one)
+    sql(update(TABLES["outbox"]).values(parked_at=1.0, attempts=10, error=MARKUP))
+
+
+def rows() -> set[tuple[str, str, bool]]:
+    return {(row.topic, row.message_id, row.parked_at is not None) for row in sql(select(TABLES["outbox"]))}
+
+
+def bury(*ids: str, group: str = "accounting") -> None:
+    record = DeadLetterRecord(orders.message(PLACED), group, "charge", MARKUP, MARKUP, 8, datetime.now(UTC), "1")
+
+    async def add() -> None:
+        await app.declare()
+        async with app.backend.dead_letters() as store:
+            records = [replace(record, message=orders.message(PLACED, id=one)) for one in ids]
+            await store.add(records, deadline=anyio.current_time() + 60)
+
+    anyio.run(add)
+
+
+def log() -> list[tuple[str, str, str]]:
+    return list(LogEntry.objects.values_list("user__username", "object_id", "change_message"))
+
+
+class AdminTests(Case):
+    def sign_in(self, *permissions: str) -> None:
+        user = User.objects.create(username="operator", is_staff=True)
+        user.user_permissions.set(Permission.objects.filter(codename__in=permissions))
+        self.client.force_login(user)
+
+    def keys(self, page: str) -> list[str]:
+        return [html.unescape(one) for one in re.findall(r'name="chosen" value="(.*?)"', self.text(page))]
+
+    def text(self, page: str, **form: object) -> str:
+        response = self.client.post(page, form, follow=True) if form else self.client.get(page)
+        assert response.status_code == 200
+        return response.content.decode()
+
+    def test_a_parked_row_is_requeued_and_one_with_its_id_in_another_topic_is_not(self) -> None:
+        park("m1")
+        self.sign_in("view_parkedrow", "requeue_parkedrow")
+
+        assert "1 requeued." in self.text(PARKED, action="requeue", chosen=self.keys(PARKED)[0])
+
+        assert rows() == {("orders", "m1", False), ("queries", "m1", True)}
+        assert log() == [("operator", "m1", "Requeued.")]
+        assert "m1 orders" in self.text("/admin/")
+
+    def test_dropping_asks_first(self) -> None:
+        park("m1")
+        bury("m1")
+        self.sign_in("view_parkedrow", "drop_parkedrow", "view_deadletter", "drop_deadletter")
+
+        for page in (PARKED, DEAD):
+            keys = self.keys(page)
+            assert "for good?" in self.text(page, action="drop", chosen=keys)
+            assert self.keys(page) == keys
+            assert "There are no" in self.text(page, action="drop", chosen=keys, confirmed="yes")
+            assert "not in the list any more" in self.text(page, action="drop", chosen=keys, confirmed="yes")
+
+        assert (rows(), dead_letters(), len(log())) == (set(), [], 3)
+
+    def test_a_dead_letter_is_replayed_to_its_group_alone(self) -> None:
+        bury("m1", "m2")
+        self.sign_in("view_deadletter", "replay_deadletter")
+
+        assert "1 replayed." in self.text(DEAD, action="replay", chosen=self.keys(DEAD)[0])
+        work_until(Account.objects.exists)
+
+        assert (Account.objects.get().charged, notes()) == (7, [])
+        assert ([one.message.id for one in dead_letters()], log()) == (["m2"], [("operator", "m1", "Replayed.")])
+
+    def test_a_page_has_the_oldest_of_this_application_and_says_that_there_are_more(self) -> None:
+        bury(*(f"other {number}" for number in range(101)), group="another-application")
+        bury(*(f"own {number}" for number in range(101)))
+        self.sign_in("view_deadletter", "drop_deadletter")
+
+        assert ["own" in key for key in self.keys(DEAD)] == [True] * 100
+        assert "These are the oldest 100." in self.text(DEAD)
+
+    def test_what_users_wrote_is_shown_as_text(self) -> None:
+        park(MARKUP)
+        bury(MARKUP)
+        self.sign_in("view_parkedrow", "drop_parkedrow", "view_deadletter", "drop_deadletter")
+
+        for page in (PARKED, DEAD):
+            for text in (self.text(page), self.text(page, action="drop", chosen=self.keys(page))):
+                assert "<script>alert" not in text
+                assert html.escape(MARKUP) in text
+
+    def test_looking_needs_a_sign_in_and_a_permission(self) -> None:
+        assert [self.client.get(page).status_code for page in (PARKED, DEAD)] == [302, 302]
+        self.sign_in("view_parkedrow")
+
+        assert [self.client.get(page).status_code for page in (PARKED, DEAD)] == [200, 403]
+        assert (PARKED in self.text("/admin/"), DEAD in self.text("/admin/")) == (True, False)
+
+    def test_each_action_needs_its_own_permission_and_a_csrf_token(self) -> None:
+        park("m1")
+        self.sign_in("view_parkedrow", "requeue_parkedrow", "drop_deadletter")
+        strict, form = Client(enforce_csrf_checks=True), {"chosen": self.keys(PARKED), "confirmed": "yes"}
+        strict.cookies = self.client.cookies
+
+        with self.settings(MIDDLEWARE=[one for one in settings.MIDDLEWARE if "csrf" not in one]):
+            assert strict.post(PARKED, {**form, "action": "requeue"}).status_code == 403
+        assert self.client.post(PARKED, {**form, "action": "drop"}).status_code == 403
+
+        assert 'value="drop"' not in self.text(PARKED)
+        assert (rows(), log()) == ({("orders", "m1", True), ("queries", "m1", True)}, [])
+
+    def test_a_broker_that_refuses_or_is_silent_gives_a_message(self) -> None:
+        self.sign_in("view_deadletter", "replay_deadletter")
+        broker = self.enterContext(socket.socket())
+        broker.bind(("127.0.0.1", 0))
+        self.use_broker(f"postgresql://user:hidden@127.0.0.1:{broker.getsockname()[1]}/broker")
+
+        refused = self.text(DEAD, action="replay", chosen="any")
+        broker.listen()
+        with mock.patch.object(desks, "PATIENCE_SECONDS", 0.2):
+            silent = self.text(DEAD)
+
+        assert "Nothing was replayed. The list cannot be read" in refused
+        assert "no answer in 0.2 s" in silent
+        assert ":hidden" not in refused + silent
+
+    def test_an_action_that_fails_is_told_and_logged(self) -> None:
+        bury("m1")
+        self.sign_in("view_deadletter", "replay_deadletter")
+
+        with mock.patch.object(DeadLetterDesk, "replay", side_effect=BrokerUnavailable("the broker", "it is away")):
+            assert "Not all were replayed" in self.text(DEAD, action="replay", chosen=self.keys(DEAD))
+
+        assert len(dead_letters()) == 1
+        assert log()[0][2].startswith("Perhaps replayed")

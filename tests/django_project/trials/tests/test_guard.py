@@ -1,0 +1,242 @@
+"""``effects="transaction"``: the effect and the processed id commit together, or neither does (I1, I2)."""
+
+import sqlite3
+import threading
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from datetime import timedelta
+from unittest import mock
+
+import anyio
+import anyio.to_thread
+import pytest
+from django.db import Error, IntegrityError, OperationalError, connections, transaction
+from sqlalchemy import insert, select
+from trials.handlers import Query, queries
+from trials.models import Note
+from trials.tests.case import TABLES, Case, database_with, notes, sql
+
+from reliamq.database import open_engine, open_sync_engine
+from reliamq.django import app, outbox
+from reliamq.django.guard import AtomicGuard, open_guard
+from reliamq.idempotency import TransactionGuard
+from reliamq.idempotency.tables import key_of
+from reliamq.spi import ConfigurationError, EffectBusy, HandlerSignatureError, ProcessedId, TransactionRequired
+
+ID = ProcessedId("orders", "accounting", "OrderPlaced", "100% ü")
+MINUTE = timedelta(minutes=1)
+
+
+@asynccontextmanager
+async def guard() -> AsyncIterator[AtomicGuard]:
+    async with open_engine(app.settings.database) as engine:
+        yield AtomicGuard(engine, app.alias, app.settings, MINUTE)
+
+
+async def open_until(is_done: Callable[[], bool]) -> None:
+    """Open the guard as a worker does."""
+    with anyio.fail_after(60):
+        async with open_guard(app.settings, app.alias, MINUTE):
+            while not await anyio.to_thread.run_sync(is_done):
+                await anyio.sleep(0.02)
+
+
+def apply(then: Callable[[], object] = lambda: None) -> bool:
+    """Handle the message with a handler that writes a note, and then does something more."""
+
+    def handler(_: None) -> None:
+        Note.objects.create(text="effect")
+        then()
+
+    async def run() -> bool:
+        async with guard() as one:
+            return await one.apply_in_thread(ID, handler)
+
+    return anyio.run(run)
+
+
+def execute(statement: str) -> None:
+    with connections[app.alias].cursor() as cursor:
+        cursor.execute(statement)
+
+
+def fail() -> None:
+    raise LookupError
+
+
+def write_twice() -> None:
+    Note.objects.create(pk=Note.objects.get().pk)
+
+
+class GuardTests(Case):
+    def assert_nothing_happened(self) -> None:
+        assert (notes(), sql(select(TABLES["processed"])), sql(select(TABLES["outbox"]))) == ([], [], [])
+
+    def test_a_message_takes_effect_once(self) -> None:
+        assert (apply(), apply(), notes()) == (True, False, ["effect"])
+
+    def test_the_guard_of_sqlalchemy_finds_the_processed_id(self) -> None:
+        async def with_a_session() -> bool:
+            with open_sync_engine(app.settings.database) as engine:
+                other = TransactionGuard(None, engine, tables=app.settings.tables)
+                return await other.apply_in_thread(ID, lambda _: None)
+
+        assert (apply(), anyio.run(with_a_session)) == (True, False)
+
+    def test_a_failure_undoes_the_effect_the_processed_id_and_the_next_message(self) -> None:
+        with pytest.raises(LookupError):
+            apply(lambda: (outbox.add(queries, Query()), fail()))
+
+        self.assert_nothing_happened()
+        assert apply()
+
+    def test_of_two_workers_at_the_same_moment_one_applies_the_message(self) -> None:
+        outcomes = []
+
+        def handler(_: None) -> None:
+            Note.objects.create(text="effect")
+            threading.Event().wait(0.2)
+
+        async def worker() -> None:
+            async with guard() as own:
+                outcomes.append(await own.apply_in_thread(ID, handler))
+
+        async def both() -> None:
+            async with anyio.create_task_group() as workers:
+                workers.start_soon(worker)
+                workers.start_soon(worker)
+
+        anyio.run(both)
+
+        assert (sorted(outcomes), notes()) == ([False, True], ["effect"])
+
+    def test_a_handler_that_swallows_an_error_of_the_orm_fails(self) -> None:
+        def swallow() -> None:
+            with suppress(IntegrityError):
+                write_twice()
+
+        with pytest.raises(TransactionRequired, match="cannot commit"):
+            apply(swallow)
+        self.assert_nothing_happened()
+
+    def test_after_a_swallowed_error_of_a_cursor_the_attempt_succeeds_only_if_it_commits(self) -> None:
+        def swallow() -> None:
+            with suppress(Error):
+                execute("SELECT nothing FROM nowhere")
+
+        if connections[app.alias].vendor != "postgresql":  # only there the error ends the transaction
+            assert (apply(swallow), notes()) == (True, ["effect"])
+            return
+        with pytest.raises(TransactionRequired, match="cannot commit"):
+            apply(swallow)
+        self.assert_nothing_happened()
+
+    def test_a_part_in_its_own_atomic_may_fail(self) -> None:
+        def try_it() -> None:
+            with suppress(IntegrityError), transaction.atomic(using=app.alias):
+                write_twice()
+
+        assert (apply(try_it), notes()) == (True, ["effect"])
+
+    def test_a_handler_cannot_end_its_transaction(self) -> None:
+        for end in (
+            lambda: transaction.set_rollback(True, using=app.alias),
+            lambda: connections[app.alias].close(),
+            lambda: connections[app.alias].connection.rollback(),
+            lambda: execute("commit;"),
+            lambda: execute("ROLLBACK"),
+        ):
+            with pytest.raises(TransactionRequired):
+                apply(end)
+            self.assert_nothing_happened()
+
+    def test_a_constraint_of_the_user_is_not_taken_for_the_processed_id(self) -> None:
+        for breach in (write_twice, lambda: Note.objects.create(about_id=-1)):  # the second is found at the commit
+            with pytest.raises(IntegrityError):
+                apply(breach)
+            self.assert_nothing_happened()
+
+    def test_a_callback_that_fails_after_the_commit_is_logged_and_the_message_is_done(self) -> None:
+        with self.assertLogs("reliamq.django", "ERROR") as log:
+            assert apply(lambda: transaction.on_commit(fail, using=app.alias))
+
+        assert (notes(), apply(), log.records[0].exc_info[0]) == (["effect"], False, LookupError)
+
+    def test_after_a_conflict_the_handler_runs_again_at_once(self) -> None:
+        deadlock = sqlite3.DatabaseError("deadlock")
+        deadlock.sqlstate = "40P01"
+        driver = mock.Mock(side_effect=[deadlock, deadlock, None])
+
+        def statement() -> None:
+            try:
+                driver()
+            except sqlite3.Error as error:
+                raise OperationalError from error
+
+        assert (apply(statement), driver.call_count, notes()) == (True, 3, ["effect"])
+
+    def test_a_database_that_is_away_counts_no_attempt(self) -> None:
+        async def run() -> None:
+            async with guard() as one:
+                with database_with(HOST="/nowhere", NAME="/nowhere/db"), pytest.raises(EffectBusy):
+                    await one.apply_in_thread(ID, lambda _: fail())
+                assert await one.apply_in_thread(ID, lambda _: None)
+
+        anyio.run(run)
+
+    def test_when_the_connection_breaks_in_the_commit_the_database_is_asked(self) -> None:
+        def break_after(end: str) -> None:
+            connection = connections[app.alias]
+
+            def commit() -> None:
+                del connection.commit
+                getattr(connection.connection, end)()
+                raise OperationalError("the connection is lost")
+
+            connection.commit = commit
+
+        with pytest.raises(OperationalError):
+            apply(lambda: break_after("rollback"))
+        self.assert_nothing_happened()
+        assert (apply(lambda: break_after("commit")), notes()) == (True, ["effect"])
+
+    def test_the_next_attempt_waits_for_a_thread_that_outlived_its_time_limit(self) -> None:
+        begun, may_end = threading.Event(), threading.Event()
+
+        def late(_: None) -> None:
+            begun.set()
+            may_end.wait(60)
+            Note.objects.create(text="late")
+
+        async def run() -> bool:
+            async with guard() as one:
+                async with anyio.create_task_group() as first:
+                    first.start_soon(one.apply_in_thread, ID, late)
+                    await anyio.to_thread.run_sync(begun.wait)
+                    first.cancel_scope.cancel()
+                with pytest.raises(TimeoutError, match="still runs"), mock.patch.object(one._late, "_wait_seconds", 0):
+                    await one.apply_in_thread(ID, late)
+                may_end.set()
+                with mock.patch.object(one._late, "_wait_seconds", 60):
+                    return await one.apply_in_thread(ID, late)
+
+        assert (anyio.run(run), notes()) == (False, ["late"])
+
+    def test_old_processed_ids_are_removed(self) -> None:
+        month = 30 * 86400
+        old = [{**key_of(ID), "message_id": str(end), "expires_at": end} for end in (1, month)]
+        sql(insert(TABLES["processed"]).values(old))
+
+        anyio.run(open_until, lambda: len(sql(select(TABLES["processed"]))) < 2)
+
+        assert [row.expires_at for row in sql(select(TABLES["processed"]))] == [month]
+
+    def test_an_async_handler_is_refused_with_the_reason(self) -> None:
+        async def handler(_: Query) -> None: ...
+
+        with pytest.raises(HandlerSignatureError, match=r"atomic\(\) does not work in async code"):
+            app.handler(queries, group="other", effects="transaction")(handler)
+
+    def test_a_database_without_autocommit_is_refused(self) -> None:
+        with database_with(AUTOCOMMIT=False), pytest.raises(ConfigurationError, match="AUTOCOMMIT"):
+            anyio.run(open_until, lambda: True)

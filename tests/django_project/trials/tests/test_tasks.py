@@ -1,0 +1,100 @@
+"""Django's tasks: ``enqueue`` is a row of the outbox, and the worker runs the task."""
+
+import sys
+from contextlib import suppress
+from datetime import timedelta
+
+import pytest
+from asgiref.sync import async_to_sync
+from django.db import transaction
+from django.tasks import default_task_backend, task
+from django.tasks.exceptions import InvalidTask
+from django.tasks.signals import task_enqueued, task_finished, task_started
+from django.utils import timezone
+from sqlalchemy import select
+from trials.tasks import fail_at_first, give_up, write_note
+from trials.tests.case import TABLES, Case, dead_letters, notes, sql, work_until
+
+from reliamq import ConfigurationError, InvalidMessage
+from reliamq.django import app, outbox
+from reliamq.django.task_backend import OutboxBackend, TaskCall
+
+
+@task
+def unknown_to_workers() -> None: ...
+
+
+async def asynchronous() -> None: ...
+
+
+class TaskTests(Case):
+    def test_a_task_runs_if_its_transaction_commits(self) -> None:
+        with suppress(LookupError), transaction.atomic(using=app.alias):
+            write_note.enqueue("never")
+            raise LookupError
+        with transaction.atomic(using=app.alias):
+            result = write_note.enqueue("a", times=2)
+
+        assert [(row.topic, row.message_id) for row in sql(select(TABLES["outbox"]))] == [("tasks.default", result.id)]
+        work_until(notes)
+        assert notes() == ["aa"]
+
+    def test_outside_of_a_transaction_a_task_is_committed_at_once(self) -> None:
+        write_note.enqueue("plain")
+        async_to_sync(write_note.aenqueue)("async")
+
+        assert len(sql(select(TABLES["outbox"]))) == 2
+
+    def test_a_failed_attempt_is_undone_and_signals_tell_of_each(self) -> None:
+        seen = []
+
+        def note(task_result, **_) -> None:
+            seen.append(task_result.status)
+
+        for signal in (task_enqueued, task_started, task_finished):
+            signal.connect(note)
+        result = fail_at_first.enqueue()
+
+        with self.assertLogs("django.tasks", "ERROR"):
+            work_until(lambda: "SUCCESSFUL" in seen)
+
+        assert notes() == [f"attempt 2 of {result.id}"]
+        assert seen == ["READY", "RUNNING", "FAILED", "RUNNING", "SUCCESSFUL"]
+
+    def test_a_task_that_is_given_up_is_a_dead_letter(self) -> None:
+        result = give_up.enqueue()
+
+        with self.assertLogs("django.tasks", "ERROR"):
+            work_until(dead_letters)
+
+        assert [(one.message.id, one.reason) for one in dead_letters()] == [(result.id, "DeadLetter: never")]
+
+    def test_a_message_runs_nothing_but_a_task_and_imports_nothing(self) -> None:
+        names = ["trials.tasks.no_task", "trials.tasks.write_note.func", "os.getpid", "this.s", ""]
+        with transaction.atomic(using=app.alias):
+            for name in names:
+                outbox.add(app.topics["tasks.default"], TaskCall(task=name, args=[], keywords={}))
+
+        with self.assertLogs("reliamq.consuming") as log:
+            work_until(lambda: any("has no task" in line for line in log.output))
+        for name in names:
+            with pytest.raises(LookupError, match="has no task"):
+                default_task_backend.run(TaskCall(task=name, args=[], keywords={}), None)
+
+        assert (notes(), "this" in sys.modules) == ([], False)
+
+    def test_what_cannot_be_done_is_refused_when_it_is_asked_for(self) -> None:
+        for error, ask in (
+            (InvalidTask, lambda: write_note.using(priority=1)),
+            (InvalidTask, lambda: write_note.using(run_after=timezone.now() + timedelta(hours=1))),
+            (InvalidTask, lambda: task(asynchronous)),
+            (InvalidTask, unknown_to_workers.enqueue),
+            (NotImplementedError, lambda: write_note.get_result("any")),
+            (TypeError, lambda: write_note.enqueue(object())),
+            (InvalidMessage, lambda: write_note.enqueue(float("nan"))),
+            (ConfigurationError, lambda: OutboxBackend("other", {})),
+        ):
+            with self.subTest(error), pytest.raises(error):
+                ask()
+
+        assert sql(select(TABLES["outbox"])) == []
