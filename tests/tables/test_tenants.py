@@ -104,31 +104,36 @@ async def in_file(folder: Path, name: str) -> Tenant:
     return Tenant(name, database=url)
 
 
-@pytest.mark.parametrize("driver", ["psycopg", pytest.param("asyncpg", marks=pytest.mark.slow)])
-async def test_twenty_schemas_are_served_by_one_relay_and_one_is_added_while_it_runs(
-    driver: str, request: pytest.FixtureRequest, tmp_path: Path
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize(
+    ("driver", "count"),
+    [("psycopg", 2), *(pytest.param(driver, 20, marks=pytest.mark.slow) for driver in ("psycopg", "asyncpg"))],
+)
+async def test_many_schemas_are_served_by_one_relay_and_one_is_added_while_it_runs(
+    driver: str, count: int, request: pytest.FixtureRequest, tmp_path: Path
 ) -> None:
     url = database_url(request, driver, tmp_path)
-    *first, late = everybody = await in_schemas(url, [f"t{number}" for number in range(21)])
+    *first, late = everybody = await in_schemas(url, [*(f"t{number}" for number in range(count)), "late"])
     hotel = Hotel(url, *first, outbox=OutboxSettings(keep=timedelta(hours=1)))
     async with hotel.app, hotel.serving():
         for number, tenant in enumerate(first):
             await hotel.place(tenant, 0, number + 1)
-        await until(lambda: len(hotel.mailed) == 40)
+        await until(lambda: len(hotel.mailed) == 2 * count)
         hotel.tenants.append(late)
 
         async def has_tables() -> bool:
-            return bool(await sql(url, "SELECT 1 FROM pg_tables WHERE schemaname = 'Of-t20' AND tablename ~ 'outbox$'"))
+            return bool(await sql(url, "SELECT 1 FROM pg_tables WHERE schemaname = 'Of-late' AND tablename ~ 'box$'"))
 
         await until_true(has_tables)
-        await hotel.place(late, 0, 21)
-        await until(lambda: len(hotel.mailed) == 42)
+        await hotel.place(late, 0, count + 1)
+        await until(lambda: len(hotel.mailed) == 2 * count + 2)
 
     for number, tenant in enumerate(everybody):
         assert await hotel.column(tenant, "number", "bookings") == [0, number + 1]
         assert [one for name, one in hotel.mailed if name == tenant.name] == [0, number + 1]
-    assert sorted(await hotel.column(late, "message_id", "reliamq_processed")) == ["t20/order-0", "t20/order-21"]
-    async with hotel.app.outbox_store(tenant="t20") as store:
+    processed = await hotel.column(late, "message_id", "reliamq_processed")
+    assert sorted(processed) == ["late/order-0", f"late/order-{count + 1}"]
+    async with hotel.app.outbox_store(tenant="late") as store:
         assert await store.replay(since=timedelta(hours=1)) == 4
 
 

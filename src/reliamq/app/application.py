@@ -371,7 +371,7 @@ class Reliamq:
         if self.tenants is not None:
             await relaying.of_tenants(self.tenants)
         else:
-            await relaying.of_outbox(self.outbox_store if store is None else partial(nullcontext, store))
+            await relaying.of_outbox(self.outbox_store() if store is None else nullcontext(store))
 
     # --- locks -----------------------------------------------------------------------------------------------------
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -65,12 +65,12 @@ class Relaying:
     vitals: Vitals
     stop: anyio.Event
 
-    async def of_outbox(self, open_store: Callable[[], AbstractAsyncContextManager[OutboxClaims]]) -> None:
-        """Send the messages of one outbox, which ``open_store`` opens."""
+    async def of_outbox(self, opening: AbstractAsyncContextManager[OutboxClaims]) -> None:
+        """Send the messages of one outbox, which ``opening`` opens."""
         from reliamq.outbox import Relay
 
         pulse = Pulse("the relay")
-        async with self._watched(pulse), open_store() as store, self._publisher() as publisher:
+        async with self._watched(pulse), opening as store, self._publisher() as publisher:
             await Relay(store, publisher, pulse=pulse, **relay_options(self.settings)).run(self.stop)
 
     async def of_tenants(self, tenants: Tenants) -> None:

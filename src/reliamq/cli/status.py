@@ -95,8 +95,8 @@ def _too_old(found: Status, limit: float) -> Iterator[str]:
             yield f"{where}: the broker does not tell how old some messages are, so they may be too old"
     if found.groups is None:
         yield "the backend does not tell how old messages are, so they may be too old"
-    outboxes = {f"the outbox of tenant '{name}'": rows for name, rows in (found.tenants or {}).items()}
-    for whose, rows in (outboxes or {"the outbox": found.outbox}).items():
+    of_tenants = [(f"the outbox of tenant '{name}'", rows) for name, rows in (found.tenants or {}).items()]
+    for whose, rows in [("the outbox", found.outbox)] if found.tenants is None else of_tenants:
         if isinstance(rows, Exception):
             yield f"{whose}: its database does not answer, so its rows may be too old"
         elif rows is not None and (age := rows.oldest_seconds or 0) > limit:

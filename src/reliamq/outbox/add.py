@@ -66,7 +66,11 @@ def _map_class(target: Target) -> type:
     """Return the class of new rows for an outbox, and map it if no other thread has done so."""
     with _MAPPING:
         if target not in _CLASSES:
-            _CLASSES[target] = _new_class(target, f"_NewMessage{len(_CLASSES)}")
+            made = _new_class(target, f"_NewMessage{len(_CLASSES)}")
+            # SQLAlchemy remembers the tables that a flush writes.  If a flush in another thread worked them out while
+            # the next class is being mapped, it could remember them without that class's table
+            _ = class_mapper(made).base_mapper._sorted_tables
+            _CLASSES[target] = made
         return _CLASSES[target]
 
 

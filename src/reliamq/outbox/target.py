@@ -27,7 +27,8 @@ class Target:
 
 def target_of(topic: Topic[Any]) -> Target:
     """Return the outbox of a topic's application.  Without an application, the environment and the files name it."""
-    return _target(topic.tables or configured_tables(), topic.has_tenants)
+    tables = topic.tables or configured_tables()
+    return _target(tables.prefix, tables.schema, topic.has_tenants)
 
 
 @cache
@@ -36,6 +37,7 @@ def configured_tables() -> TableSettings:
     return Settings().tables
 
 
-@cache
-def _target(tables: TableSettings, has_tenants: bool) -> Target:
+@cache  # by texts, because comparing settings would cost a third of what an INSERT does
+def _target(prefix: str, schema: str | None, has_tenants: bool) -> Target:
+    tables = TableSettings(prefix=prefix, schema=schema)
     return Target(outbox_tables(tables), has_own_locks=has_tenants or tables != DEFAULT_TABLES)

@@ -116,7 +116,8 @@ class _Gate:
         check = self._current_check()
         if not check.done():
             await asyncio.wait([check], timeout=max(0.0, self._began + WAIT_SECONDS - time.monotonic()))
-        if why := check.result() if check.done() else "its database has not answered yet":
+        has_answered = check.done() and not check.cancelled()  # it is cancelled when its tenant is no longer listed
+        if why := check.result() if has_answered else "its database has not answered yet":
             raise EffectBusy(OUTAGE_PAUSE, f"tenant '{self._site.tenant.name}': {why}")
         try:
             yield await self._the_guard()
