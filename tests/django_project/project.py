@@ -41,7 +41,7 @@ def entry_of(url: str) -> dict[str, Any]:
     if (kind := place.get_backend_name()) == "sqlite":
         entry = {"OPTIONS": {"transaction_mode": "IMMEDIATE"}, "TEST": {"NAME": f"{place.database}-test"}}
     else:
-        host = place.host or place.query.get("host") or place.query["unix_socket"]
+        host = place.query.get("unix_socket") or place.query.get("host") or place.host
         entry = {"HOST": host, "PORT": place.port or "", "USER": place.username, "PASSWORD": place.password or ""}
     engine = {"sqlite": "sqlite3", "mariadb": "mysql"}.get(kind, kind)
     return {"ENGINE": f"django.db.backends.{engine}", "NAME": place.database, **entry}

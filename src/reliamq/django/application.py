@@ -89,10 +89,10 @@ class DjangoReliamq(Reliamq):
 
         return register
 
-    async def create_tables(self) -> None:
+    async def create_tables(self, *, tenant: str | None = None) -> None:
         """Create no table, because ``manage.py migrate`` does that.  Raises ConfigurationError if one is missing."""
         await check_migrated(database_of(self.settings, "a table"), self.settings.tables, self.alias)
-        await super().create_tables()  # with all tables there, it checks their columns and indexes
+        await super().create_tables(tenant=tenant)  # with all tables there, it checks their columns and indexes
 
     def _open_guard(self) -> AbstractAsyncContextManager[EffectGuard]:
         return open_guard(self.settings, self.alias, self._longest_transaction)

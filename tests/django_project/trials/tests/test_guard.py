@@ -1,9 +1,11 @@
 """``effects="transaction"``: the effect and the processed id commit together, or neither does (I1, I2)."""
 
+import random
 import sqlite3
 import threading
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from datetime import timedelta
 from unittest import mock
 
@@ -11,7 +13,7 @@ import anyio
 import anyio.to_thread
 import pytest
 from django.db import Error, IntegrityError, OperationalError, connections, transaction
-from sqlalchemy import insert, select
+from sqlalchemy import insert, select, update
 from trials.handlers import Query, queries
 from trials.models import Note
 from trials.tests.case import TABLES, Case, database_with, notes, sql
@@ -183,6 +185,37 @@ class GuardTests(Case):
                 assert await one.apply_in_thread(ID, lambda _: None)
 
         anyio.run(run)
+
+    def test_a_lasting_connection_that_broke_counts_no_attempt_and_is_replaced(self) -> None:
+        def break_afterwards(_: None) -> None:
+            transaction.on_commit(connections[app.alias].connection.close, using=app.alias)
+
+        async def run() -> None:
+            async with guard() as one:
+                await one.apply_in_thread(replace(ID, message_id="earlier"), break_afterwards)
+                with pytest.raises(EffectBusy):
+                    await one.apply_in_thread(ID, lambda _: fail())
+                assert await one.apply_in_thread(ID, lambda _: None)
+
+        with database_with(CONN_MAX_AGE=None):
+            anyio.run(run)
+
+    def test_a_handler_that_reads_and_then_writes_is_not_overtaken_by_another_writer(self) -> None:
+        other = threading.Thread(target=sql, args=[update(TABLES["outbox_lease"]).values(until=random.random())])
+
+        def handler(_: None) -> None:
+            notes()
+            other.start()  # a second run of the handler would fail here
+            other.join(0.2)
+            Note.objects.create(text="effect")
+
+        async def run() -> bool:
+            async with guard() as one:
+                return await one.apply_in_thread(ID, handler)
+
+        with database_with(OPTIONS={}):  # SQLite's transactions then begin without its write lock
+            assert anyio.run(run)
+        other.join()
 
     def test_when_the_connection_breaks_in_the_commit_the_database_is_asked(self) -> None:
         def break_after(end: str) -> None:
