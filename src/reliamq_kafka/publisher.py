@@ -18,7 +18,7 @@ from operator import attrgetter
 from aiokafka.errors import KafkaError, TopicAuthorizationFailedError
 
 from reliamq.parts.chains import Chains, held_back, is_behind, too_large
-from reliamq.spi import NO_FOREIGN, NOBODY_RECEIVES, Foreign, Message, Outcome, Rejection, RejectionReason, return_topic
+from reliamq.spi import NO_FOREIGN, NOBODY_RECEIVES, Foreign, Message, Outcome, Rejection, RejectionReason, redirected
 from reliamq_kafka.catalog.permissions import Missing, not_permitted
 from reliamq_kafka.catalog.topics import KnownTopics, TopicFacts
 from reliamq_kafka.settings import KafkaSettings
@@ -71,7 +71,7 @@ class KafkaPublisher:
         """Store a batch of messages; see :meth:`reliamq.spi.Publisher.send`."""
         began, chains = time.monotonic(), Chains() if chained else None
         if self._foreign:
-            batch = [self._redirected(message) for message in batch]
+            batch = redirected(batch, self._foreign)
         runs = [
             (await self._facts(topic, group, began, deadline), list(run))
             for (topic, group), run in groupby(batch, DESTINATION)
@@ -83,13 +83,6 @@ class KafkaPublisher:
         if any(type(one) is Rejection for one in outcomes):
             return [self._explained(one, message) for one, message in zip(outcomes, batch, strict=True)]
         return outcomes
-
-    def _redirected(self, message: Message) -> Message:
-        """Return a message with the topic that it is written to.  No replay is written to a foreign topic (C13)."""
-        # Only a dead letter from the time before its topic was declared as foreign still names that topic
-        if _is_replay(message) and message.topic in self._foreign:
-            return replace(message, topic=return_topic(message.topic))
-        return message
 
     def _explained(self, outcome: Outcome, message: Message) -> Outcome:
         """Return the outcome of a message; if Kafka refused it for lack of a right, the outcome names the right."""

@@ -39,6 +39,14 @@ FOREIGN_RULES = (
     Rule("max_consumers", "unlimited", "Each group and each status takes a consumer from its owner.", OWNER, RISKS),
 )
 
+STABLE_CREATION = Rule(
+    "server version",
+    "2.15 or newer",
+    "An older server may change the time at which a stream was made.  Groups then read it again from its start.",
+    "Upgrade NATS, or keep worker.processed_window longer than the stream keeps messages.",
+    Severity.RISKS,
+)
+
 
 def values_of(info: Mapping[str, Any]) -> Mapping[str, object]:
     """Return the values that the rules judge, from what JetStream says about a stream."""
@@ -55,7 +63,7 @@ def values_of(info: Mapping[str, Any]) -> Mapping[str, object]:
     }
 
 
-def limits_of(stream: str, info: Mapping[str, Any], max_payload: int) -> Sequence[Finding]:
+def limits_of(stream: str, info: Mapping[str, Any], max_payload: int, version: tuple[int, int]) -> Sequence[Finding]:
     """Return what cannot be promised on the stream of another program, from what JetStream says about it (C13)."""
     config, audit = info.get("config", {"existence": "missing"}), Audit(REPLICATED)
     harmless = {"max_msgs", "max_bytes"} if config.get("discard") == "new" else set()
@@ -64,6 +72,8 @@ def limits_of(stream: str, info: Mapping[str, Any], max_payload: int) -> Sequenc
     if "max_age" in values:
         values["max_age"] = f"{values['max_age'] / 10**9:.10g} s"
     audit.check(FOREIGN_RULES, {f"stream {stream}": values})
+    if version < (2, 15):  # nats-io/nats-server#8470
+        audit.say(STABLE_CREATION, f"stream {stream}", "{}.{}".format(*version))
     room = max_payload - RESERVE_BYTES
     if info and values.get("max_msg_size", max_payload) > room:
         found = str(values.get("max_msg_size", "unlimited"))

@@ -75,7 +75,9 @@ class NatsStream:
         return {f"stream {self._name}": copies, **await audit.servers_of(self._settings)}
 
     async def limits(self) -> Sequence[Finding]:
-        return audit.limits_of(self._name, await self._info(), self._nats.client.max_payload)
+        info, client = await self._info(), self._nats.client
+        version = client.connected_server_version
+        return audit.limits_of(self._name, info, client.max_payload, (version.major, version.minor))
 
     async def append(self, messages: Sequence[Message]) -> Sequence[int | Exception]:
         requests = await self._requests(messages)

@@ -28,6 +28,7 @@ from reliamq.spi import (
     Outcome,
     Rejection,
     RejectionReason,
+    redirected,
 )
 from reliamq_redis.catalog.names import foreign_facts, slot_of, stream_of
 from reliamq_redis.catalog.topics import KnownTopics, TopicFacts
@@ -95,7 +96,7 @@ class RedisPublisher:
         chains = Chains() if chained else None
         holders: dict[str, Address] = {}  # kept for the whole call, so that a key keeps its order in a failover
         ways: dict[tuple[int, Address], dict[str, _Part]] = {}
-        for index, message in enumerate(batch):
+        for index, message in enumerate(redirected(batch, self._foreign) if self._foreign else batch):
             place = None if chains is None else chains.join(message)
             if is_behind(place):
                 outcomes[index] = held_back(message.id)

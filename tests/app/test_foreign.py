@@ -148,6 +148,7 @@ def test_an_id_that_no_table_holds_becomes_its_hash() -> None:
         (Plain(), b"", "body is no valid Order"),
         (CloudEvents(), {"number": 1}, "it has no CloudEvents attribute 'id'"),
         (CloudEvents(), EVENT | {"source": None}, "its structured CloudEvent has no attribute 'source'"),
+        (CloudEvents(), EVENT | {"x" * 201: 1}, "an attribute's name of more than 200 bytes"),
         (CloudEvents(), EVENT | {"time": "noon"}, "attribute 'time' is no time"),
         (CloudEvents(), EVENT | {"data_base64": "?"}, "data_base64 that is no Base64"),
     ],

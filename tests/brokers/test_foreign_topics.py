@@ -12,6 +12,7 @@ import subprocess
 import sys
 from collections.abc import AsyncIterator, Sequence
 from contextlib import closing
+from dataclasses import replace
 from datetime import timedelta
 from importlib import import_module
 from pathlib import Path
@@ -99,6 +100,9 @@ async def test_plain_messages_take_effect_once_and_what_failed_comes_again_witho
         async with app.dead_letters() as desk:
             assert await desk.replay([refused]) == 1
         await eventually(lambda: seen == [1, 2, 3, 5, 4])
+        # As a dead letter from before the topic was foreign is replayed
+        await app.publish(replace(invoices.message(Invoice(number=6, account="ada")), only_group="g"))
+        await eventually(lambda: seen == [1, 2, 3, 5, 4, 6])
 
     status = {one.topic: one for one in (await app.status()).groups or ()}[owner.topic]
     assert (status.unfinished, status.dead_letters) == (0, 1)

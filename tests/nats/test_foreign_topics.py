@@ -32,6 +32,7 @@ from reliamq.spi import (
     RejectionReason,
     Severity,
 )
+from reliamq_nats.audit import limits_of
 from reliamq_nats.connection import Connection
 from reliamq_nats.foreign import NatsStream
 from reliamq_nats.settings import read_settings
@@ -458,3 +459,26 @@ async def test_the_plain_client_and_the_rights_on_the_page_work_with_an_applicat
 
     assert got == [("invoice.bob", body_of(2)), ("invoice.ada", b'{"number": 1, "account": "ada"}')]
     assert {one.body for one in stream.seen} == {body for _, body in got}
+
+
+def test_a_server_that_may_change_the_time_of_a_streams_creation_is_a_risk() -> None:
+    def risks(version: tuple[int, int]) -> list[str]:
+        found = limits_of("invoices", {"config": {}}, 2**20, version)
+        return [f"{one.setting} {one.found}" for one in found if one.severity is Severity.RISKS]
+
+    assert (risks((2, 14)), risks((2, 15))) == (["server version 2.14"], [])
+
+
+async def test_a_subject_that_is_no_utf8_stops_no_worker(nats: NatsCluster) -> None:
+    """C11"""
+    app, seen, topic = Reliamq(Settings(broker=nats.url)), list[bytes | None](), f"test-{uuid.uuid4()}"
+
+    @app.handler(app.topic(topic, Invoice, foreign=Plain()), group="g", effects="repeatable")
+    async def note(invoice: Invoice, delivery: Delivery) -> None:
+        seen.append(delivery.message.key)
+
+    async with open_owner(nats, topic) as owner, app, working(app):
+        body = b'{"number": 1, "account": "ada"}'
+        await owner.streams._nc._send_command(b"PUB %b.Zo\xeb %d\r\n%b\r\n" % (topic.encode(), len(body), body))
+        await owner.streams._nc.flush()
+        await eventually(lambda: seen == [topic.encode() + rb".Zo\xeb"], 20)

@@ -150,6 +150,23 @@ async def test_what_cannot_work_is_refused_with_what_to_do_and_nothing_is_declar
     assert not rabbitmq.call(f"exchanges?page=1&disable_stats=true&name={name}")["items"]
 
 
+async def test_a_queue_that_a_leaving_worker_would_delete_is_refused(
+    settings: RabbitmqSettings, owner: RabbitmqOwner, name: str
+) -> None:
+    fleeting = await owner.queue.channel.declare_queue(f"{name}.fleeting", durable=True, auto_delete=True)
+
+    with pytest.raises(ConfigurationError, match="auto-delete"):
+        await join(settings, spec(name, replace(PLAIN, queue=fleeting.name)))
+
+
+async def test_a_message_for_a_queue_keeps_its_routing_key_as_a_header(
+    settings: RabbitmqSettings, owner: RabbitmqOwner
+) -> None:
+    await send(settings, on_queue(owner), message(owner.topic, "1", headers={"routing-key": "paid"}))
+
+    assert [one.headers for one in await owner.read()] == [{"routing-key": "paid"}]
+
+
 async def test_a_stream_and_a_group_with_several_queues_are_refused(
     rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, name: str, topic: str
 ) -> None:

@@ -22,6 +22,7 @@ from reliamq.spi import (
     Outcome,
     Rejection,
     RejectionReason,
+    redirected,
 )
 
 FRESH_SECONDS = 10.0
@@ -43,6 +44,7 @@ class LogPublisher:
         return message.topic
 
     async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
+        batch = redirected(batch, self._streams) if self._streams else batch
         parts = defaultdict[str, list[Message]](list)
         for message in batch:
             parts[message.topic].append(message)

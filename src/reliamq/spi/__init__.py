@@ -52,6 +52,7 @@ from reliamq.spi.foreign import (
     NO_FOREIGN as NO_FOREIGN,
     Foreign as Foreign,
     JoinsForeign as JoinsForeign,
+    redirected as redirected,
     return_topic as return_topic,
 )
 from reliamq.spi.hooks import (

@@ -7,8 +7,8 @@ arrives through a second topic, which is reliamq's own.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Container, Mapping, Sequence
+from dataclasses import dataclass, replace
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
@@ -17,7 +17,7 @@ from reliamq.spi.messages import Message
 if TYPE_CHECKING:
     from reliamq.spi.contracts import Backend
 
-__all__ = ["NO_FOREIGN", "Foreign", "JoinsForeign", "return_topic"]
+__all__ = ["NO_FOREIGN", "Foreign", "JoinsForeign", "redirected", "return_topic"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +52,17 @@ def return_topic(topic: str) -> str:
     reliamq declares it with the same groups, and workers consume it beside the foreign topic.
     """
     return f"reliamq.again.{topic}"
+
+
+def redirected(batch: Sequence[Message], foreign: Container[str]) -> Sequence[Message]:
+    """Return a batch in which each replay for a foreign topic has the return topic instead.  Publishers call this.
+
+    Only a dead letter from the time before its topic was declared as foreign still names that topic.
+    """
+    return [
+        replace(one, topic=return_topic(one.topic)) if one.only_group is not None and one.topic in foreign else one
+        for one in batch
+    ]
 
 
 @runtime_checkable

@@ -16,6 +16,7 @@ from reliamq.spi.messages import JSON, why_unreadable
 
 __all__ = ["as_utf8", "json_in", "structured_event"]
 
+LONGEST_NAME = 200  # bytes; the name of a header has 255 at most on RabbitMQ, with a prefix
 ENVELOPE = frozenset({"specversion", "id", "type", "source", "time", "datacontenttype", "sequence", "partitionkey"})
 """The attributes that become fields of a message.  All others become its headers."""
 
@@ -51,6 +52,8 @@ def structured_event(message: Message) -> Message:
     texts = {name: _text_of(value) for name, value in envelope.items() if value is not None}
     # Without its media type no event is taken for one of reliamq's own, so its source counts for its id
     content_type, key = texts.pop("datacontenttype", JSON), texts.get("partitionkey")
+    if any(len(text.encode()) > LONGEST_NAME for text in (content_type, *texts)):
+        raise ValueError(f"its CloudEvent has a media type or an attribute's name of more than {LONGEST_NAME} bytes")
     attributes = {name: texts[name] for name in texts if name in ENVELOPE}
     headers = {**message.headers, **{name: texts[name] for name in texts if name not in ENVELOPE}}
     try:

@@ -64,8 +64,11 @@ LIMITS = ("message-ttl", "expires", "delivery-limit", *rules.LENGTHS, "delayed-r
 
 async def check_type(settings: RabbitmqSettings, topic: str, foreign: Foreign) -> None:
     """Raise ConfigurationError if a group cannot receive from an exchange or a queue of the type that a topic has."""
-    kind = await _type_of(settings, topic, foreign)
-    if kind == "direct" and not foreign.routes:
+    declared = await _declared(settings, topic, foreign)
+    kind = None if declared is None else declared.type
+    if foreign.queue is not None and declared is not None and declared.auto_delete:
+        why = "and auto-delete, so a worker that leaves it would delete it with its messages; leave out queue="
+    elif kind == "direct" and not foreign.routes:
         why = 'which has no binding for all messages; name each routing key to receive: routes=["…"]'
     elif kind == "stream":
         why = "in which reliamq keeps no position; leave out queue=, and name the topic as the exchange that feeds it"
@@ -76,8 +79,8 @@ async def check_type(settings: RabbitmqSettings, topic: str, foreign: Foreign) -
     raise ConfigurationError(f"topic '{topic}': {source_of(topic, foreign)} has the type {kind}, {why}")
 
 
-async def _type_of(settings: RabbitmqSettings, topic: str, foreign: Foreign) -> str | None:
-    """Return the type of an exchange or a queue, or None if the management API does not tell.  AMQP never does."""
+async def _declared(settings: RabbitmqSettings, topic: str, foreign: Foreign) -> Declared | None:
+    """Return how an exchange or a queue is declared; None if the management API does not tell.  AMQP never does."""
     name = foreign.queue or topic
     try:
         async with open_management(settings) as management:
@@ -86,7 +89,7 @@ async def _type_of(settings: RabbitmqSettings, topic: str, foreign: Foreign) -> 
             found = await (management.exchanges if foreign.queue is None else management.queues)([name])
     except ManagementError:  # the audit reports that the type was not seen
         return None
-    return found[name].type if name in found else None
+    return found.get(name)
 
 
 # --- what is reported -------------------------------------------------------------------------------------------------

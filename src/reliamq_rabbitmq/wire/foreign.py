@@ -88,7 +88,8 @@ def _with_colon(name: str) -> str:
 def write_foreign(message: Message, foreign: Foreign) -> Outgoing:
     """Encode a message for another program's exchange or queue.  Raises ValueError if AMQP cannot carry it."""
     exchange, routing_key = (message.topic, _routing_key(message)) if foreign.queue is None else ("", foreign.queue)
-    headers = {name: text for name, text in message.headers.items() if name != ROUTING_KEY}
+    # A queue's name takes the place of the routing key, so there readers need the header
+    headers = {name: text for name, text in message.headers.items() if name != ROUTING_KEY or foreign.queue}
     properties = {"message-id": message.id}
     if foreign.plain:
         properties |= {name: headers.pop(name) for name in TEXT_PROPERTIES if headers.get(name)}
