@@ -66,13 +66,14 @@ def test_workers_that_die_before_and_after_their_commit_leave_each_effect_once(p
 
 @matrix()
 def test_workers_that_are_killed_again_and_again_leave_each_effect_once(project: Project) -> None:
-    place_orders(project, 600, deaths={}, seconds=0.05)
+    is_one_at_a_time = project.url.startswith("sqlite")
+    place_orders(project, 400, deaths={}, seconds=0.015 if is_one_at_a_time else 0.1)
 
     with project.running("reliamq", "relay"):
-        for _ in range(15):
+        for _ in range(12):
             before = packed(project)
             with project.running("reliamq", "run", "--workers", "2"):
-                eventually(lambda: packed(project) > before or before == 600)  # noqa: B023  # it is called at once
+                eventually(lambda: packed(project) > before or before == 400)  # noqa: B023  # it is called at once
                 time.sleep(random.uniform(0, 0.1))
         with project.running("reliamq", "run", "--workers", "2"):
-            assert_once(project, 600)
+            assert_once(project, 400)

@@ -17,9 +17,9 @@ from queue import Empty, LifoQueue
 from typing import Any
 
 from asgiref.sync import ThreadSensitiveContext
-from django.db import close_old_connections, connections, reset_queries
+from django.db import Error, close_old_connections, connections, reset_queries
 
-__all__ = ["fresh_connections", "with_fresh_connections"]
+__all__ = ["fresh_connections", "give_up", "with_fresh_connections"]
 
 logger = logging.getLogger("reliamq.django")
 _this_thread = threading.local()
@@ -59,7 +59,15 @@ class _Life:
 def _close_all(of_a_thread: Sequence[Any]) -> None:
     for connection in of_a_thread:
         connection.inc_thread_sharing()  # when the process ends, another thread calls this
+        give_up(connection)
+
+
+def give_up(connection: Any) -> None:
+    """Close a connection that may be broken, so that its next use makes a new one.  Errors are only logged."""
+    try:
         connection.close()
+    except Error as error:
+        logger.info("a broken connection to the database was given up: %s", error)
 
 
 def _close_stale() -> None:

@@ -24,7 +24,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from reliamq.app.guards import CLEAN_EVERY, FOR_THREADS, LONGEST_IDLE
 from reliamq.app.leases import database_of
 from reliamq.database import open_engine
-from reliamq.django.connections import fresh_connections
+from reliamq.django.connections import fresh_connections, give_up
 from reliamq.django.statements import execute
 from reliamq.idempotency import TransactionGuard, is_conflict, run_cleaning
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE
@@ -157,7 +157,7 @@ class _Transaction:
         """If the connection was lost in the commit, ask the database how that ended.  Raises EffectBusy."""
         if not self.is_handled or not isinstance(error, OperationalError | InterfaceError) or _is_conflict(error):
             return False
-        self.connection.close()
+        give_up(self.connection)
         try:
             with self._marked():  # it waits if the database is still busy with the commit
                 self.connection.set_rollback(True)
@@ -177,7 +177,7 @@ def _outages_count_no_attempt(connection: Any) -> Iterator[None]:
     except DataError:  # the database would refuse this id again
         raise
     except Error as error:
-        connection.close()  # after a failover it may lead to a server that takes no writes
+        give_up(connection)  # after a failover it may lead to a server that takes no writes
         said = str(error).partition("\n")[0]
         raise EffectBusy(OUTAGE_PAUSE, f"the database takes no processed ids: {said}") from error
 
