@@ -81,6 +81,7 @@ def test_the_tables_are_those_for_which_there_are_migrations() -> None:
     assert hashlib.sha256(" ".join(words).encode()).hexdigest()[:12] == "0e68b0f744bd"
 
 
+@pytest.mark.slow
 def test_a_worker_makes_no_tables_but_ends_with_2_and_says_what_to_do(project: Project) -> None:
     said = project.manage("reliamq", "run", code=2)
 
