@@ -40,6 +40,8 @@ nav:
       - Change a message: versions.md
   - Fit it in:
       - Messages of other programs: foreign.md
+      - Tables and tenants: tables.md
+      - Django: django.md
   - Test: testing.md
   - Deploy:
       - Processes: deploying.md
@@ -61,6 +63,7 @@ nav:
       - Glossary: glossary.md
       - API:
           - Applications: api/application.md
+          - Django: api/django.md
           - Contracts of a backend: api/spi.md
           - Brokers that keep logs: api/logkit.md
           - Parts of backends: api/parts.md
