@@ -14,7 +14,7 @@ from pydantic import BaseModel
 from typer import Typer
 from typer.testing import CliRunner
 
-from reliamq import Reliamq
+from reliamq import CloudEvents, Reliamq
 from reliamq.cli.adopt import adopt
 from reliamq.settings import Settings
 from reliamq_kafka.settings import KafkaSettings
@@ -128,3 +128,18 @@ def test_a_topic_that_its_operator_has_adopted_is_trimmed_up_to_the_slowest_grou
     anyio.run(work_for_longer_than_the_retention, app, handled)
     assert anyio.run(looked_at, settings, topic)["first"] == READ
     assert not any("adopt" in finding.fix for finding in anyio.run(app.audit))
+
+
+def test_a_topic_that_is_declared_as_foreign_cannot_be_adopted(
+    kafka: KafkaCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """C13"""
+    app, _ = application(kafka, "own")
+    app.topic("theirs", *app.topics["own"].models, foreign=CloudEvents())
+    monkeypatch.setattr("reliamq.cli.adopt.load_shared_app", lambda target: app)
+    command = Typer()
+    command.command()(adopt)
+
+    done = CliRunner().invoke(command, ["invoices:app", "theirs"])
+
+    assert (done.exit_code, "is declared as foreign" in done.output) == (2, True)

@@ -17,11 +17,13 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from reliamq import Backoff, ConfigurationError, Delivery, InvalidMessage, Reliamq, Settings, Tenant, outbox
+from reliamq import Backoff, ConfigurationError, Delivery, InvalidMessage, Reliamq, Settings, Tenant, TooLarge, outbox
+from reliamq.app.tenants.listing import list_tenants
 from reliamq.database import open_engine
 from reliamq.settings import OutboxSettings, RelaySettings
 from reliamq.spi import DeadLetterRecord, OutboxStatus, StoreUnavailable
 from reliamq.telemetry.tally import tally
+from reliamq.topics.tenant import of_tenant
 from tests.databases import MARIADB, database_url
 from tests.outbox.conftest import until as until_true
 from tests.tables.conftest import Order, running, sql, until
@@ -411,3 +413,66 @@ def test_a_message_that_is_published_again_with_the_id_of_its_error_keeps_that_i
     for given in (None, "x" * 200):
         first = orders.message(Order(number=1), id=given, tenant="acme")
         assert orders.message(Order(number=1), id=first.id, tenant="acme").id == first.id
+
+
+@pytest.mark.parametrize(
+    ("one", "other", "tables"),
+    [
+        (Tenant("a"), Tenant("b", schema="public"), {}),
+        (Tenant("a"), Tenant("b", database="postgresql+asyncpg://other@db:5432/shop?sslmode=require"), {}),
+        (Tenant("a", database="mysql://db/a"), Tenant("b", database="mysql://db/b"), {"schema": "billing"}),
+        (Tenant("a", database="sqlite:///a.db"), Tenant("b", database="sqlite+aiosqlite:///./a.db"), {}),
+    ],
+)
+async def test_two_spellings_of_one_place_are_refused(one: Tenant, other: Tenant, tables: dict[str, str]) -> None:
+    """Each relay would send the other's messages as its own tenant's."""
+    settings = Settings(database="postgresql://me@db/shop", tables=tables)
+
+    with pytest.raises(ConfigurationError, match="tenants 'a' and 'b' have the same tables"):
+        await list_tenants(lambda: [one, other], settings)
+
+
+@pytest.mark.parametrize("driver", ["asyncpg", pytest.param("psycopg", marks=pytest.mark.slow)])
+async def test_each_schema_may_have_types_of_its_own(
+    driver: str, request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
+    """A prepared statement remembers the types of its parameters."""
+    url = database_url(request, driver, tmp_path)
+    hotel = Hotel(url, *(tenants := await in_schemas(url, "ab")))
+    for tenant in tenants:
+        steps = ("CREATE TYPE state AS ENUM ('new')", "CREATE TABLE states (state state)")
+        await sql(url, f'SET LOCAL search_path = "{tenant.schema}"', *steps)
+
+    @hotel.app.handler(hotel.orders, group="states", effects="transaction", retry=ONCE)
+    async def note(order: Order, session: AsyncSession) -> None:
+        await session.execute(text("INSERT INTO states VALUES (:state)"), {"state": "new"})
+
+    async def all_are_noted() -> bool:
+        return [len(await hotel.column(one, "state", "states")) for one in tenants] == [12, 12]
+
+    async with hotel.app, hotel.serving():
+        for tenant in tenants:
+            await hotel.place(tenant, *range(12))
+        await until_true(all_are_noted)
+
+
+async def test_a_tenant_with_a_wrong_url_or_a_broken_row_stops_no_other(tmp_path: Path) -> None:
+    broken, sound = await in_file(tmp_path, "broken"), await in_file(tmp_path, "sound")
+    hotel = Hotel(None, Tenant("wrong", database=f"sqlite:///{tmp_path}/x.db?timeout=5s"), broken, sound)
+    async with hotel.app:
+        await hotel.place(broken, 1)
+        await sql(broken.database, "UPDATE reliamq_outbox SET headers = '{'")
+        async with hotel.serving():
+            await hotel.place(sound, 2)
+            await until(lambda: hotel.mailed == [("sound", 2)])
+
+
+def test_a_message_leaves_room_for_the_name_that_the_relay_adds() -> None:
+    """O1"""
+    app = Reliamq(Settings(), tenants=list)
+    orders = app.topic("orders", Order, key=lambda _: "k", max_message_bytes=200)
+    largest = orders.message(Order(account="a" * (orders.room - 26), number=1))
+
+    assert of_tenant("t" * 63, largest).size == 200
+    with pytest.raises(TooLarge):
+        orders.message(Order(account="a" * (orders.room - 25), number=1))

@@ -33,7 +33,6 @@ OUTBOX_FACTOR = 20
 """To spare a slow database, the pause after counting the outbox lasts at least this many times as long as the count."""
 TENANTS_FACTOR = 2
 """With tenants the pause is shorter, because one tenant that does not answer makes the whole count take long."""
-TENANT = "reliamq.tenant"
 OF_BROKER = (names.BROKER_UP, names.UNFINISHED, names.GROUP_AGE, names.RETRYING, names.MEMBERS, names.DEAD_LETTERS)
 OF_OUTBOX = (names.OUTBOX_UP, names.WAITING, names.OUTBOX_AGE, names.PARKED)
 
@@ -126,7 +125,7 @@ def _take_tenants(answer: ByTenant | Exception) -> None:
     if isinstance(answer, Exception):
         _take_outbox(answer)
     else:
-        gauges = [one for name, status in answer.items() for one in _outbox_gauges(status, ((TENANT, name),))]
+        gauges = [one for name, status in answer.items() for one in _outbox_gauges(status, ((names.TENANT, name),))]
         tally.replace(OF_OUTBOX, gauges)
 
 

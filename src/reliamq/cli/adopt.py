@@ -35,6 +35,8 @@ def adopt(target: Target, topic: Annotated[str, typer.Argument(help="Name of the
     """
     app = load_shared_app(target)
     check_topic(app, topic)
+    if app.topics[topic].foreign is not None:
+        refuse(f"topic '{topic}' is declared as foreign, so reliamq removes nothing from it; leave out foreign= first")
 
     async def work() -> None:
         async with app.backend.storage() as storage:

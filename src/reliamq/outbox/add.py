@@ -105,7 +105,7 @@ def add(
     Raises InvalidMessage and TooLarge as :meth:`reliamq.topics.Topic.message` does, and TransactionRequired on a
     session that commits each statement by itself.  If only its connection does so, the flush raises the error.
     """
-    message = with_trace(topic.message(model, id=id, headers=headers), topic.max_message_bytes)
+    message = with_trace(topic.message(model, id=id, headers=headers), topic.room)
     _add(session, target_of(topic), [message])
     return message.id
 
@@ -122,7 +122,7 @@ def add_all(
     If one of the models cannot be sent, no message is added.  headers: every message gets these headers.
     """
     messages = [topic.message(model, headers=headers) for model in models]
-    _add(session, target_of(topic), [with_trace(message, topic.max_message_bytes) for message in messages])
+    _add(session, target_of(topic), [with_trace(message, topic.room) for message in messages])
     return [message.id for message in messages]
 
 

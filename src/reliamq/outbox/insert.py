@@ -59,7 +59,7 @@ def insert(
             "AsyncSession"
         )
     need_transaction(driver_connection)
-    message = with_trace(topic.message(model, id=id, headers=headers), topic.max_message_bytes)
+    message = with_trace(topic.message(model, id=id, headers=headers), topic.room)
     target, cursor = target_of(topic), driver_connection.cursor()
     try:
         for text, parameters, locks in _statements(target, message, dialect):
@@ -91,7 +91,7 @@ async def insert_async(
     if drivers & {"aiosqlite"}:
         raise ConfigurationError("outbox.insert_async does not know aiosqlite; use outbox.add with an AsyncSession")
     need_transaction(connection)
-    message = with_trace(topic.message(model, id=id, headers=headers), topic.max_message_bytes)
+    message = with_trace(topic.message(model, id=id, headers=headers), topic.room)
     # On PostgreSQL the INSERT itself locks the key
     ((text, parameters, _),) = _statements(target_of(topic), message, dialect)
     if "asyncpg" in drivers:

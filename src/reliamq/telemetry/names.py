@@ -17,6 +17,7 @@ GROUP = "messaging.consumer.group.name"
 ERROR = "error.type"
 TYPE = "reliamq.message.type"
 OUTCOME = "reliamq.outcome"
+TENANT = "reliamq.tenant"
 # These two attributes appear only on spans
 MESSAGE_ID = "messaging.message.id"
 ATTEMPT = "reliamq.attempt"

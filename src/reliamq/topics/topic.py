@@ -5,7 +5,6 @@ from __future__ import annotations
 import builtins
 import inspect
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, Generic, Literal, Protocol, TypeVar, get_args
 
@@ -29,7 +28,7 @@ from reliamq.spi.messages import JSON, MAX_ID_CHARACTERS, NO_HEADERS
 from reliamq.topics.foreign import CloudEvents, Plain
 from reliamq.topics.kinds import check_type, type_name
 from reliamq.topics.reading import Reader
-from reliamq.topics.tenant import TENANT_HEADER, of_tenant
+from reliamq.topics.tenant import TENANT_BYTES, TENANT_HEADER, of_tenant
 from reliamq.topics.versions import Upcast
 
 __all__ = ["DEFAULT_DEADLINE", "DEFAULT_MAX_MESSAGE_BYTES", "DEFAULT_RETENTION", "Topic", "new_message_id"]
@@ -166,10 +165,15 @@ class Topic(Generic[M]):
             message = self._as_plain(self._plain, message)
         if tenant is not None:
             message = self._of_tenant(tenant, message)
-        if message.size > self.max_message_bytes:
-            what = f"{message.size} bytes are over the topic's limit of {self.max_message_bytes}"
+        if message.size > (limit := self.room if self.has_tenants and tenant is None else self.max_message_bytes):
+            what = f"{message.size} bytes are over the topic's limit of {limit}"
             raise TooLarge(self.name, message_id, what)
         return message
+
+    @property
+    def room(self) -> int:
+        """The largest size of a new message.  With tenants it leaves room for the name that a relay adds."""
+        return self.max_message_bytes - TENANT_BYTES if self.has_tenants else self.max_message_bytes
 
     def _as_plain(self, plain: Plain, message: Message) -> Message:
         try:
@@ -182,8 +186,7 @@ class Topic(Generic[M]):
             check_tenant_name(tenant)
         except ConfigurationError as error:
             raise InvalidMessage(self.name, message.id, str(error)) from error
-        # After Unconfirmed, the caller publishes again with the id in the error, which has the name already (P4)
-        return of_tenant(tenant, replace(message, id=message.id.removeprefix(f"{tenant}/")))
+        return of_tenant(tenant, message)
 
     def _checked_id(self, id: Any) -> str:
         if isinstance(id, str) and 0 < len(id) <= MAX_ID_CHARACTERS and id.isprintable():

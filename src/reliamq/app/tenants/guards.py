@@ -9,9 +9,10 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import Any
+from zlib import crc32
 
 import anyio
-from sqlalchemy import Engine, text
+from sqlalchemy import Engine, event, text
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
@@ -53,7 +54,7 @@ class TenantTransactions:
         site = current_site()
 
         async def in_schema(session: AsyncSession) -> None:
-            await session.execute(SEARCH_PATH, {"schema": site.tenant.schema})
+            await session.run_sync(_enter_schema, str(site.tenant.schema))
             await effect(session)
 
         async with self._gate(site).passing() as guard:
@@ -64,7 +65,7 @@ class TenantTransactions:
         site = current_site()
 
         def in_schema(session: Session) -> None:
-            session.execute(SEARCH_PATH, {"schema": site.tenant.schema})
+            _enter_schema(session, str(site.tenant.schema))
             effect(session)
 
         async with self._gate(site).passing() as guard:
@@ -95,6 +96,18 @@ class TenantTransactions:
         if site not in self._gates:
             self._gates[site] = _Gate(site, self._make, self._in_threads)
         return self._gates[site]
+
+
+def _enter_schema(session: Session, schema: str) -> None:
+    """Let the statements of a session's transaction look in a schema first."""
+    # Drivers keep prepared statements by their text, with the types of the first schema.  So each gets its own text
+    mark = f"/* {crc32(schema.encode())} */"
+
+    def marked(_connection: object, _cursor: object, statement: str, values: object, *_: object) -> tuple[str, object]:
+        return f"{statement} {mark}", values
+
+    session.execute(SEARCH_PATH, {"schema": schema})
+    event.listen(session.connection(), "before_cursor_execute", marked, retval=True)
 
 
 class _Gate:
@@ -166,7 +179,7 @@ async def _end_checks(gates: Sequence[_Gate]) -> None:
 class TenantLeases:
     """Passes effects on to the guard of ``effects="lease"``, whose store all tenants share, with the tenant's name.
 
-    As a rule the id of a message has that name already, but not if another program published the message.
+    As a rule the id of a message has that name already.  It is added where another program published the message.
     """
 
     def __init__(self, guard: EffectGuard) -> None:

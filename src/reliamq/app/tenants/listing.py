@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+import os
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Mapping
 from typing import Any, TypeAlias
 
 import anyio.to_thread
@@ -60,13 +61,33 @@ async def _call(tenants: Tenants) -> list[Any]:
 
 def _by_name(listed: Iterable[Any], settings: Settings) -> Mapping[str, Tenant]:
     """Raise ConfigurationError if two tenants have one name or one place, because their messages would be mixed up."""
-    by_name, by_place = dict[str, Tenant](), dict[tuple[str | None, str | None], Tenant]()
+    by_name, by_place = dict[str, Tenant](), dict[Hashable, Tenant]()
     for tenant in listed:
         need(isinstance(tenant, Tenant), "each of the tenants", "a Tenant(name, schema=…, database=…)", type(tenant))
         if by_name.setdefault(tenant.name, tenant) != tenant:
             raise ConfigurationError(f"there are two tenants named '{tenant.name}'; give each a name of its own")
-        if (other := by_place.setdefault((tenant.database or settings.database, tenant.schema), tenant)) != tenant:
+        if (other := by_place.setdefault(_place_of(tenant, settings), tenant)) != tenant:
             raise ConfigurationError(
                 f"tenants '{other.name}' and '{tenant.name}' have the same tables; give each its own schema or database"
             )
     return by_name
+
+
+def _place_of(tenant: Tenant, settings: Settings) -> Hashable:
+    """Return where the tables of a tenant are, whatever driver, user and options its URL names."""
+    from sqlalchemy import make_url
+    from sqlalchemy.exc import ArgumentError
+
+    try:
+        url = make_url(text := tenant.database or settings.database or "")
+    except (ArgumentError, ValueError):  # that is reported when this tenant alone is served
+        return text, tenant.schema
+    server = url.host or url.query.get("host"), url.port or url.query.get("port")
+    match url.get_backend_name():
+        case "sqlite":
+            return os.path.realpath(url.database or ""), tenant.schema
+        case "mysql" | "mariadb":  # a schema is a database there
+            return server[0], str(server[1] or 3306), settings.tables.schema or url.database, tenant.schema
+    # The options of a connection may set its search_path
+    schema = tenant.schema or settings.tables.schema or url.query.get("options") or "public"
+    return server[0], str(server[1] or 5432), url.database or url.query.get("service"), schema

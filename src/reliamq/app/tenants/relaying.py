@@ -15,7 +15,7 @@ from reliamq.app.databases import outbox_in
 from reliamq.app.departure import relay_options
 from reliamq.app.tenants.listing import in_one_line
 from reliamq.app.tenants.site import Database, Site
-from reliamq.app.tenants.sites import FAULTS, Sites
+from reliamq.app.tenants.sites import Sites
 from reliamq.outbox.news import watch_schemas
 from reliamq.outbox.tenant_relay import Shared, TenantRelay
 from reliamq.parts.closing import end_tasks, running_beside
@@ -80,7 +80,7 @@ class RelayOfTenants:
             try:
                 if await _prepared(site, served.stop):
                     await self._relay(site, served, publisher)
-            except FAULTS as error:
+            except Exception as error:  # whatever is wrong with one tenant, such as a row, the others go on
                 logger.warning("tenant '%s': its relay waits: %s", site.tenant.name, in_one_line(error))
                 served.pulse.trouble = "it waits for the database or the broker"
                 with anyio.move_on_after(pause.longer()):

@@ -19,7 +19,7 @@ from reliamq.spi import ConfigurationError
 __all__ = ["Database", "Site"]
 
 TURNS = 8
-"""So many tenants of one database are relayed, counted or cleaned at once.  It is less than a pool's connections."""
+"""So many tenants of one database are relayed, counted or prepared at once.  It is less than a pool's connections."""
 
 
 class Database:

@@ -10,22 +10,19 @@ from contextlib import asynccontextmanager
 from typing import TypeVar
 
 import anyio
-from sqlalchemy.exc import SQLAlchemyError
 
 from reliamq.app.tenants.listing import Tenants, list_tenants
 from reliamq.app.tenants.site import Database, Site
 from reliamq.settings import Settings, Tenant
 from reliamq.spi import ConfigurationError, ReliamqError
 
-__all__ = ["FAULTS", "Sites", "on_each", "open_sites"]
+__all__ = ["Sites", "on_each", "open_sites"]
 
 logger = logging.getLogger("reliamq.tenants")
 T = TypeVar("T")
 EVERY_SECONDS = 5.0
 """How often a relay or a worker asks for the list of tenants."""
 ANSWER_SECONDS = 10.0
-FAULTS = (ReliamqError, SQLAlchemyError, OSError)
-"""The errors that concern one tenant alone.  Any other error is a fault in the program."""
 
 
 class Sites:
@@ -124,7 +121,7 @@ async def on_each(
         try:
             async with site.database.turns, asyncio.timeout(seconds):
                 results[site.tenant.name] = await work(site)
-        except FAULTS as error:
+        except Exception as error:  # whatever is wrong with one tenant, the others go on
             results[site.tenant.name] = error
 
     async with anyio.create_task_group() as tasks:

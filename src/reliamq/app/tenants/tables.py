@@ -65,7 +65,8 @@ def _refuse_outbox_of_nobody(connection: Connection, sites: Sites, settings: Set
     if not owners and has_table(connection, outbox):
         raise ConfigurationError(
             f"table {outbox.fullname} belongs to no tenant, so nobody would send the messages that a session adds "
-            "there by mistake; drop it when it is empty, or list a tenant for it, such as Tenant('main')"
+            "there by mistake; drop it when it is empty, or list a tenant for it, such as Tenant('main').  Then replay "
+            "no row that was sent before: it would get a new id, and take effect again"
         )
 
 
