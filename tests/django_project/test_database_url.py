@@ -5,10 +5,12 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
 from sqlalchemy import URL, make_url
 
 from reliamq.django.database_url import database_url
 from reliamq.settings import masked
+from reliamq.spi import ConfigurationError
 
 EMPTY = {"NAME": "", "USER": "", "PASSWORD": "", "HOST": "", "PORT": "", "OPTIONS": {}}
 
@@ -48,3 +50,39 @@ def test_the_test_database_of_sqlite_in_memory_is_shared() -> None:
     url = make_url(written("sqlite", NAME="file:memorydb_default?mode=memory&cache=shared"))
 
     assert (url.database, url.query) == ("file:memorydb_default", {"mode": "memory", "cache": "shared", "uri": "true"})
+
+
+def test_the_options_of_mysql_override_its_entry() -> None:
+    options = {"host": "real", "port": 3307, "user": "me", "passwd": "word", "database": "shop"}
+
+    assert written("mysql", HOST="db", NAME="other", USER="you", OPTIONS=options) == "mysql://me:word@real:3307/shop"
+
+
+def test_the_entry_of_postgresql_overrides_its_options() -> None:
+    assert written("postgresql", HOST="real", NAME="shop", OPTIONS={"host": "db"}) == "postgresql://real/shop"
+
+
+@pytest.mark.parametrize(
+    ("mode", "files", "query"),
+    [
+        ("DISABLED", {"ca": "ca.pem"}, {}),
+        ("REQUIRED", {}, {"ssl_check_hostname": "False"}),
+        ("VERIFY_CA", {"ca": "ca.pem"}, {"ssl_ca": "ca.pem", "ssl_check_hostname": "False"}),
+        ("VERIFY_IDENTITY", {"ca": "ca.pem"}, {"ssl_ca": "ca.pem", "ssl_check_hostname": "True"}),
+    ],
+)
+def test_the_ssl_mode_of_mysql_is_translated(mode: str, files: dict[str, str], query: dict[str, str]) -> None:
+    assert make_url(written("mysql", OPTIONS={"ssl_mode": mode, "ssl": files})).query == query
+
+
+def test_a_certificate_that_could_not_be_verified_is_refused() -> None:
+    with pytest.raises(ConfigurationError, match="ssl_mode"):
+        written("mysql", OPTIONS={"ssl_mode": "VERIFY_CA"})
+
+
+def test_postgresql_may_have_several_hosts_with_their_ports() -> None:
+    url = make_url(written("postgresql", HOST="one,two", PORT="5432,5433"))
+
+    _, arguments = url.set(drivername="postgresql+psycopg").get_dialect()().create_connect_args(url)
+
+    assert (arguments["host"], arguments["port"]) == ("one,two", "5432,5433")

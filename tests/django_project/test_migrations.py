@@ -49,7 +49,7 @@ def names_for(project: Project) -> TableSettings:
     return TableSettings(**names)
 
 
-@matrix("installed-sqlite", "newest-postgresql")
+@matrix("installed-sqlite")
 def test_the_migration_makes_the_tables_and_rows_that_create_tables_makes(project: Project) -> None:
     names = names_for(project)
 

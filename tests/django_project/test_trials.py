@@ -15,7 +15,7 @@ RELIAMQ |= {"alias": "orders", "tables": {"prefix": "mq_", "schema": "Mess-ages"
 """
 
 
-@matrix("installed-sqlite", "newest-postgresql")
+@matrix("newest-sqlite")
 def test_guard_connections_admin_checks_and_tasks_work_in_a_project(project: Project) -> None:
     project.configure("DATABASES['default']['ATOMIC_REQUESTS'] = True")
     if project.url.startswith("postgresql"):

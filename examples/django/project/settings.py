@@ -4,7 +4,7 @@ from pathlib import Path
 
 import django
 
-FOLDER = Path(__file__).resolve().parent.parent
+BASE_DIR = Path(__file__).resolve().parent.parent
 
 INSTALLED_APPS = [
     "django.contrib.admin",
@@ -16,11 +16,11 @@ INSTALLED_APPS = [
     "reliamq.django",
     "shop",
 ]
-RELIAMQ = {"broker": f"embedded:///{FOLDER}/broker.db"}
+RELIAMQ = {"broker": f"embedded:///{BASE_DIR}/broker.db"}
 DATABASES = {
     "default": {
         "ENGINE": "django.db.backends.sqlite3",
-        "NAME": FOLDER / "shop.db",
+        "NAME": BASE_DIR / "shop.db",
         "OPTIONS": {"transaction_mode": "IMMEDIATE"},  # several processes write
     }
 }

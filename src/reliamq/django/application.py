@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from datetime import timedelta
 from typing import Any, ParamSpec, TypeVar
 
+import anyio.to_thread
 from django.db import connections
 
 from reliamq.app import Reliamq
 from reliamq.app.application import DEFAULT_TIMEOUT
 from reliamq.app.leases import database_of
+from reliamq.django.audit import audit_connection
 from reliamq.django.configuration import Configuration
 from reliamq.django.connections import with_fresh_connections
 from reliamq.django.database_url import database_url
@@ -21,7 +23,7 @@ from reliamq.django.tables import check_migrated
 from reliamq.handlers import Backoff, Effects
 from reliamq.handlers.functions import label_of
 from reliamq.settings import Settings
-from reliamq.spi import EffectGuard, HandlerSignatureError
+from reliamq.spi import EffectGuard, Finding, HandlerSignatureError
 from reliamq.topics import Topic
 
 __all__ = ["DjangoReliamq"]
@@ -93,6 +95,10 @@ class DjangoReliamq(Reliamq):
         """Create no table, because ``manage.py migrate`` does that.  Raises ConfigurationError if one is missing."""
         await check_migrated(database_of(self.settings, "a table"), self.settings.tables, self.alias)
         await super().create_tables(tenant=tenant)  # with all tables there, it checks their columns and indexes
+
+    async def audit(self) -> Sequence[Finding]:
+        """Audit as :meth:`reliamq.Reliamq.audit` does, and also how Django's connections write to SQLite."""
+        return [*await super().audit(), *await anyio.to_thread.run_sync(audit_connection, self.alias)]
 
     def _open_guard(self) -> AbstractAsyncContextManager[EffectGuard]:
         return open_guard(self.settings, self.alias, self._longest_transaction)

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import django
 from django.apps import AppConfig
+from django.db.models.signals import post_migrate
 from django.utils.module_loading import autodiscover_modules
+
+from reliamq.django.configuration import hide_passwords
 
 __all__ = ["ReliamqConfig"]
 
@@ -19,7 +22,10 @@ class ReliamqConfig(AppConfig):
         """Register the system checks, and import the modules that declare topics, handlers and tasks."""
         from reliamq.django.checks import register_checks
         from reliamq.django.project import app
+        from reliamq.django.tables import create_without_migrations
 
+        post_migrate.connect(create_without_migrations, sender=self)
+        hide_passwords()
         register_checks()
         autodiscover_modules(*app.modules)
         if django.VERSION >= (6, 0):

@@ -10,11 +10,11 @@ from django.conf import settings as django_settings
 from django.db import DEFAULT_DB_ALIAS, connections
 
 from reliamq.django.database_url import database_url
-from reliamq.settings import Settings, load_settings
+from reliamq.settings import Settings, load_settings, masked
 from reliamq.spi import ConfigurationError
 from reliamq.spi.arguments import need
 
-__all__ = ["Configuration", "read_configuration"]
+__all__ = ["Configuration", "hide_passwords", "read_configuration"]
 
 MODULES = ("topics", "handlers")
 
@@ -45,6 +45,26 @@ def read_configuration() -> Configuration:
     settings = load_settings(**values, database=database_url(connections[alias]))
     _check_schema(settings.tables.schema, connections[alias].vendor)
     return Configuration(alias, tuple(modules), settings)
+
+
+def hide_passwords() -> None:
+    """Keep the passwords in the URLs of ``RELIAMQ`` out of Django's error reports, which hide settings only by name."""
+    django_settings.RELIAMQ = _with_masked_urls(_values())
+
+
+def _with_masked_urls(value: object) -> object:
+    if isinstance(value, Mapping):
+        return {name: _with_masked_urls(one) for name, one in value.items()}
+    return _MaskedUrl(value) if isinstance(value, str) and "://" in value else value
+
+
+class _MaskedUrl(str):
+    """Is the whole URL, but error reports show its ``repr``, which has no secrets."""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return repr(masked(str(self)))
 
 
 def _check_schema(schema: str | None, vendor: str) -> None:

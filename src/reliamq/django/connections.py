@@ -17,9 +17,11 @@ from queue import Empty, LifoQueue
 from typing import Any
 
 from asgiref.sync import ThreadSensitiveContext
-from django.db import Error, close_old_connections, connections, reset_queries
+from django.db import Error, close_old_connections, connections, reset_queries, transaction
 
-__all__ = ["fresh_connections", "give_up", "with_fresh_connections"]
+from reliamq.spi import TransactionRequired
+
+__all__ = ["fresh_connections", "give_up", "in_transactions", "with_fresh_connections"]
 
 logger = logging.getLogger("reliamq.django")
 _this_thread = threading.local()
@@ -41,15 +43,25 @@ def with_fresh_connections(function: Callable[..., Any]) -> Callable[..., Any]:
 
 @contextmanager
 def fresh_connections() -> Iterator[None]:
-    """Close the stale connections of this thread before and after the block, and all of them when the thread ends."""
+    """Close the stale connections of this thread before and after the block, and all of them when the thread ends.
+
+    Raises TransactionRequired if the block leaves an ``atomic()`` open, because its changes are rolled back.
+    """
     if not hasattr(_this_thread, "life"):
         _this_thread.life = _Life()
         weakref.finalize(_this_thread.life, _close_all, connections.all()).atexit = False
     _close_stale()
     try:
         yield
+        if aliases := [one.alias for one in in_transactions()]:
+            raise TransactionRequired(f"the handler left an atomic() open on {aliases}, so its changes are rolled back")
     finally:
         _close_stale()
+
+
+def in_transactions() -> Sequence[Any]:
+    """Return the connections of this thread that are inside an ``atomic()``."""
+    return [one for one in connections.all(initialized_only=True) if one.in_atomic_block]
 
 
 class _Life:
@@ -73,9 +85,18 @@ def give_up(connection: Any) -> None:
 def _close_stale() -> None:
     reset_queries()  # with DEBUG, each connection remembers its statements
     try:
+        for connection in in_transactions():
+            _abandon_transaction(connection)
         close_old_connections()
     except Exception:  # it must not fail an attempt, whose effect may have happened
         logger.exception("a stale connection to the database could not be closed")
+
+
+def _abandon_transaction(connection: Any) -> None:
+    """Roll back and end the blocks that a handler left open.  Django would keep the connection in them for ever."""
+    give_up(connection)
+    for _ in list(connection.atomic_blocks):
+        transaction.atomic(using=connection.alias).__exit__(TransactionRequired, None, None)
 
 
 @asynccontextmanager

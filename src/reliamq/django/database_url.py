@@ -7,6 +7,8 @@ from typing import Any
 
 from sqlalchemy import URL
 
+from reliamq.spi.arguments import need
+
 __all__ = ["database_url"]
 
 ONLY_FOR_DJANGO = {
@@ -20,6 +22,17 @@ ONLY_FOR_DJANGO = {
 }
 """The ``OPTIONS`` for PostgreSQL that libpq does not know.  It gets all others."""
 MYSQL_OPTIONS = {"charset", "connect_timeout", "init_command", "read_default_file", "read_default_group", "unix_socket"}
+MYSQL_OVERRIDES = {
+    "host": "HOST",
+    "port": "PORT",
+    "user": "USER",
+    "passwd": "PASSWORD",
+    "password": "PASSWORD",
+    "db": "NAME",
+    "database": "NAME",
+}
+"""The ``OPTIONS`` for MySQL that Django prefers to a key of the entry."""
+SSL_MODES = ("DISABLED", "PREFERRED", "REQUIRED", "VERIFY_CA", "VERIFY_IDENTITY")
 
 
 def database_url(connection: Any) -> str | None:
@@ -43,21 +56,42 @@ def _postgresql(entry: Mapping[str, Any]) -> URL:
     if role := entry["OPTIONS"].get("assume_role"):
         escaped = role.replace("\\", "\\\\").replace(" ", "\\ ")
         options["options"] = f"{options.get('options', '')} -c role={escaped}".strip()
+    options |= {name: None for name in ("host", "port", "user", "password") if entry[name.upper()]}  # as in Django
+    if "," in str(entry["PORT"]):  # only the query of a URL can have several ports
+        options |= {"host": entry["HOST"], "port": entry["PORT"]}
+        entry = {**entry, "HOST": "", "PORT": ""}
     return _server("postgresql", entry, options, socket="host")
 
 
 def _mysql(entry: Mapping[str, Any]) -> URL:
-    options = {name: value for name, value in entry["OPTIONS"].items() if name in MYSQL_OPTIONS}
-    options |= {name: value for name, value in entry["OPTIONS"].items() if name.startswith("ssl_")}
-    options |= {f"ssl_{name}": value for name, value in (entry["OPTIONS"].get("ssl") or {}).items()}
-    return _server("mysql", entry, options, socket="unix_socket")
+    given = entry["OPTIONS"]
+    options = {name: value for name, value in given.items() if name in MYSQL_OPTIONS}
+    overrides = {key: given[name] for name, key in MYSQL_OVERRIDES.items() if name in given}
+    return _server("mysql", {**entry, **overrides}, options | _mysql_tls(given), socket="unix_socket")
+
+
+def _mysql_tls(given: Mapping[str, Any]) -> dict[str, object]:
+    """Return the options for TLS, with mysqlclient's ``ssl_mode`` in the words that reliamq's drivers know."""
+    options = {name: value for name, value in given.items() if name.startswith("ssl_")}
+    options |= {f"ssl_{name}": value for name, value in (given.get("ssl") or {}).items()}
+    if not (mode := str(options.pop("ssl_mode", None) or "").upper()):
+        return options
+    _check_ssl_mode(mode, has_authority=bool(options.get("ssl_ca") or options.get("ssl_capath")))
+    # Any of these options turns TLS on, and with an authority the certificate is verified
+    return {} if mode == "DISABLED" else {**options, "ssl_check_hostname": mode == "VERIFY_IDENTITY"}
+
+
+def _check_ssl_mode(mode: str, *, has_authority: bool) -> None:
+    where = "OPTIONS['ssl_mode'] in DATABASES"
+    need(mode in SSL_MODES, where, f"one of {SSL_MODES}", mode)
+    need(has_authority or not mode.startswith("VERIFY"), where, "given with OPTIONS['ssl']['ca'] to verify", mode)
 
 
 def _server(kind: str, entry: Mapping[str, Any], options: Mapping[str, object], *, socket: str) -> URL:
     """Return the URL of a database on a server.  socket: the driver's option for a ``HOST`` that is a path."""
     host, password = str(entry["HOST"] or ""), entry["PASSWORD"] or None
     if host.startswith("/"):
-        host, options = "", {**options, socket: host}
+        host, options = "", {**options, socket: options.get(socket) or host}
     query = {name: str(value) for name, value in options.items() if value is not None}
     user = entry["USER"] or (password and "")  # a URL without a user would lose its password
     port = int(entry["PORT"]) if entry["PORT"] else None

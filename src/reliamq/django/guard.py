@@ -7,7 +7,6 @@ the row of a processed id.  Only the transaction is Django's.
 from __future__ import annotations
 
 import logging
-import time
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
@@ -25,11 +24,10 @@ from reliamq.app.guards import CLEAN_EVERY, FOR_THREADS, LONGEST_IDLE
 from reliamq.app.leases import database_of
 from reliamq.database import open_engine
 from reliamq.django.connections import fresh_connections, give_up
+from reliamq.django.fence import ADVICE, ENDED, fenced
 from reliamq.django.statements import execute
 from reliamq.idempotency import TransactionGuard, is_conflict, run_cleaning
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE
-from reliamq.idempotency.transaction import COMMITS_ON_MYSQL, ENDS_A_TRANSACTION, _marking, _marking_and_limiting
-from reliamq.idempotency.versions import ATTEMPTS, pause_seconds
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, EffectBusy, ProcessedId, TransactionRequired
 from reliamq.telemetry import otel
@@ -39,7 +37,6 @@ __all__ = ["AtomicGuard", "open_guard"]
 logger = logging.getLogger("reliamq.django")
 THREADS = 15
 """How many transactions a worker has open at most, each on a connection of its own.  SQLite allows one."""
-ADVICE = "Raise an exception to roll back; put transaction.atomic() around a part that may fail by itself"
 
 
 @asynccontextmanager
@@ -70,22 +67,15 @@ class AtomicGuard(TransactionGuard):
         )
         self._alias = alias
 
-    def _apply_plainly(self, identity: ProcessedId, effect: Callable[[Any], None]) -> bool:
-        """Run the transaction in this thread, and again at once after a conflict with another transaction (I4)."""
-        for attempt in range(1, ATTEMPTS):
-            try:
-                return self._once_plainly(identity, effect)
-            except Error as error:
-                if not _is_conflict(error):
-                    raise
-            time.sleep(pause_seconds(attempt))
-        return self._once_plainly(identity, effect)
+    def is_conflict(self, error: Exception) -> bool:
+        """Return whether an error is one of Django, and means that another transaction was faster (I4)."""
+        return isinstance(error, Error) and _is_conflict(error)
 
-    def _once_plainly(self, identity: ProcessedId, effect: Callable[[Any], None]) -> bool:
-        connection, values = connections[self._alias], {**self._mark(identity), "idle": self._idle}
-        marking = _marking_and_limiting if connection.vendor == "postgresql" else _marking
+    def transact(self, identity: ProcessedId, effect: Callable[[Any], None]) -> bool:
+        """Commit the effect with its processed id in ``atomic()``, or return False if the id was there before."""
+        connection = connections[self._alias]
         with fresh_connections():
-            return _Transaction(connection, marking(self._table), values).run(effect)
+            return _Transaction(connection, *self.marking(identity, connection.vendor)).run(effect)
 
 
 class _ProcessedBefore(Exception):
@@ -107,6 +97,7 @@ class _Transaction:
         try:
             with self._marked():
                 self._handle(effect)
+            self._check_committed()
         except _ProcessedBefore:
             return False
         except Exception as error:
@@ -121,6 +112,7 @@ class _Transaction:
         """Run the block in a transaction that has inserted the processed id.  Raises _ProcessedBefore, EffectBusy."""
         with _outages_count_no_attempt(self.connection), ExitStack() as beginning:
             beginning.enter_context(transaction.atomic(using=self.connection.alias, durable=True))
+            beginning.enter_context(fenced(self.connection))
             # As the first statement it takes SQLite's write lock, for which a transaction that has read cannot wait.
             # It waits for another worker that handles the same message, and fails if that worker commits
             execute(self.connection, self.marking, **self.values)
@@ -130,8 +122,7 @@ class _Transaction:
 
     def _handle(self, effect: Callable[[None], None]) -> None:
         self.connection.on_commit(self._note_commit)  # before the callbacks of the handler
-        with self.connection.execute_wrapper(_keep_transaction_open):
-            effect(None)
+        effect(None)
         # In these cases ``atomic()`` would end without an error, and without a commit
         if self.connection.needs_rollback or self.connection.savepoint_ids or not self._is_still_marked():
             raise TransactionRequired(
@@ -141,7 +132,11 @@ class _Transaction:
         self.is_handled = True
 
     def _note_commit(self) -> None:
-        self.is_committed = True
+        self.is_committed = self.is_handled  # if the transaction has ended too early, Django calls this at once
+
+    def _check_committed(self) -> None:
+        if not self.is_committed:
+            raise TransactionRequired(ENDED)
 
     def _is_still_marked(self) -> bool:
         # Django does not know of errors that were caught around a cursor.  After some of them MySQL and SQLite have
@@ -180,17 +175,6 @@ def _outages_count_no_attempt(connection: Any) -> Iterator[None]:
         give_up(connection)  # after a failover it may lead to a server that takes no writes
         said = str(error).partition("\n")[0]
         raise EffectBusy(OUTAGE_PAUSE, f"the database takes no processed ids: {said}") from error
-
-
-def _keep_transaction_open(run: Callable[..., object], sql: object, params: object, many: bool, context: Any) -> object:
-    """Run a statement of the handler, or raise TransactionRequired if the statement would end the transaction."""
-    first, *more = [word.rstrip(";").upper() for word in str(sql).split(None, 4)[:4]] or [""]
-    commits = first in COMMITS_ON_MYSQL and context["connection"].vendor == "mysql" and "TEMPORARY" not in more
-    if commits or (first in ENDS_A_TRANSACTION and "TO" not in more):
-        raise TransactionRequired(
-            f"a handler must not end its transaction: reliamq commits it together with the processed id. {ADVICE}"
-        )
-    return run(sql, params, many, context)
 
 
 def _is_conflict(error: Exception) -> bool:

@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
+from django.db import connections
+from django.db.migrations.loader import MigrationLoader
 from django.db.migrations.operations.base import Operation
 from sqlalchemy import ClauseElement, Table, insert
 from sqlalchemy.schema import CreateIndex, CreateSchema, CreateTable
@@ -20,7 +22,7 @@ from reliamq.outbox.table import BUCKETS, KEY_LOCKS, outbox_tables
 from reliamq.settings import TableSettings
 from reliamq.spi import ConfigurationError
 
-__all__ = ["CreateMissingTables", "check_migrated", "how_to_make_again", "missing_tables"]
+__all__ = ["CreateMissingTables", "check_migrated", "create_without_migrations", "how_to_make_again", "missing_tables"]
 
 
 class CreateMissingTables(Operation):
@@ -46,6 +48,16 @@ class CreateMissingTables(Operation):
 
     def database_backwards(self, app_label: str, schema_editor: Any, from_state: object, to_state: object) -> None:
         """Keep the tables, because without them messages would be lost, or applied twice."""
+
+
+def create_without_migrations(using: str, **_: object) -> None:
+    """Create the missing tables after ``migrate`` if migrations are turned off, as they often are for tests."""
+    if MigrationLoader.migrations_module("reliamq")[0] is not None:
+        return
+    configuration, connection = read_configuration(), connections[using]
+    if using == configuration.alias and missing_tables(connection, configuration.settings.tables):
+        with connection.schema_editor() as editor:
+            CreateMissingTables().database_forwards("reliamq", editor, None, None)
 
 
 def missing_tables(connection: Any, names: TableSettings) -> Sequence[Table]:

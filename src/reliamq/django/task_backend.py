@@ -25,8 +25,9 @@ from django.utils.module_loading import autodiscover_modules
 from pydantic import BaseModel, JsonValue
 
 from reliamq.django import outbox
+from reliamq.django.connections import in_transactions
 from reliamq.django.project import app
-from reliamq.spi import ConfigurationError, Delivery
+from reliamq.spi import ConfigurationError, Delivery, TransactionRequired
 from reliamq.spi.arguments import need
 from reliamq.topics import Topic
 from reliamq.topics.topic import new_message_id
@@ -87,11 +88,12 @@ class OutboxBackend(BaseTaskBackend):
         """Add the task to the outbox in the current transaction; outside of a transaction, commit it at once.
 
         Raises InvalidTask if workers would not find the task, TypeError or InvalidMessage if an argument is no JSON,
-        and TooLarge.
+        TooLarge, and TransactionRequired if only other databases than that of the outbox are in a transaction.
         """
         self.validate_task(task)
         topic, result = self._topic_of(task), self._result(task, new_message_id(), args, kwargs, timezone.now())
         _check_workers_find(task)
+        _check_transaction()
         call = TaskCall(task=task.module_path, args=result.args, keywords=result.kwargs)
         with transaction.atomic(using=app.alias):
             outbox.add(topic, call, id=result.id)
@@ -159,6 +161,15 @@ def _check_workers_find(task: Task) -> None:
         raise InvalidTask(
             f"workers would not find the task {task.module_path}, because they import nothing that a message names; "
             "define it with @task as its outermost decorator in the tasks.py of an installed app, or import it there"
+        )
+
+
+def _check_transaction() -> None:
+    aliases = [one.alias for one in in_transactions()]
+    if aliases and app.alias not in aliases:
+        raise TransactionRequired(
+            f"the task would run even if the transaction on {aliases} is rolled back, because the outbox is in "
+            f"'{app.alias}'; enqueue it in transaction.atomic(using='{app.alias}'), or from transaction.on_commit()"
         )
 
 

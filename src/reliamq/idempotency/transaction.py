@@ -39,6 +39,7 @@ from sqlalchemy.orm import Session
 
 from reliamq.database import MYSQL, is_about_values, now_seconds
 from reliamq.idempotency.cleaning import Marks
+from reliamq.idempotency.fence import ends_transaction
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE, LateThreads, run_noting_its_end
 from reliamq.idempotency.tables import key_of, placed, processed
 from reliamq.idempotency.versions import ATTEMPTS, is_conflict, pause_seconds, retry_on_conflict
@@ -60,6 +61,8 @@ class TransactionGuard:
     idle: after this time without a statement PostgreSQL ends a handler's transaction, because its machine may be gone,
         and other workers wait for the message.  It must be longer than any handler may take.  None: it never does.
     tables: the prefix and the schema of the table of processed ids.
+
+    A subclass for the transactions of a framework overrides ``transact`` and ``is_conflict``, and uses ``marking``.
     """
 
     def __init__(
@@ -129,14 +132,19 @@ class TransactionGuard:
     def _apply_plainly(self, identity: ProcessedId, effect: Callable[[Any], None]) -> bool:
         for attempt in range(1, ATTEMPTS):
             try:
-                return self._once_plainly(identity, effect)
+                return self.transact(identity, effect)
             except Exception as error:
-                if not is_conflict(error):
+                if not self.is_conflict(error):
                     raise
             time.sleep(pause_seconds(attempt))
-        return self._once_plainly(identity, effect)
+        return self.transact(identity, effect)
 
-    def _once_plainly(self, identity: ProcessedId, effect: Callable[[Any], None]) -> bool:
+    def is_conflict(self, error: Exception) -> bool:
+        """Return whether ``transact`` failed only because another transaction was faster, and runs again (I4)."""
+        return is_conflict(error)
+
+    def transact(self, identity: ProcessedId, effect: Callable[[Any], None]) -> bool:
+        """Commit the effect with its processed id in this thread, or return False if the id was there before."""
         if self._sync_engine is None:
             raise ConfigurationError("a plain def handler needs a synchronous engine")
         with Session(self._sync_engine, expire_on_commit=False) as session:
@@ -149,12 +157,9 @@ class TransactionGuard:
 
     def _begin(self, session: Session, identity: ProcessedId) -> _CommitFence | None:
         """Begin the transaction and insert the processed id, or return None if the message was processed before."""
-        _connect(session)
+        dialect = _connect(session).dialect.name
         try:
-            if self._idle is None or session.connection().dialect.name != "postgresql":
-                session.execute(_marking(self._table), self._mark(identity))
-            else:
-                session.execute(_marking_and_limiting(self._table), {**self._mark(identity), "idle": self._idle})
+            session.execute(*self.marking(identity, dialect))
         except IntegrityError:  # it comes from this one statement, and so from no constraint of the user's
             return None
         except DBAPIError as error:
@@ -163,6 +168,12 @@ class TransactionGuard:
             said = str(error.orig).partition("\n")[0]
             raise EffectBusy(OUTAGE_PAUSE, f"the database takes no processed ids: {said}") from error
         return _CommitFence(session, self._table, identity)
+
+    def marking(self, identity: ProcessedId, dialect: str) -> tuple[Insert, Mark]:
+        """Return the statement that inserts a processed id, and its parameters.  dialect: SQLAlchemy's name."""
+        if self._idle is None or dialect != "postgresql":
+            return _marking(self._table), self._mark(identity)
+        return _marking_and_limiting(self._table), {**self._mark(identity), "idle": self._idle}
 
     def _mark(self, identity: ProcessedId) -> Mark:
         return {**key_of(identity), "keep": self._keep}
@@ -198,10 +209,10 @@ def _call_at_its_end(ended: Future[bool], function: Callable[[], None]) -> None:
     ended.add_done_callback(call)
 
 
-def _connect(session: Session) -> None:
+def _connect(session: Session) -> Connection:
     """Begin the transaction of a session.  Raises EffectBusy if the database cannot be reached."""
     try:
-        session.connection()
+        return session.connection()
     except (DBAPIError, PoolTimeout, OSError) as error:
         if not _is_outage(error):
             raise
@@ -215,12 +226,6 @@ def _connect(session: Session) -> None:
 def _is_outage(error: Exception) -> bool:
     """Return whether an error means that the database itself failed, and not just one transaction or value."""
     return not is_conflict(error) and not is_about_values(error)
-
-
-ENDS_A_TRANSACTION = {"COMMIT", "END", "ROLLBACK", "ABORT", "BEGIN", "START"}
-"""The first words of statements that end the transaction; ``ROLLBACK TO`` a savepoint does not."""
-COMMITS_ON_MYSQL = {"ALTER", "CREATE", "DROP", "GRANT", "LOCK", "RENAME", "REVOKE", "TRUNCATE"}
-"""The first words of statements before which MySQL and MariaDB commit, except for temporary tables."""
 
 
 class _CommitFence:
@@ -244,10 +249,7 @@ class _CommitFence:
         self._refuse()
 
     def _check_statement(self, connection: Connection, _cursor: object, statement: str, *_: object) -> None:
-        first, *more = [word.rstrip(";").upper() for word in statement.split(None, 4)[:4]] or [""]
-        if first in ENDS_A_TRANSACTION and "TO" not in more:
-            self._refuse()
-        if first in COMMITS_ON_MYSQL and connection.dialect.name in MYSQL and "TEMPORARY" not in more:
+        if ends_transaction(statement, connection.dialect.name):
             self._refuse()
 
     def _refuse(self) -> None:

@@ -24,7 +24,7 @@ def pack(placed: OrderPlaced) -> None:
 def reach(place: str, order: int) -> None:
     """Stay here for a moment, and die if the settings say so, once for each order."""
     time.sleep(getattr(settings, "SECONDS", 0))
-    died = settings.FOLDER / f"died-{order}"
+    died = settings.BASE_DIR / f"died-{order}"
     if getattr(settings, "DEATHS", {}).get(order) == place and not died.exists():
         died.touch()
         os.kill(os.getpid(), signal.SIGKILL)

@@ -29,7 +29,7 @@ class Case(TransactionTestCase):
     databases = "__all__"
 
     def setUp(self) -> None:
-        self.use_broker(f"embedded:///{settings.FOLDER}/broker-{next(_numbers)}.db")
+        self.use_broker(f"embedded:///{settings.BASE_DIR}/broker-{next(_numbers)}.db")
         self.addCleanup(sql, *(delete(TABLES[name]) for name in ("outbox", "processed", "lease")))
 
     def use_broker(self, url: str | None) -> None:

@@ -6,10 +6,13 @@ from contextlib import redirect_stderr, redirect_stdout
 from io import StringIO
 from unittest import mock
 
+import anyio
 import pytest
+from django.apps import apps
 from django.core import checks
 from django.core.management import CommandError, call_command
 from django.db import connections
+from django.views.debug import ExceptionReporter
 from trials.tests.case import Case, database_with
 
 from reliamq import ConfigurationError
@@ -43,6 +46,26 @@ class CheckTests(Case):
         losing = Finding(Severity.LOSES, "topic orders", "replicas", "1", "3", "One disk.", "Add two.")
         with mock.patch.object(app, "audit", mock.AsyncMock(return_value=[losing])):
             assert "replicas is 1" in found(deploy=True)["reliamq.E003"]
+
+    def test_the_audit_judges_how_the_connections_of_django_write_to_sqlite(self) -> None:
+        if connections[app.alias].vendor != "sqlite":
+            return
+        anyio.run(app.declare)
+        assert "reliamq.E003" not in found(deploy=True)
+        with database_with(OPTIONS={"init_command": "PRAGMA synchronous=NORMAL"}):
+            assert "synchronous is NORMAL" in found(deploy=True)["reliamq.E003"]
+            with pytest.raises(SystemExit, match="1"):
+                reliamq("audit")
+
+    def test_error_reports_hide_the_passwords_in_urls(self) -> None:
+        url = "amqp://user:not-for-mails@host"
+        with self.settings(RELIAMQ={"broker": url}, TASKS={}):
+            apps.get_app_config("reliamq").ready()
+            report = ExceptionReporter(None, None, None, None)
+
+            assert "amqp://user:***@host" in report.get_traceback_text()
+            assert "not-for-mails" not in report.get_traceback_text() + report.get_traceback_html()
+            assert read_configuration().settings.broker == url
 
     def test_a_missing_broker_is_a_warning(self) -> None:
         self.use_broker(None)

@@ -3,7 +3,7 @@
 import random
 import sqlite3
 import threading
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Generator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from datetime import timedelta
@@ -20,6 +20,7 @@ from trials.tests.case import TABLES, Case, database_with, notes, sql
 
 from reliamq.database import open_engine, open_sync_engine
 from reliamq.django import app, outbox
+from reliamq.django.connections import with_fresh_connections
 from reliamq.django.guard import AtomicGuard, open_guard
 from reliamq.idempotency import TransactionGuard
 from reliamq.idempotency.tables import key_of
@@ -68,6 +69,38 @@ def fail() -> None:
 
 def write_twice() -> None:
     Note.objects.create(pk=Note.objects.get().pk)
+
+
+def suspended_in_atomic() -> Generator[None]:
+    """Return a generator that has entered ``atomic()``, and leaves it when it is resumed or collected."""
+
+    def rows() -> Generator[None]:
+        with transaction.atomic(using=app.alias):
+            yield
+
+    next(generator := rows())
+    return generator
+
+
+def apply_after_a_leak(then: Callable[[Generator[None]], object]) -> bool:
+    """Handle the message after a handler that failed with an ``atomic()`` open.  then: gets its generator."""
+    left = []
+
+    def handler(_: None) -> None:
+        Note.objects.create(text="effect")
+        then(left[0])
+        Note.objects.create(text="more")
+
+    async def run() -> bool:
+        async with guard() as one:
+            with pytest.raises(LookupError):
+                await one.apply_in_thread(ID, lambda _: (left.append(suspended_in_atomic()), fail()))
+            try:
+                return await one.apply_in_thread(ID, handler)
+            finally:
+                await anyio.to_thread.run_sync(left[0].close)
+
+    return anyio.run(run)
 
 
 class GuardTests(Case):
@@ -147,10 +180,37 @@ class GuardTests(Case):
             lambda: connections[app.alias].connection.rollback(),
             lambda: execute("commit;"),
             lambda: execute("ROLLBACK"),
+            lambda: execute("/* a tag */ COMMIT"),
         ):
             with pytest.raises(TransactionRequired):
                 apply(end)
             self.assert_nothing_happened()
+
+    def test_a_script_of_sqlite_cannot_commit(self) -> None:
+        if connections[app.alias].vendor == "sqlite":
+            with pytest.raises(sqlite3.DatabaseError, match="not authorized"):
+                apply(lambda: connections[app.alias].cursor().executescript("SELECT 1"))
+            self.assert_nothing_happened()
+
+    def test_an_atomic_that_was_left_open_does_not_fail_the_next_message(self) -> None:
+        assert (apply_after_a_leak(lambda _: None), notes()) == (True, ["effect", "more"])
+
+    def test_an_atomic_that_ends_during_a_later_message_commits_nothing(self) -> None:
+        in_a_savepoint = transaction.atomic(using=app.alias)
+        for end in (lambda left: left.close(), list, in_a_savepoint(lambda left: left.close())):
+            with pytest.raises(TransactionRequired):
+                apply_after_a_leak(end)
+            self.assert_nothing_happened()
+
+    def test_a_handler_with_other_effects_fails_if_it_leaves_an_atomic_open(self) -> None:
+        left = []
+        handler = with_fresh_connections(lambda: (left.append(suspended_in_atomic()), Note.objects.create()))
+
+        with pytest.raises(TransactionRequired, match="left"):
+            handler()
+        left[0].close()
+
+        assert notes() == []
 
     def test_a_constraint_of_the_user_is_not_taken_for_the_processed_id(self) -> None:
         for breach in (write_twice, lambda: Note.objects.create(about_id=-1)):  # the second is found at the commit
@@ -222,11 +282,11 @@ class GuardTests(Case):
             connection = connections[app.alias]
 
             def commit() -> None:
-                del connection.commit
+                del connection._commit
                 getattr(connection.connection, end)()
                 raise OperationalError("the connection is lost")
 
-            connection.commit = commit
+            connection._commit = commit
 
         with pytest.raises(OperationalError):
             apply(lambda: break_after("rollback"))

@@ -4,6 +4,7 @@ from io import StringIO
 
 import anyio
 import pytest
+from django.apps import apps
 from django.core import checks
 from django.core.management import call_command
 from django.db import connections, transaction
@@ -42,6 +43,15 @@ class TableTests(Case):
         call_command("dumpdata", "reliamq", "--all", stdout=(output := StringIO()))
 
         assert output.getvalue().strip() == "[]"
+
+    def test_a_test_database_without_migrations_gets_the_tables(self) -> None:
+        sql(DropTable(TABLES["lock"]))
+        self.addCleanup(migrate_again)
+
+        with self.settings(MIGRATION_MODULES={one.label: None for one in apps.get_app_configs()}):  # as MIGRATE: False
+            call_command("migrate", database=app.alias, run_syncdb=True, verbosity=0)
+
+        anyio.run(start)
 
     def test_a_missing_table_is_named_and_made_by_a_migration_that_keeps_the_others(self) -> None:
         with transaction.atomic(using=app.alias):

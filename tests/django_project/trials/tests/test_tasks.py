@@ -3,10 +3,11 @@
 import sys
 from contextlib import suppress
 from datetime import timedelta
+from unittest import mock
 
 import pytest
 from asgiref.sync import async_to_sync
-from django.db import transaction
+from django.db import connections, transaction
 from django.tasks import default_task_backend, task
 from django.tasks.exceptions import InvalidTask
 from django.tasks.signals import task_enqueued, task_finished, task_started
@@ -18,6 +19,7 @@ from trials.tests.case import TABLES, Case, dead_letters, notes, sql, work_until
 from reliamq import ConfigurationError, InvalidMessage
 from reliamq.django import app, outbox
 from reliamq.django.task_backend import OutboxBackend, TaskCall
+from reliamq.spi import TransactionRequired
 
 
 @task
@@ -44,6 +46,16 @@ class TaskTests(Case):
         async_to_sync(write_note.aenqueue)("async")
 
         assert len(sql(select(TABLES["outbox"]))) == 2
+
+    def test_in_a_transaction_of_another_database_alone_a_task_is_refused(self) -> None:
+        other = mock.Mock(alias="other", in_atomic_block=True)
+        with mock.patch.object(connections, "all", return_value=[other, connections[app.alias]]):
+            with pytest.raises(TransactionRequired, match="'other'"):
+                write_note.enqueue("never")
+            with transaction.atomic(using=app.alias):
+                write_note.enqueue("in both")
+
+        assert len(sql(select(TABLES["outbox"]))) == 1
 
     def test_a_failed_attempt_is_undone_and_signals_tell_of_each(self) -> None:
         seen = []

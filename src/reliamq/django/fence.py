@@ -1,0 +1,68 @@
+"""Keeps a handler from ending its transaction, which reliamq commits together with the processed id.
+
+An ``atomic()`` that an earlier handler left open in a generator ends when Python collects the generator.  Django then
+ends the innermost block of the thread that happens to run, and that may be the transaction of another message.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from typing import Any
+
+from reliamq.idempotency.fence import ends_transaction
+from reliamq.spi import TransactionRequired
+
+__all__ = ["ADVICE", "ENDED", "fenced"]
+
+ADVICE = "Raise an exception to roll back; put transaction.atomic() around a part that may fail by itself"
+ENDED = "the transaction was rolled back by the end of an atomic() that a handler had left open, as in a generator"
+
+
+@contextmanager
+def fenced(connection: Any) -> Iterator[None]:
+    """Let nothing commit on a connection during the block, which runs inside the outermost ``atomic()``."""
+    check = partial(_check_statement, connection.atomic_blocks[0])
+    scripts = _refusing_commits_of_sqlite(connection) if connection.vendor == "sqlite" else nullcontext()
+    with connection.execute_wrapper(check), scripts, _rolling_back_for_commits(connection):
+        yield
+
+
+def _check_statement(block: object, run: Callable[..., object], sql: object, *more: Any) -> object:
+    """Run a statement, or raise TransactionRequired if it would end the transaction of ``block``, or run outside."""
+    connection = more[-1]["connection"]
+    if block not in connection.atomic_blocks:
+        raise TransactionRequired(ENDED)
+    if ends_transaction(str(sql), connection.vendor):
+        raise TransactionRequired(
+            f"a handler must not end its transaction: reliamq commits it together with the processed id. {ADVICE}"
+        )
+    return run(sql, *more)
+
+
+@contextmanager
+def _rolling_back_for_commits(connection: Any) -> Iterator[None]:
+    # An exception would not do, because ``atomic()`` then turns autocommit on, at which MySQL and SQLite commit
+    connection.commit = connection.rollback
+    try:
+        yield
+    finally:
+        del connection.commit
+
+
+@contextmanager
+def _refusing_commits_of_sqlite(connection: Any) -> Iterator[None]:
+    """Make SQLite itself refuse to commit, because ``executescript`` commits first, and Django does not see that."""
+    driver = connection.connection
+    driver.set_authorizer(_all_but_commit)
+    try:
+        yield
+    finally:
+        if connection.connection is driver and not connection.closed_in_transaction:
+            driver.set_authorizer(None)
+
+
+def _all_but_commit(action: int, what: str | None, *_: object) -> int:
+    return sqlite3.SQLITE_DENY if (action, what) == (sqlite3.SQLITE_TRANSACTION, "COMMIT") else sqlite3.SQLITE_OK
