@@ -291,14 +291,13 @@ def test_the_shop_does_its_work_and_what_failed_there_is_found_and_sent_again(fo
 
 def test_parts_of_programs_run(tmp_path: Path) -> None:
     parts = [
-        "from typing import ClassVar\nfrom pydantic import BaseModel\nfrom reliamq import Backoff, Reliamq\n",
+        "from reliamq import Backoff\n",
         untitled("arrival.md", "python", "patient"),
-        untitled("departure.md", "python", "class OrderPlaced"),
-        "orders = Reliamq().topic('orders', OrderPlaced)\n",
+        titled("versions.md", "before.py"),
         "print(patient.attempts, orders.message(OrderPlaced(order=1)).type)\n",
     ]
 
-    assert python(tmp_path, "-c", "".join(parts)) == "20 com.example.order.placed\n"
+    assert python(tmp_path, "-c", "".join(parts)) == "20 order-placed\n"
 
 
 def test_a_message_is_added_beside_rows_of_the_caller(folder: Path) -> None:
