@@ -55,6 +55,8 @@ async def _call(tenants: Tenants) -> list[Any]:
         answer = tenants()
         return answer if inspect.isawaitable(answer) else list(answer)  # a generator may block too
 
+    if inspect.iscoroutinefunction(tenants):  # a cancellation would leave its coroutine unawaited in the thread
+        return list(await tenants())
     answer = await anyio.to_thread.run_sync(in_thread, abandon_on_cancel=True)
     return list(await answer if inspect.isawaitable(answer) else answer)
 
