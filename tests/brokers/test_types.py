@@ -10,9 +10,8 @@ import anyio
 import pytest
 from pydantic import BaseModel
 
-from reliamq import Reliamq, Topic
+from reliamq import Delivery, Reliamq, Topic
 from tests.brokers.application import Broker, Order, eventually, make_app, working
-from tests.effort import slow
 from tests.test_docs import titled
 
 pytestmark = pytest.mark.anyio
@@ -28,30 +27,52 @@ async def flood(app: Reliamq, topic: Topic[Any], count: int, accounts: int) -> N
             tasks.start_soon(app.publish, topic.message(Noise(account=f"account {number % accounts}")))
 
 
-@pytest.mark.parametrize("count", slow(5000))
-@pytest.mark.parametrize("unknown", [None, "give way"])
-async def test_thousands_of_messages_without_a_handler_hold_up_no_others(
-    broker: Broker, tmp_path: Path, topic: str, count: int, unknown: Any
-) -> None:
-    """Of a type that the topic has, or of one that it does not know.  ``benchmarks.unwanted`` has the times."""
-    app, seen = make_app(broker, tmp_path, shares=1), list[int]()
-    models, options = ([Order], {"unknown": unknown}) if unknown else ([Order, Noise], {})
-    orders = app.topic(topic, *models, key=lambda one: one.account, **options)
+async def five_behind(app: Reliamq, orders: Topic[Any], count: int) -> None:
+    """Have five orders handled that wait behind so many messages of another type."""
+    seen: list[int] = []
 
     @app.handler(orders, group="g", effects="repeatable")
     async def take(order: Order) -> None:
         seen.append(order.number)
 
     async with app:
-        await flood(app, Topic(topic, Noise, key=lambda one: one.account), count, 50)
+        await flood(app, Topic(orders.name, Noise, key=lambda one: one.account), count, 50)
         for number in range(5):
             await orders.publish(Order(number=number, account="account 1"))
         async with working(app):
-            await eventually(lambda: len(seen) == 5)
+            await eventually(lambda: len(seen) == 5, 120)
+    assert seen == [0, 1, 2, 3, 4]
 
-    (status,) = (await app.status()).groups or ()
-    assert (seen, status.dead_letters) == ([0, 1, 2, 3, 4], 0)
-    assert status.unfinished > 0 if unknown else status.unfinished == 0
+
+@pytest.mark.slow
+async def test_thousands_of_messages_without_a_handler_hold_up_no_others(
+    broker: Broker, tmp_path: Path, topic: str
+) -> None:
+    """``benchmarks.unwanted`` has the times."""
+    app = make_app(broker, tmp_path, shares=1)
+
+    await five_behind(app, app.topic(topic, Order, Noise, key=lambda one: one.account), 5000)
+
+    assert [one.unfinished for one in (await app.status()).groups or ()] == [0]
+    async with app.dead_letters() as desk:
+        assert await desk.list(topic=topic) == []
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+async def test_more_unknown_messages_than_a_window_holds_give_way_and_reach_the_new_version(
+    broker: Broker, tmp_path: Path, topic: str
+) -> None:
+    old, new, handled = make_app(broker, tmp_path, shares=1), make_app(broker, tmp_path, shares=1), set[str]()
+    await five_behind(old, old.topic(topic, Order, key=lambda one: one.account, unknown="give way"), 1500)
+
+    @new.handler(new.topic(topic, Order, Noise, key=lambda one: one.account), group="g", effects="repeatable")
+    async def take(noise: Noise, delivery: Delivery) -> None:
+        assert delivery.attempt == 1
+        handled.add(delivery.message.id)
+
+    async with new, working(new):
+        await eventually(lambda: len(handled) == 1500, 200)
 
 
 async def roll_out(url: str, folder: Path, topic: str, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import uuid
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -340,10 +341,12 @@ async def test_positions_outlast_a_change_of_the_leader(nats: NatsCluster, topic
     starts, leaders = set[int](), set[object]()
     async with open_owner(nats, topic) as owner, await plain_client.connect(nats.url.partition(",")[0]) as client:
         while len(leaders) < 2:
-            await client.request(f"$JS.API.STREAM.LEADER.STEPDOWN.{topic}", timeout=30)
-            if (cluster := (await owner.streams.stream_info(topic)).cluster) and cluster.leader:
-                leaders.add(cluster.leader)
-                starts.add(await with_stream(nats.url, topic, lambda one: one.join(reads=True)))
+            with suppress(TimeoutError, BrokerUnavailable):  # nobody answers a question that comes during the election
+                await client.request(f"$JS.API.STREAM.LEADER.STEPDOWN.{topic}", timeout=5)
+            with suppress(TimeoutError, BrokerUnavailable):
+                if (cluster := (await owner.streams.stream_info(topic)).cluster) and cluster.leader:
+                    starts.add(await with_stream(nats.url, topic, lambda one: one.join(reads=True)))
+                    leaders.add(cluster.leader)
     assert len(starts) == 1
 
 
