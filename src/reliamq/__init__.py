@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from reliamq import outbox as outbox
     from reliamq.app import Reliamq as Reliamq
     from reliamq.app.metadata import metadata_for as metadata_for
-    from reliamq.handlers import Backoff as Backoff, DeadLetter as DeadLetter, RetryAfter as RetryAfter
+    from reliamq.handlers import Backoff as Backoff, Batch as Batch, DeadLetter as DeadLetter, RetryAfter as RetryAfter
     from reliamq.settings import Settings as Settings, Tenant as Tenant
     from reliamq.spi import (
         BrokerUnavailable as BrokerUnavailable,
@@ -47,6 +47,7 @@ if TYPE_CHECKING:
 
 _HOME = {
     "Backoff": "reliamq.handlers",
+    "Batch": "reliamq.handlers",
     "BrokerUnavailable": "reliamq.spi",
     "CloudEvents": "reliamq.topics",
     "ConfigurationError": "reliamq.spi",
@@ -82,6 +83,7 @@ _HOME = {
 
 __all__ = [  # in the order of the table above, which a test compares
     "Backoff",
+    "Batch",
     "BrokerUnavailable",
     "CloudEvents",
     "ConfigurationError",

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
 import time
 import uuid
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -20,7 +19,6 @@ import aio_pika
 import anyio
 import pytest
 from anyio.streams.buffered import BufferedByteReceiveStream
-from filelock import FileLock
 
 from reliamq import Delivery, InBody, InHeader, Plain, Reliamq, RetryAfter
 from reliamq.spi import (
@@ -55,7 +53,7 @@ from tests.brokers.test_foreign_topics import book_through_kills, invoice
 from tests.rabbitmq.conftest import amqp_url, delete_queue, drain, message, on_rabbitmq
 from tests.rabbitmq.owner import QUORUM, RabbitmqOwner, open_owner, settings_of
 from tests.rabbitmq.test_audit import policy
-from tests.servers.installing import CACHE, program
+from tests.servers.installing import node_modules, program
 from tests.servers.rabbitmq import PASSWORD, RabbitmqCluster
 from tests.test_docs import titled
 
@@ -517,26 +515,13 @@ async def test_the_plain_client_of_the_manual_and_an_application_with_its_rights
 # --- a program in another language ------------------------------------------------------------------------------------
 
 
-def node_modules() -> Path:
-    """The folder with amqplib, fetched once for this user."""
-    folder = CACHE / f"amqplib-{AMQPLIB}"
-    CACHE.mkdir(parents=True, exist_ok=True)
-    with FileLock(f"{folder}.lock"):
-        if not folder.exists():
-            unfinished = folder.with_name(f"{folder.name}.partial")
-            install = ["install", "--ignore-scripts", "--no-audit", "--prefix", str(unfinished), f"amqplib@{AMQPLIB}"]
-            subprocess.run([program("npm", "npm"), *install], check=True, timeout=300)
-            unfinished.rename(folder)  # whole or not at all
-    return folder / "node_modules"
-
-
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 async def test_a_program_in_node_notices_nothing_while_killed_workers_handle_its_messages_once_and_in_order(
     rabbitmq: RabbitmqCluster, name: str, tmp_path: Path
 ) -> None:
     """C2 C3 I1: it publishes while they are killed, and the messages of a key have different routing keys."""
-    count, variables = 1500, os.environ | {"NODE_PATH": str(node_modules())}
+    count, variables = 1500, os.environ | {"NODE_PATH": str(node_modules("amqplib", AMQPLIB))}
     script = Path(__file__).with_name("owner.js")
     command = [program("node", "nodejs"), str(script), amqp_url(rabbitmq), name, str(count)]
     owner: Any = SimpleNamespace(topic=name, plain_options={})

@@ -17,7 +17,7 @@ from typing import Any
 
 from filelock import FileLock
 
-__all__ = ["HOME", "debian_13", "in_debian", "kafka_jars", "program"]
+__all__ = ["HOME", "debian_13", "in_debian", "kafka_jars", "node_modules", "program"]
 
 HOME = Path(__file__).parents[2] / "build" / "servers"
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "reliamq"
@@ -135,3 +135,16 @@ def _no_service_starts() -> Iterator[None]:
         yield
     finally:
         POLICY.unlink()
+
+
+def node_modules(package: str, version: str) -> Path:
+    """The folder with a package for Node, fetched once for this user."""
+    folder = CACHE / f"{package.replace('/', '-')}-{version}"
+    CACHE.mkdir(parents=True, exist_ok=True)
+    with FileLock(f"{folder}.lock"):
+        if not folder.exists():
+            unfinished = folder.with_name(f"{folder.name}.partial")
+            install = ["install", "--ignore-scripts", "--no-audit", "--prefix", str(unfinished), f"{package}@{version}"]
+            subprocess.run([program("npm", "npm"), *install], check=True, timeout=300)
+            unfinished.rename(folder)  # whole or not at all
+    return folder / "node_modules"

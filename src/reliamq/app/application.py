@@ -41,7 +41,7 @@ from reliamq.app.waiting import once_there
 from reliamq.app.working import Worker
 from reliamq.backends import open_backend
 from reliamq.consuming import DeadLetterDesk, Middleware
-from reliamq.handlers import Backoff, Effects, Handler
+from reliamq.handlers import Backoff, Batch, Effects, Handler
 from reliamq.publishing import ConfirmingPublisher
 from reliamq.settings import Settings, Tenant, masked
 from reliamq.spi import (
@@ -135,6 +135,11 @@ class Reliamq:
         return self._registry.topics
 
     @property
+    def handlers(self) -> Sequence[Handler]:
+        """The application's handlers."""
+        return self._registry.all_handlers()
+
+    @property
     def backend(self) -> Backend:
         """The backend for the configured broker.  It is made at the first use, and does not connect to the broker yet.
 
@@ -192,6 +197,7 @@ class Reliamq:
         concurrency: int = 16,
         timeout: timedelta = DEFAULT_TIMEOUT,
         retry: Backoff | None = None,
+        batch: Batch | None = None,
     ) -> Callable[[Callable[P, R]], Callable[P, R]]:
         """Register the decorated function, unchanged, as the handler of one kind of message for a group.
 
@@ -206,6 +212,7 @@ class Reliamq:
         timeout: how long the function may take (C7).  A plain ``def`` runs in a thread, which cannot be stopped: it
             may run on beside the next message of its key, and with ``"repeatable"`` beside the next attempt too.
         retry: when a failed message is tried again, and when it is given up (C6); None means ``Backoff()``.
+        batch: how many messages a function gets that takes a list of models; None means ``Batch()``.
         Raises HandlerSignatureError if the function cannot be a handler, for example because a parameter cannot be
         filled, ConfigurationError if an option is wrong, and DuplicateHandler if the group has such a handler already.
         """
@@ -223,6 +230,7 @@ class Reliamq:
                 retry=Backoff() if retry is None else retry,
                 provided=(*self._registry.providers, *of_message),
                 has_session=self._stores.transactions is None,
+                batch=batch,
             )
             self._registry.add(handler)
             return function

@@ -22,6 +22,7 @@ COMMANDS = {
     "dead-letters": ("reliamq.cli.dead_letters:commands", "Messages that were given up: show, replay, drop them."),
     "outbox": ("reliamq.cli.outbox:commands", "The outbox table: what waits, what is parked, sending again."),
     "adopt": ("reliamq.cli.adopt:adopt", "Let reliamq trim a topic that existed before it."),
+    "asyncapi": ("reliamq.cli.asyncapi:asyncapi", "Describe topics and messages, or say what breaks consumers."),
     "backends": ("reliamq.cli.backends:backends", "List the installed backends."),
     "prove": ("reliamq.cli.prove:prove", "Kill processes under load, and count every message."),
 }

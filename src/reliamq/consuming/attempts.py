@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Sequence
 
 from reliamq.consuming.held import Held
-from reliamq.consuming.pipeline import Pipeline
+from reliamq.consuming.pipeline import Pipeline, Prepared
 from reliamq.consuming.retry import Conclusion, describe
 from reliamq.consuming.suspects import Suspects
 from reliamq.consuming.time_limit import TimeLimit, is_stopped, take_back_cancellations
@@ -43,6 +44,34 @@ class Attempts:
         if held.lost or is_stopped():  # what a client makes of a cancellation is no failure of the message (C8)
             return Release(held.delivery)
         return conclusion or self._pipeline.timed_out(held.delivery, limit)
+
+    async def run_batch(self, batch: Sequence[Held], prepared: Sequence[Prepared], limit: TimeLimit) -> bool:
+        """Handle messages in one call, if this member may still start all.  Return whether their effect is durable."""
+        for held in batch:
+            held.limit = limit
+        try:
+            return await self._start_batch(batch, prepared, limit)
+        except asyncio.CancelledError:
+            if is_stopped():
+                raise
+            logger.warning("a batch of %d messages was cut short; they run singly", len(batch))
+            return False
+        finally:
+            for held in batch:
+                held.limit = None
+            take_back_cancellations(limit.task)
+
+    async def _start_batch(self, batch: Sequence[Held], prepared: Sequence[Prepared], limit: TimeLimit) -> bool:
+        while self._suspects.gate is not None:
+            await self._suspects.gate.wait()
+        self._suspects.enter()
+        try:
+            if any(held.lost or not self._subscription.may_start(held.delivery) for held in batch):
+                return False
+            limit.enter()
+            return await self._pipeline.run_batch(prepared, limit)
+        finally:
+            self._suspects.leave()
 
     async def _handle_suspect(self, held: Held, limit: TimeLimit) -> Conclusion:
         """Give up a message that may have killed a process, or run it while no other message runs (C4)."""

@@ -7,6 +7,7 @@ only its own key (C3).  Each call is atomic, because no function here awaits.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable, Collection, Sequence
 
 from reliamq.consuming.held import Held
 
@@ -21,6 +22,11 @@ class _Line:
     def __init__(self) -> None:
         self.queue: deque[Held] = deque()
         self.since: float | None = None  # when the running message of the key started
+
+
+def _offer_line(line: _Line, admit: Callable[[Held], bool]) -> None:
+    while line.queue and admit(line.queue[0]):
+        line.queue.popleft()
 
 
 class Backlog:
@@ -64,6 +70,29 @@ class Backlog:
             return entry
         entry.since = now
         return entry.queue.popleft()
+
+    def offer(self, admit: Callable[[Held], bool], keys: Collection[bytes | None], now: float) -> None:
+        """Remove the deliveries that may run next, if ``admit`` takes them into a batch.
+
+        keys: those that the batch has already, so that their next deliveries may follow.  now: as for :meth:`take`.
+        """
+        for line in [self._lines[key] for key in keys if key is not None]:
+            _offer_line(line, admit)
+        others = deque[_Line | Held]()
+        for entry in self._ready:
+            if not admit(entry if isinstance(entry, Held) else entry.queue[0]):
+                others.append(entry)
+            elif not isinstance(entry, Held):
+                entry.since = now
+                entry.queue.popleft()
+                _offer_line(entry, admit)
+        self._ready = others
+
+    def put_back(self, taken: Sequence[Held]) -> None:
+        """Let the deliveries of a batch run next, and singly.  Call :meth:`finish` for each of their keys then."""
+        for held in reversed(taken):
+            key, held.singly = held.delivery.message.key, True
+            (self._ready if key is None else self._lines[key].queue).appendleft(held)
 
     def finish(self, key: bytes | None) -> None:
         """Note that a message of this key has run, so that the next one may run."""

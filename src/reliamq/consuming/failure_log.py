@@ -16,7 +16,7 @@ __all__ = ["FailureLog"]
 logger = logging.getLogger("reliamq.consuming")
 QUIET_SECONDS = 60.0
 """A traceback is shown again after this many seconds, so that a reader finds it nearby in any part of the log."""
-CALLER = "reliamq.consuming.pipeline"
+CALLERS = ("reliamq.consuming.pipeline", "reliamq.consuming.station")
 
 
 class FailureLog:
@@ -55,7 +55,7 @@ def _from_handler(error: Exception) -> TracebackType | None:
         return None
     trace = last = error.__traceback__
     while last is not None:
-        if last.tb_frame.f_globals.get("__name__") == CALLER:
+        if last.tb_frame.f_globals.get("__name__") in CALLERS:
             trace = last.tb_next
         last = last.tb_next
     return trace

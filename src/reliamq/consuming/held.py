@@ -22,11 +22,12 @@ CHECK_SECONDS = 0.05
 class Held:
     """A delivery that a member of a group has received and not settled."""
 
-    __slots__ = ("delivery", "limit", "lost")
+    __slots__ = ("delivery", "limit", "lost", "singly")
 
     def __init__(self, delivery: Delivery) -> None:
         self.delivery, self.lost = delivery, False  # lost: its lease has ended, so another member may have the message
         self.limit: TimeLimit | None = None  # of the running attempt
+        self.singly = False  # it was in a batch that failed
 
 
 class Holdings:

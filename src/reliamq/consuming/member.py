@@ -16,6 +16,7 @@ from math import inf
 import anyio
 
 from reliamq.consuming.attempts import Attempts
+from reliamq.consuming.batches import BatchLanes
 from reliamq.consuming.held import Holdings
 from reliamq.consuming.lanes import Lanes
 from reliamq.consuming.observing import Observer
@@ -60,7 +61,7 @@ class GroupMember:
         async with self._opening as subscription:
             holdings = Holdings(subscription, self._settings, self._label)
             settler = Settler(subscription, self._dead_letters, holdings, self._observer)
-            lanes = Lanes(Attempts(subscription, self._pipeline, self._suspects), settler, self._observer)
+            lanes = self._lanes(Attempts(subscription, self._pipeline, self._suspects), settler, holdings)
             async with anyio.create_task_group() as tasks:
                 for work in (settler.run, holdings.renew_leases, holdings.watch_attempts):
                     tasks.start_soon(work)
@@ -73,6 +74,11 @@ class GroupMember:
                 if patience.cancelled_caught:
                     logger.error("%s: the broker took no settlements in time; they come again", self._label)
                 tasks.cancel_scope.cancel()
+
+    def _lanes(self, attempts: Attempts, settler: Settler, holdings: Holdings) -> Lanes:
+        if self._pipeline.has_batches:
+            return BatchLanes(attempts, settler, self._observer, self._pipeline, holdings)
+        return Lanes(attempts, settler, self._observer)
 
     async def _report(self, subscription: Subscription, holdings: Holdings) -> None:
         """Until cancelled, tell the metrics and the health every second how this member is doing."""

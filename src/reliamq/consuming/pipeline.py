@@ -6,7 +6,6 @@ A user's middleware runs around the guard.  If a middleware skips the handler or
 from __future__ import annotations
 
 import asyncio
-import inspect
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
@@ -15,19 +14,17 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
-from pydantic import BaseModel
-
 from reliamq.consuming.dead_letters import FOREIGN
 from reliamq.consuming.failure_log import FailureLog
 from reliamq.consuming.retry import Conclusion, after_crashes, after_failure, describe
-from reliamq.consuming.time_limit import HANDLER, MIDDLEWARE, TimeLimit
+from reliamq.consuming.station import Prepared, Station
+from reliamq.consuming.time_limit import MIDDLEWARE, TimeLimit
 from reliamq.consuming.unknown import UnknownTypes
 from reliamq.handlers import Backoff, Handler
-from reliamq.handlers.plan import Arguments
 from reliamq.spi import Ack, Delivery, EffectGuard, Message, ProcessedId, ReliamqError, Retry, Undecodable
 from reliamq.topics import Plain, Topic
 
-__all__ = ["Middleware", "Pipeline"]
+__all__ = ["Middleware", "Pipeline", "Prepared"]
 
 Middleware = Callable[[Delivery, Callable[[], Awaitable[None]]], Awaitable[None]]
 """``async def middleware(delivery, call_next)``, which must await ``call_next()`` once."""
@@ -35,16 +32,6 @@ Middleware = Callable[[Delivery, Callable[[], Awaitable[None]]], Awaitable[None]
 logger = logging.getLogger("reliamq.consuming")
 UNHANDLED = Backoff()
 OUTAGE_PAUSE = timedelta(seconds=2)
-
-
-class _Station:
-    """A handler, with the guard that keeps its effect from happening twice."""
-
-    __slots__ = ("arguments", "guard", "handler", "is_async", "seconds")
-
-    def __init__(self, handler: Handler, guard: EffectGuard, arguments: Arguments) -> None:
-        self.handler, self.guard, self.arguments = handler, guard, arguments
-        self.seconds, self.is_async = handler.timeout.total_seconds(), handler.is_async
 
 
 class Pipeline:
@@ -73,9 +60,10 @@ class Pipeline:
         self._topic, self._group, self._middleware = topic, group, tuple(middleware)
         self._log, self._note_error = FailureLog(), note_error
         self._stations = {
-            handler.message_type: _Station(handler, guards[handler.effects], handler.arguments(providers))
+            handler.message_type: Station(handler, guards[handler.effects], handler.arguments(providers))
             for handler in handlers
         }
+        self.has_batches = any(handler.batch is not None for handler in handlers)
         self._reader, self._is_foreign = topic.reader, is_foreign
         # The type of a plain message may be the name of a class, whose renaming must not repeat effects (I1)
         self._one_type = "plain" if isinstance(topic.foreign, Plain) else ""
@@ -109,9 +97,9 @@ class Pipeline:
                     return self._without_handler(delivery, current.type, limit)
                 model = self._reader.read(current, station.handler.model)
             if self._middleware:
-                await self._run_around(partial(self._run, station, model, seen, limit), seen, limit)
+                await self._run_around(partial(station.run, self._identity(seen), model, seen, limit), seen, limit)
             else:
-                await self._run(station, model, seen, limit)
+                await station.run(self._identity(seen), model, seen, limit)
         except Exception as error:
             return self.failed(delivery, error)
         except (asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):
@@ -119,6 +107,37 @@ class Pipeline:
         except BaseException as error:  # sys.exit() in a handler must not end the process with its other messages
             return self.failed(delivery, RuntimeError(f"the handler raised {describe(error)}"))
         return Ack(delivery)
+
+    def prepared(self, delivery: Delivery) -> Prepared | None:
+        """Return a message with its model if it is for a handler that takes batches, and else None."""
+        if delivery.message.only_group not in (None, self._group):
+            return None
+        with suppress(Exception):  # it runs singly then, and that attempt fails with the same error
+            seen = self._as_seen(delivery)
+            current = self._reader.update(seen.message)
+            if (station := self._stations.get(current.type)) is not None and station.handler.batch is not None:
+                is_direct = seen.message.type in self._direct
+                model = self._topic.decode(current) if is_direct else self._reader.read(current, station.handler.model)
+                return Prepared(station, station.handler.batch, seen, model, self._identity(seen))
+        return None
+
+    async def run_batch(self, batch: Sequence[Prepared], limit: TimeLimit) -> bool:
+        """Run a handler once for several messages.  Return False if it failed, or if one of them was applied before."""
+        is_applied = False
+
+        async def run() -> None:
+            nonlocal is_applied
+            is_applied = await batch[0].station.run_batch(batch, limit)
+
+        try:
+            await (self._run_around(run, batch[0].delivery, limit) if self._middleware else run())
+        except (asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):
+            raise
+        except BaseException as error:  # also sys.exit(), as in ``conclude``
+            why = describe(error).partition("\n")[0]
+            logger.warning("group %s: a batch of %d messages failed; they run singly: %s", self._group, len(batch), why)
+            return False
+        return is_applied
 
     def timed_out(self, delivery: Delivery, limit: TimeLimit) -> Conclusion:
         """Return what happens next to a message whose attempt took too long (C7)."""
@@ -179,33 +198,8 @@ class Pipeline:
         why = f"the topic does not know type '{message_type}', and no newer worker came in {self._unknown.patience}"
         raise Undecodable(self._group, delivery.message.id, f"{why}; add its model, then replay the message")
 
-    async def _run(self, station: _Station, model: BaseModel, delivery: Delivery, limit: TimeLimit) -> None:
-        function = station.handler.function
-        identity = ProcessedId(
-            self._topic.name, self._group, self._one_type or delivery.message.type, delivery.message.id
-        )
-        if station.is_async:
-
-            async def effect(resource: Any) -> None:
-                limit.enter(HANDLER, station.seconds)
-                limit.handler_ran = True
-                try:
-                    await function(**station.arguments(model, delivery, resource))
-                finally:
-                    limit.enter()
-
-            await station.guard.apply(identity, effect)
-        else:
-
-            def plain_effect(resource: Any) -> None:
-                limit.enter(HANDLER, station.seconds)
-                limit.handler_ran = True
-                try:
-                    _refuse_unfinished(function(**station.arguments(model, delivery, resource)))
-                finally:
-                    limit.enter()
-
-            await station.guard.apply_in_thread(identity, plain_effect)
+    def _identity(self, seen: Delivery) -> ProcessedId:
+        return ProcessedId(self._topic.name, self._group, self._one_type or seen.message.type, seen.message.id)
 
     async def _run_around(self, run: Callable[[], Awaitable[None]], delivery: Delivery, limit: TimeLimit) -> None:
         """Run the handler inside the user's middleware.  run: calls the handler in its guard."""
@@ -231,11 +225,3 @@ class Pipeline:
             raise ReliamqError("a middleware returned without awaiting call_next(), so the handler did not run")
         if results[0] is not None:
             raise results[0]  # a middleware swallowed it
-
-
-def _refuse_unfinished(result: object) -> None:
-    """Raise TypeError if a plain ``def`` handler returned a coroutine or a generator instead of doing its work."""
-    if inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
-        if inspect.iscoroutine(result):
-            result.close()
-        raise TypeError(f"the handler returned a {type(result).__name__} instead of doing its work; make it async def")

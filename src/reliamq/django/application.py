@@ -20,7 +20,7 @@ from reliamq.django.connections import with_fresh_connections
 from reliamq.django.database_url import database_url
 from reliamq.django.guard import open_guard
 from reliamq.django.tables import check_migrated
-from reliamq.handlers import Backoff, Effects
+from reliamq.handlers import Backoff, Batch, Effects
 from reliamq.handlers.functions import label_of
 from reliamq.settings import Settings
 from reliamq.spi import EffectGuard, Finding, HandlerSignatureError
@@ -69,13 +69,14 @@ class DjangoReliamq(Reliamq):
         concurrency: int = 16,
         timeout: timedelta = DEFAULT_TIMEOUT,
         retry: Backoff | None = None,
+        batch: Batch | None = None,
     ) -> Callable[[Callable[P, R]], Callable[P, R]]:
         """Register a handler as :meth:`reliamq.Reliamq.handler` does.  Stale connections are closed around each call.
 
         With ``effects="transaction"`` the handler gets no session, but runs inside ``transaction.atomic()``.
         Raises HandlerSignatureError also if such a handler is an ``async def``.
         """
-        options: dict[str, Any] = {"concurrency": concurrency, "timeout": timeout, "retry": retry}
+        options: dict[str, Any] = {"concurrency": concurrency, "timeout": timeout, "retry": retry, "batch": batch}
         add = super().handler(topic, group=group, effects=effects, **options)
 
         def register(function: Callable[P, R]) -> Callable[P, R]:

@@ -4,5 +4,6 @@ A signature is read once, when the handler is registered.  So mistakes are found
 """
 
 from reliamq.handlers.backoff import Backoff as Backoff
+from reliamq.handlers.batch import Batch as Batch
 from reliamq.handlers.plan import Effects as Effects, Handler as Handler, Providers as Providers
 from reliamq.handlers.signals import DeadLetter as DeadLetter, RetryAfter as RetryAfter

@@ -17,6 +17,7 @@ from typing import Any, Literal
 from pydantic import BaseModel
 
 from reliamq.handlers.backoff import Backoff
+from reliamq.handlers.batch import Batch
 from reliamq.handlers.functions import check_runs, label_of
 from reliamq.spi import Delivery, FencingToken, HandlerSignatureError
 from reliamq.spi.arguments import check_name, check_time, check_whole_number, need
@@ -27,7 +28,7 @@ __all__ = ["Arguments", "Effects", "Handler", "Providers", "check_options"]
 logger = logging.getLogger("reliamq")
 Effects = Literal["transaction", "lease", "repeatable"]
 # Takes the model, the delivery, and what the guard gives: a session, a fencing token or None
-Arguments = Callable[[BaseModel, Delivery, Any], dict[str, Any]]
+Arguments = Callable[[Any, Any, Any], dict[str, Any]]
 Providers = Mapping[type, object]
 
 _MODEL, _DELIVERY, _RESOURCE = range(3)
@@ -43,6 +44,7 @@ class Handler:
     model: the class of the messages that it takes.  timeout: how long one call may take.
     slots: the parameters that get another value for each message, such as the model or the session.
     provided: the parameters that always get the value that the application provides for their type.
+    batch: None unless the function takes a list of models.  Then its ``arguments`` take lists of models and deliveries.
     """
 
     function: Callable[..., Any]
@@ -56,6 +58,7 @@ class Handler:
     retry: Backoff
     slots: tuple[tuple[str, int], ...]
     provided: tuple[tuple[str, type], ...]
+    batch: Batch | None = None
 
     @property
     def message_type(self) -> str:
@@ -96,6 +99,7 @@ class Handler:
         retry: Backoff,
         provided: Sequence[type],
         has_session: bool = True,
+        batch: Batch | None = None,
     ) -> Handler:
         """Make a handler from a function and its signature.  provided: the types of which the application has a value.
 
@@ -113,7 +117,8 @@ class Handler:
             logger.warning(NO_SESSION, label)
         if session is not None and not has_session:
             raise HandlerSignatureError(label, session, "is a session, but this application's transactions have none")
-        return cls(function, label, topic, group, model, effects, concurrency, timeout, retry, slots, constants)
+        batch = reader.checked_batch(batch, has_session)
+        return cls(function, label, topic, group, model, effects, concurrency, timeout, retry, slots, constants, batch)
 
 
 def check_options(what: str, group: object, effects: object, concurrency: int, timeout: object, retry: object) -> None:
@@ -142,6 +147,7 @@ class _SignatureReader:
         self._slots: list[tuple[str, int]] = []
         self._constants: list[tuple[str, type]] = []
         self._model: type[BaseModel] | None = None
+        self._listed: dict[str, bool] = {}  # for the parameters of message and delivery: whether each is a list
 
     def read(self) -> tuple[tuple[tuple[str, int], ...], tuple[tuple[str, type], ...], type[BaseModel]]:
         hints = self._hints()
@@ -155,6 +161,17 @@ class _SignatureReader:
             models = " or ".join(model.__name__ for model in self._topic.models)
             raise self._fault(None, f"has no parameter for the message; topic '{self._topic.name}' has {models}")
         return tuple(self._slots), tuple(self._constants), self._model
+
+    def checked_batch(self, batch: Batch | None, has_session: bool) -> Batch | None:
+        """Return how messages are gathered for the function; None if it takes one.  Call this after :meth:`read`."""
+        need(batch is None or isinstance(batch, Batch), f"handler {self._label}: batch", "a Batch", batch)
+        if batch is None and not any(self._listed.values()):
+            return None
+        if single := [name for name, is_list in self._listed.items() if not is_list]:
+            raise self._fault(single[0], "must be a list, such as list[Order], because the handler takes a batch")
+        if self._effects == "lease" or (self._effects == "transaction" and not has_session):
+            raise self._fault(None, 'takes a batch, which needs effects="repeatable", or "transaction" with SQLAlchemy')
+        return batch or Batch()
 
     def _parameters(self) -> Sequence[inspect.Parameter]:
         try:
@@ -170,10 +187,15 @@ class _SignatureReader:
             raise self._fault(None, fault) from error
 
     def _resolve(self, name: str, hint: Any, has_default: bool) -> None:
-        if isinstance(hint, type) and issubclass(hint, BaseModel) and hint in self._topic.models:
-            self._take_model(name, hint)
-        elif hint is Delivery:
+        # With a default, a list is the function's own matter
+        is_list = typing.get_origin(hint) in (list, Sequence) and len(typing.get_args(hint)) == 1 and not has_default
+        each = typing.get_args(hint)[0] if is_list else hint
+        if any(each is model for model in self._topic.models):
+            self._take_model(name, each)
+            self._listed[name] = is_list
+        elif each is Delivery:
             self._slots.append((name, _DELIVERY))
+            self._listed[name] = is_list
         elif (is_async_session := _is_async_session(hint)) is not None:
             self._take_session(name, is_async_session)
         elif hint is FencingToken:

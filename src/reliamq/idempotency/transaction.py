@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from datetime import timedelta
@@ -49,6 +49,7 @@ from reliamq.spi import ConfigurationError, EffectBusy, ProcessedId, Transaction
 __all__ = ["TransactionGuard"]
 
 Mark: TypeAlias = dict[str, str | float]
+IS_BATCH = "reliamq_is_batch"  # a key in ``Session.info``
 IN_TRANSACTION = 2  # libpq's PQTRANS_INTRANS; 0 is no transaction, 3 a failed one
 
 
@@ -104,10 +105,11 @@ class TransactionGuard:
         await self._late.wait_for(identity)
         ended: Future[bool] = Future()
         applied = in_handler = False
+        info: Container[str] = ()
 
         def handle(session: Session) -> None:
-            nonlocal in_handler
-            in_handler = True
+            nonlocal in_handler, info
+            in_handler, info = True, getattr(session, "info", ())  # a subclass may have no session
             try:
                 effect(session)
             finally:
@@ -125,7 +127,9 @@ class TransactionGuard:
             # A thread that has not begun never will.  Another one runs on and may still commit, so the next attempt
             # waits for it, and then finds the message processed
             if not ended.cancel():
-                _call_at_its_end(ended, self._late.add(identity, is_in_handler=lambda: in_handler))
+                # A batch that hangs is not the fault of its first message
+                forget = self._late.add(identity, is_in_handler=lambda: in_handler and IS_BATCH not in info)
+                _call_at_its_end(ended, forget)
             raise
         return applied
 
@@ -174,6 +178,12 @@ class TransactionGuard:
         if self._idle is None or dialect != "postgresql":
             return _marking(self._table), self._mark(identity)
         return _marking_and_limiting(self._table), {**self._mark(identity), "idle": self._idle}
+
+    def mark_too(self, session: Session, identities: Sequence[ProcessedId]) -> None:
+        """Insert the processed ids of the other messages of a batch.  Raises IntegrityError if one is there already."""
+        if identities:
+            session.info[IS_BATCH] = True
+            session.execute(_marking(self._table), [self._mark(identity) for identity in identities])
 
     def _mark(self, identity: ProcessedId) -> Mark:
         return {**key_of(identity), "keep": self._keep}
@@ -277,7 +287,8 @@ def _commit(session: Session, fence: _CommitFence, mark: Mark) -> None:
     try:
         session.commit()
     except DBAPIError as error:
-        if not error.connection_invalidated:
+        # One id says nothing about a batch, because another worker may have applied just that message
+        if not error.connection_invalidated or IS_BATCH in session.info:
             raise
         # The connection was lost, so ask the database whether the commit succeeded.  If it cannot be reached, this
         # raises EffectBusy, and the next delivery finds out

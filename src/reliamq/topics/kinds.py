@@ -42,10 +42,10 @@ def check_type(what: str, name: object) -> None:
 class Kind:
     """Writes models of one pydantic class as JSON, and reads them.  name: the type of messages with such a model."""
 
-    __slots__ = ("_adapter", "_by_alias", "_fields", "_never_none", "_sound", "_to_json", "_traits", "name")
+    __slots__ = ("_adapter", "_by_alias", "_fields", "_never_none", "_sound", "_to_json", "_traits", "model", "name")
 
     def __init__(self, model: type[BaseModel]) -> None:
-        self.name = type_name(model)
+        self.model, self.name = model, type_name(model)
         check_type(f"{model.__name__}: __message_type__", self.name)
         self._by_alias = _writes_aliases(model)
         self._adapter: TypeAdapter[BaseModel] = TypeAdapter(model)
@@ -53,6 +53,11 @@ class Kind:
         self._never_none = tuple(name for name, field in model.model_fields.items() if not _may_be_none(field))
         self._sound: dict[tuple[type, ...], int] = {}  # how many "null" their JSON has; a NaN adds one
         self._traits: Traits | None = None
+
+    @property
+    def writes_aliases(self) -> bool:
+        """Whether the JSON of the model has the aliases of its fields, and not their names."""
+        return bool(self._by_alias or self.model.model_config.get("serialize_by_alias"))
 
     def write(self, model: BaseModel) -> bytes:
         """Return a valid model as JSON that :meth:`read` accepts.  Raises ValueError that names the wrong field."""

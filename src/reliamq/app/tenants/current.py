@@ -12,7 +12,7 @@ from pydantic import BaseModel
 from reliamq.handlers import DeadLetter, Handler
 from reliamq.handlers.plan import Arguments
 from reliamq.settings import Tenant
-from reliamq.spi import ConfigurationError, Delivery, EffectBusy
+from reliamq.spi import ConfigurationError, Delivery, EffectBusy, HandlerSignatureError
 from reliamq.topics.tenant import TENANT_HEADER
 
 if TYPE_CHECKING:  # they load SQLAlchemy
@@ -55,6 +55,11 @@ class TenantHandler(Handler):
     """A handler of an application with tenants.  Its parameters of type ``Tenant`` get the tenant of the message."""
 
     __slots__ = ()
+
+    def __init__(self, *values: Any) -> None:
+        super().__init__(*values)
+        if self.batch is not None:
+            raise HandlerSignatureError(self.name, None, "takes a batch, whose messages might be of several tenants")
 
     def arguments(self, providers: Mapping[type, object]) -> Arguments:
         """See :meth:`reliamq.handlers.Handler.arguments`."""

@@ -1,0 +1,131 @@
+"""Lanes for a group with a handler that takes a list: they gather messages, and run the handler once for all.
+
+A batch has the messages of each key in their order, and no other lane has one of these keys meanwhile (C3).  A batch
+that fails counts for none of its messages.  They go back to the backlog, and each runs singly, as in any other lane.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import cast
+
+from reliamq.consuming.attempts import Attempts
+from reliamq.consuming.held import Held, Holdings
+from reliamq.consuming.lanes import Lanes
+from reliamq.consuming.observing import Observer
+from reliamq.consuming.pipeline import Pipeline, Prepared
+from reliamq.consuming.settlement import Settler
+from reliamq.consuming.time_limit import TimeLimit, is_stopped
+from reliamq.spi import Ack
+from reliamq.telemetry.logs import handling
+
+__all__ = ["BatchLanes"]
+
+
+class _Gathered:
+    """The messages of one batch.  keys: those that it keeps from other lanes.  is_open: it waits for more."""
+
+    def __init__(self, pipeline: Pipeline, first: Held, prepared: Prepared) -> None:
+        self._pipeline, self.held, self.prepared = pipeline, [first], [prepared]
+        self.keys = {first.delivery.message.key} - {None}
+        self.is_open = prepared.batch.size > 1
+
+    def admit(self, held: Held) -> bool:
+        """Add a message if it is for the same handler and there is room.  Otherwise stop waiting for more."""
+        prepared = _prepared(self._pipeline, held) if len(self.held) < self.prepared[0].batch.size else None
+        if prepared is None or prepared.station is not self.prepared[0].station:
+            self.is_open = False  # to wait for more would hold up this message
+            return False
+        self.held.append(held)
+        self.prepared.append(prepared)
+        self.keys |= {held.delivery.message.key} - {None}
+        self.is_open &= len(self.held) < prepared.batch.size
+        return True
+
+
+def _prepared(pipeline: Pipeline, held: Held) -> Prepared | None:
+    """Return a message ready for a batch, or None if it runs singly, so that its attempts are its own (C4)."""
+    delivery = held.delivery
+    is_suspect = held.singly or delivery.redelivered or delivery.attempt > 1
+    return None if is_suspect else pipeline.prepared(delivery)
+
+
+class BatchLanes(Lanes):
+    """Hands deliveries to lanes as :class:`Lanes` does.  While one lane gathers a batch, the others take nothing."""
+
+    def __init__(
+        self, attempts: Attempts, settler: Settler, observer: Observer, pipeline: Pipeline, holdings: Holdings
+    ) -> None:
+        super().__init__(attempts, settler, observer)
+        self._pipeline, self._holdings, self._is_gathering = pipeline, holdings, False
+
+    def add(self, held: Held) -> None:
+        """See :meth:`Lanes.add`."""
+        super().add(held)
+        if self._is_gathering:  # it may have the key of a message in the batch, and then no lane was woken
+            self._wake_all()
+
+    async def work(self) -> None:
+        """Run one lane until :meth:`close`."""
+        waker, task = asyncio.Event(), cast("asyncio.Task[None]", asyncio.current_task())
+        while (held := None if self._is_gathering else self._backlog.take(time.monotonic())) or not self._closed:
+            if held is None:
+                await self._rest(waker, task)
+                continue
+            batch = None
+            if (prepared := _prepared(self._pipeline, held)) is not None:
+                batch = await self._gather(_Gathered(self._pipeline, held, prepared), waker, task)
+            if batch is not None and (len(batch.held) > 1 or self._closed):
+                await self._handle_batch(batch, TimeLimit(task))
+            else:
+                await self._handle(held, TimeLimit(task), time.monotonic())
+            self._wake_all()  # the next messages of its keys may run now, or join a batch
+
+    async def _gather(self, batch: _Gathered, waker: asyncio.Event, task: asyncio.Task[None]) -> _Gathered:
+        """Add waiting messages to a batch until it is not open, no more can come, or the member stops."""
+        seconds = batch.prepared[0].batch.within.total_seconds()
+        timer, self._is_gathering = asyncio.get_running_loop().call_later(seconds, self._end_waiting, batch), True
+        try:
+            self._backlog.offer(batch.admit, batch.keys, time.monotonic())
+            while batch.is_open and not self._closed and min(self._holdings.room) > 0:
+                await self._rest(waker, task)
+                self._backlog.offer(batch.admit, batch.keys, time.monotonic())
+        except asyncio.CancelledError:
+            self._finish(batch, is_done=False)
+            raise
+        finally:
+            timer.cancel()
+            self._is_gathering = False
+            self._wake_all()
+        return batch
+
+    def _end_waiting(self, batch: _Gathered) -> None:
+        batch.is_open = False
+        self._wake_all()
+
+    async def _handle_batch(self, batch: _Gathered, limit: TimeLimit) -> None:
+        is_done, began = False, time.monotonic()
+        handling.set(None)  # a line in the log belongs to no single message
+        try:
+            is_done = not self._closed and await self._attempts.run_batch(batch.held, batch.prepared, limit)
+        finally:
+            self._finish(batch, is_done=is_done)
+        for held in batch.held if is_done and self._observer.counts else ():
+            self._observer.count(held.delivery.message, limit, Ack(held.delivery), began)
+
+    def _finish(self, batch: _Gathered, *, is_done: bool) -> None:
+        """Acknowledge the messages of a batch, or let them run singly, or release them if the member stops (C8)."""
+        if is_done:
+            for held in batch.held:
+                self._settler.add(Ack(held.delivery))
+        elif self._closed or is_stopped():
+            self._release([*batch.held, *(held for key in batch.keys for held in self._backlog.take_back(key))])
+        else:
+            self._backlog.put_back(batch.held)
+        for key in batch.keys:
+            self._backlog.finish(key)
+
+    def _wake_all(self) -> None:
+        while self._resting:
+            self._resting.pop().set()
