@@ -425,7 +425,7 @@ def test_every_reliamq_command_of_the_manual_is_one() -> None:
         command_line = typer.main.get_command(command(name))
         if subcommands := getattr(command_line, "commands", None):
             name, command_line, rest = rest[0], subcommands[rest[0]], rest[1:]
-        command_line.make_context(name, rest)
+        command_line.make_context(name, rest[: rest.index(">")] if ">" in rest else rest)  # the shell takes the rest
 
 
 @pytest.mark.xdist_group("redis")
@@ -534,7 +534,7 @@ def test_the_authors_page_has_a_row_for_every_promise_that_the_kit_tests() -> No
 
 def test_every_program_of_the_manual_passes_mypy_strict(folder: Path) -> None:
     programs: Sequence[str] = [path.name for path in folder.glob("*.py")]
-    assert {"orders.py", "shop.py", "place.py", "announce.py", "test_orders.py"} == set(programs)
+    assert {"orders.py", "shop.py", "place.py", "announce.py", "batches.py", "test_orders.py"} == set(programs)
 
     # With the settings and the cache of "make types", which has read all else
     arguments = ("-m", "mypy", "--config-file", str(ROOT / "pyproject.toml"), str(folder))
