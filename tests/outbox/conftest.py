@@ -183,3 +183,16 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         others = LONG_ON_OTHERS.get(item.path.stem, ()) if item.path.parent == Path(__file__).parent else ()
         if any(name in item.name for name in others):
             item.add_marker(pytest.mark.slow)
+
+
+@asynccontextmanager
+async def running(*parts: Callable[[anyio.Event], Awaitable[None]]) -> AsyncIterator[None]:
+    """Run relays and workers inside the block, and let them finish at its end."""
+    stop = anyio.Event()
+    async with anyio.create_task_group() as tasks:
+        for part in parts:
+            tasks.start_soon(part, stop)
+        try:
+            yield
+        finally:
+            stop.set()

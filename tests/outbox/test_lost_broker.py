@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
 from datetime import timedelta
 from pathlib import Path
 
@@ -15,6 +13,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from reliamq import ConfigurationError, Reliamq, outbox
 from reliamq.handlers import Backoff
 from reliamq.settings import OutboxSettings, RelaySettings, Settings, WorkerSettings
+from tests.outbox.conftest import running
 
 from .conftest import Order, until
 
@@ -46,19 +45,6 @@ def make_app(folder: Path, database: str, *, keep: timedelta = DAY, effects: boo
     else:
         app.handler(orders, group="accounts", effects="repeatable")(note)
     return app
-
-
-@asynccontextmanager
-async def running(*functions: Callable[[anyio.Event], Awaitable[None]]) -> AsyncIterator[None]:
-    """Relays and workers run inside the block and finish at its end."""
-    stop = anyio.Event()
-    async with anyio.create_task_group() as tasks:
-        for function in functions:
-            tasks.start_soon(function, stop)
-        try:
-            yield
-        finally:
-            stop.set()
 
 
 async def place(app: Reliamq, engine: AsyncEngine, first: int, last: int) -> None:

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Callable
 from typing import Any
 
 import anyio
@@ -30,16 +29,3 @@ async def until(condition: Callable[[], object]) -> None:
     with anyio.fail_after(PATIENCE_SECONDS):
         while not condition():
             await anyio.sleep(0.01)
-
-
-@asynccontextmanager
-async def running(*parts: Callable[[anyio.Event], Awaitable[None]]) -> AsyncIterator[None]:
-    """Run relays and workers inside the block, and let them finish at its end."""
-    stop = anyio.Event()
-    async with anyio.create_task_group() as tasks:
-        for part in parts:
-            tasks.start_soon(part, stop)
-        try:
-            yield
-        finally:
-            stop.set()

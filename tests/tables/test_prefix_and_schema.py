@@ -24,7 +24,8 @@ from reliamq.outbox.target import configured_tables
 from reliamq.outbox.waking import Bell, ringing
 from reliamq.settings import OutboxSettings, TableSettings
 from tests.databases import DRIVERS, database_url
-from tests.tables.conftest import Order, running, sql, until
+from tests.outbox.conftest import running
+from tests.tables.conftest import Order, sql, until
 
 pytestmark = pytest.mark.anyio
 HOUR = timedelta(hours=1)

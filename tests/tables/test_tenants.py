@@ -25,8 +25,8 @@ from reliamq.spi import DeadLetterRecord, OutboxStatus, StoreUnavailable
 from reliamq.telemetry.tally import tally
 from reliamq.topics.tenant import of_tenant
 from tests.databases import MARIADB, database_url
-from tests.outbox.conftest import until as until_true
-from tests.tables.conftest import Order, running, sql, until
+from tests.outbox.conftest import running, until as until_true
+from tests.tables.conftest import Order, sql, until
 
 pytestmark = pytest.mark.anyio
 ONCE = Backoff(attempts=1)

@@ -36,7 +36,7 @@ CLEAN_EVERY = timedelta(minutes=1)
 
 @dataclass(frozen=True, slots=True)
 class OwnStores:
-    """What the user has given an application in place of the stores that its settings name; see ``Reliamq``."""
+    """Holds the stores that the user has given in place of those that the settings name; see ``Reliamq``."""
 
     leases: IdempotencyStore | None = None
     transactions: Callable[[], AbstractAsyncContextManager[EffectGuard]] | None = None

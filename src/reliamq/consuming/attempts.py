@@ -7,8 +7,9 @@ import logging
 from collections.abc import Sequence
 
 from reliamq.consuming.held import Held
-from reliamq.consuming.pipeline import Pipeline, Prepared
+from reliamq.consuming.pipeline import Pipeline
 from reliamq.consuming.retry import Conclusion, describe
+from reliamq.consuming.station import Prepared
 from reliamq.consuming.suspects import Suspects
 from reliamq.consuming.time_limit import TimeLimit, is_stopped, take_back_cancellations
 from reliamq.parts.pause import until_reached

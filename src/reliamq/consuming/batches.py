@@ -14,8 +14,9 @@ from reliamq.consuming.attempts import Attempts
 from reliamq.consuming.held import Held, Holdings
 from reliamq.consuming.lanes import Lanes
 from reliamq.consuming.observing import Observer
-from reliamq.consuming.pipeline import Pipeline, Prepared
+from reliamq.consuming.pipeline import Pipeline
 from reliamq.consuming.settlement import Settler
+from reliamq.consuming.station import Prepared
 from reliamq.consuming.time_limit import TimeLimit, is_stopped
 from reliamq.spi import Ack
 from reliamq.telemetry.logs import handling

@@ -24,7 +24,7 @@ from reliamq.handlers import Backoff, Handler
 from reliamq.spi import Ack, Delivery, EffectGuard, Message, ProcessedId, ReliamqError, Retry, Undecodable
 from reliamq.topics import Plain, Topic
 
-__all__ = ["Middleware", "Pipeline", "Prepared"]
+__all__ = ["Middleware", "Pipeline"]
 
 Middleware = Callable[[Delivery, Callable[[], Awaitable[None]]], Awaitable[None]]
 """``async def middleware(delivery, call_next)``, which must await ``call_next()`` once."""

@@ -21,7 +21,7 @@ MODULES = ("topics", "handlers")
 
 @dataclass(frozen=True, slots=True)
 class Configuration:
-    """What a project has set.
+    """Holds the values that a project has set.
 
     alias: the entry of ``DATABASES`` that has reliamq's tables.
     modules: the modules that are imported from each installed app, because they declare topics and handlers.

@@ -84,7 +84,7 @@ class _ProcessedBefore(Exception):
 
 @dataclass(slots=True)
 class _Transaction:
-    """One transaction of a handler.  marking: inserts the processed id.  values: the parameters of that statement."""
+    """Runs one transaction of a handler.  marking: inserts the processed id.  values: its parameters."""
 
     connection: Any
     marking: Insert

@@ -24,7 +24,7 @@ LEAST_POLLS = 20
 
 @dataclass(frozen=True, slots=True)
 class Shared:
-    """What the relay of a tenant shares with the relays of other tenants.
+    """Holds the locks and the count that the relay of a tenant shares with the relays of other tenants.
 
     sending: is held while a batch is sent, because a publisher takes one at a time.
     turns: is held while a relay has a batch or looks for one, which limits the connections to its database.

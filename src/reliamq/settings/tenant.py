@@ -17,7 +17,7 @@ _NAME = re.compile(r"[A-Za-z0-9._-]{1,63}")  # no '/', which ends the name in th
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Tenant:
-    """One tenant of an application.  A handler's parameter of this type gets the tenant of the message.
+    """Describes one tenant of an application.  A handler's parameter of this type gets the tenant of the message.
 
     name: 1 to 63 letters, digits, '.', '_' and '-'.  Messages carry it, so never give it to another tenant.
     schema: the tenant's schema in PostgreSQL, which must exist; None: the one that the connection uses.

@@ -227,7 +227,7 @@ class Topic(Generic[M]):
 
     def decode(self, message: Message) -> M:
         """Return the model in a message, after its upcasts.  Raises Undecodable for a wrong type or body (C11)."""
-        if not message.type or self.reader.upcasts:
+        if not message.type or message.type in self.reader.upcasts:
             message = self.reader.update(self.reader.identify(message))
         return self.reader.read(message)  # type: ignore[no-any-return]  # each of its models is an M
 
