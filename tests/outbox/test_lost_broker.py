@@ -13,9 +13,8 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from reliamq import ConfigurationError, Reliamq, outbox
 from reliamq.handlers import Backoff
 from reliamq.settings import OutboxSettings, RelaySettings, Settings, WorkerSettings
-from tests.outbox.conftest import running
 
-from .conftest import Order, until
+from .conftest import Order, running, until
 
 pytestmark = pytest.mark.anyio
 HOUR, DAY = timedelta(hours=1), timedelta(days=1)
