@@ -12,7 +12,14 @@ if TYPE_CHECKING:
     from reliamq import outbox as outbox
     from reliamq.app import Reliamq as Reliamq
     from reliamq.app.metadata import metadata_for as metadata_for
-    from reliamq.handlers import Backoff as Backoff, Batch as Batch, DeadLetter as DeadLetter, RetryAfter as RetryAfter
+    from reliamq.handlers import (
+        Backoff as Backoff,
+        Batch as Batch,
+        DeadLetter as DeadLetter,
+        Outage as Outage,
+        Rate as Rate,
+        RetryAfter as RetryAfter,
+    )
     from reliamq.settings import Settings as Settings, Tenant as Tenant
     from reliamq.spi import (
         BrokerUnavailable as BrokerUnavailable,
@@ -62,7 +69,9 @@ _HOME = {
     "InHeader": "reliamq.topics",
     "InvalidMessage": "reliamq.spi",
     "Message": "reliamq.spi",
+    "Outage": "reliamq.handlers",
     "Plain": "reliamq.topics",
+    "Rate": "reliamq.handlers",
     "Rejected": "reliamq.spi",
     "Reliamq": "reliamq.app",
     "ReliamqError": "reliamq.spi",
@@ -98,7 +107,9 @@ __all__ = [  # in the order of the table above, which a test compares
     "InHeader",
     "InvalidMessage",
     "Message",
+    "Outage",
     "Plain",
+    "Rate",
     "Rejected",
     "Reliamq",
     "ReliamqError",

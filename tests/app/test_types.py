@@ -133,9 +133,9 @@ def test_a_flood_of_different_unknown_types_takes_bounded_memory_and_still_ends(
 ) -> None:
     """C10 C14"""
     clock = [0.0]
-    monkeypatch.setattr(unknown, "time", type("Time", (), {"monotonic": staticmethod(lambda: clock[0])}))
+    moved = type("Moved", (), {"monotonic": staticmethod(lambda: clock[0])})
     monkeypatch.setattr(unknown.logger, "disabled", True)
-    types, delivery = unknown.UnknownTypes(timedelta(minutes=1), keep_order=True), NEWER.message(Order(number=1))
+    types, delivery = unknown.UnknownTypes(timedelta(minutes=1), moved, keep_order=True), NEWER.message(Order(number=1))
 
     def waiting() -> int:
         return sum(types.wait(Delivery(delivery, "g", "", 1), f"type {n}") is not None for n in range(3000))
@@ -145,7 +145,7 @@ def test_a_flood_of_different_unknown_types_takes_bounded_memory_and_still_ends(
     assert waiting() == 0
     clock[0] = 3600
     assert waiting() == 3000
-    assert len(types._clocks) == unknown.MOST_TYPES + 1
+    assert len(types._timers) == unknown.MOST_TYPES + 1
 
 
 # --- versions ---------------------------------------------------------------------------------------------------------

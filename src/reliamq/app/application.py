@@ -6,24 +6,25 @@ without the required durability is refused before it gets a message (S3).  Leavi
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
-    AbstractContextManager,
     AsyncExitStack,
+    aclosing,
     asynccontextmanager,
+    contextmanager,
     nullcontext,
 )
 from dataclasses import replace
 from datetime import timedelta
-from functools import partial
+from functools import cached_property, partial
 from types import TracebackType
-from typing import Any, ParamSpec, Self, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Self
 
 import anyio
-from pydantic import BaseModel
 
 from reliamq.app.databases import create_tables, open_outbox
+from reliamq.app.declarations import Declarations
 from reliamq.app.departure import Relaying, open_publisher
 from reliamq.app.foreign import joining, specs_on
 from reliamq.app.guards import OwnStores, check_effects
@@ -31,19 +32,17 @@ from reliamq.app.leases import check_place, open_locks
 from reliamq.app.lifespan import check_lifespan, lifespan_of
 from reliamq.app.locks import DEFAULT_LEASE, check_lock
 from reliamq.app.lookout import look_out
-from reliamq.app.registry import Registry
+from reliamq.app.sessions import Sessions
 from reliamq.app.shelter import check_shelter, default_durability
 from reliamq.app.status import Status, asking_all
-from reliamq.app.tenants.current import TenantHandler
+from reliamq.app.surroundings import Surroundings
 from reliamq.app.tenants.listing import Tenants, check_tenants
 from reliamq.app.vitals import Vitals
 from reliamq.app.waiting import once_there
 from reliamq.app.working import Worker
-from reliamq.backends import open_backend
-from reliamq.consuming import DeadLetterDesk, Middleware
-from reliamq.handlers import Backoff, Batch, Effects, Handler
+from reliamq.consuming import DeadLetterDesk
 from reliamq.publishing import ConfirmingPublisher
-from reliamq.settings import Settings, Tenant, masked
+from reliamq.settings import Settings
 from reliamq.spi import (
     Backend,
     ConfigurationError,
@@ -53,7 +52,6 @@ from reliamq.spi import (
     EffectGuard,
     FencingToken,
     Finding,
-    GroupSpec,
     IdempotencyStore,
     Message,
     OutboxClaims,
@@ -63,32 +61,19 @@ from reliamq.spi import (
 from reliamq.spi.arguments import check_time, need
 from reliamq.telemetry import otel
 from reliamq.telemetry.health import Health
-from reliamq.topics import (
-    DEFAULT_DEADLINE,
-    DEFAULT_MAX_MESSAGE_BYTES,
-    DEFAULT_RETENTION,
-    CloudEvents,
-    Plain,
-    Topic,
-    Unknown,
-)
+from reliamq.topics import DEFAULT_DEADLINE, Topic
+from reliamq.topics.home import Home
+
+if TYPE_CHECKING:  # an application without a database starts faster without SQLAlchemy
+    from sqlalchemy.ext.asyncio import AsyncSession
 
 __all__ = ["Reliamq"]
 
-M = TypeVar("M", bound=BaseModel)
-P = ParamSpec("P")
-R = TypeVar("R")
-T = TypeVar("T")
-Entered: TypeAlias = AbstractAsyncContextManager[T] | AbstractContextManager[T]
-Provided: TypeAlias = T | Entered[T] | Callable[[], T | Awaitable[T] | Entered[T]]
 
-DEFAULT_TIMEOUT = timedelta(seconds=60)
-
-
-class Reliamq:
+class Reliamq(Declarations):
     """An application: it connects topics and handlers with a broker and a database.
 
-    settings: if None, they are read from the environment and from files.
+    settings: if None, they are read from the environment and from files when the application starts.
     backend: used instead of the broker that ``settings.broker`` names, for example in a test.
     lease_store: keeps the leases of ``effects="lease"``; None: the server in ``settings.leases``, or the database does.
     transactions: opens the guard for ``effects="transaction"``, for a library other than SQLAlchemy, such as Django.
@@ -114,30 +99,26 @@ class Reliamq:
         need(settings is None or isinstance(settings, Settings), "Reliamq: settings", wanted, settings)
         check_lifespan(lifespan)
         check_tenants(tenants, has_own_transactions=transactions is not None)
-        self.settings = Settings() if settings is None else settings
-        self._backend, self._lifespan, self.tenants = backend, lifespan, tenants
-        self._stores, self._registry = OwnStores(lease_store, transactions, tenants), Registry()
+        super().__init__(OwnStores(lease_store, transactions, tenants))
+        self._surroundings, self._lifespan, self.tenants = Surroundings(settings, backend), lifespan, tenants
         self._vitals = Vitals(lambda pulse: look_out(self.backend, self.specs(), self.settings, tenants, pulse))
         self._publisher: ConfirmingPublisher | None = None
         self._locks: DistributedLock | None = None
+        self._sessions: Sessions | None = None
         self._stack: AsyncExitStack | None = None
 
     def __repr__(self) -> str:
-        url = self.settings.broker if self._backend is None else self._backend.url
-        broker = "no broker" if url is None else masked(url)
-        return f"<Reliamq on {broker} with topics {', '.join(self.topics) or '(none)'}>"
+        return f"<Reliamq on {self._surroundings} with topics {', '.join(self.topics) or '(none)'}>"
 
-    # --- declaring -------------------------------------------------------------------------------------------------
+    # --- where it runs ---------------------------------------------------------------------------------------------
 
-    @property
-    def topics(self) -> Mapping[str, Topic[Any]]:
-        """The application's topics by name."""
-        return self._registry.topics
+    @cached_property  # no property, because programs assign and patch it
+    def settings(self) -> Settings:
+        """The settings.  Unless they were given, they are read at the first use, which is the start as a rule.
 
-    @property
-    def handlers(self) -> Sequence[Handler]:
-        """The application's handlers."""
-        return self._registry.all_handlers()
+        Raises ConfigurationError that names the wrong setting.
+        """
+        return self._surroundings.settings
 
     @property
     def backend(self) -> Backend:
@@ -145,115 +126,44 @@ class Reliamq:
 
         Raises ConfigurationError if no broker is configured, and what :func:`reliamq.backends.open_backend` raises.
         """
-        if self._backend is None:
-            if self.settings.broker is None:
-                raise ConfigurationError(
-                    "no broker is configured; set RELIAMQ_BROKER or 'broker' in reliamq.toml in this folder, such as "
-                    "embedded:///broker.db or kafka://host:9092"
-                )
-            self._backend = open_backend(self.settings.broker, self.settings.backends)
-        return self._backend
+        return self._surroundings.backend_for(self.settings)
 
-    def topic(
-        self,
-        name: str,
-        *models: type[M],
-        key: Callable[[M], str | bytes | None] | None = None,
-        groups: Sequence[str | GroupSpec] = (),
-        durability: Durability | str | None = None,
-        retention: timedelta = DEFAULT_RETENTION,
-        max_message_bytes: int = DEFAULT_MAX_MESSAGE_BYTES,
-        foreign: CloudEvents | Plain | None = None,
-        unknown: Unknown = "wait",
-    ) -> Topic[M]:
-        """Make a topic of this application.  The parameters are those of :class:`reliamq.topics.Topic`."""
-        topic = Topic(
-            name,
-            *models,
-            key=key,
-            groups=groups,
-            durability=durability,
-            retention=retention,
-            max_message_bytes=max_message_bytes,
-            source=self.settings.source,
-            foreign=foreign,
-            unknown=unknown,
-        )
-        self.include(topic)
-        return topic
+    @contextmanager
+    def running_in(self, surroundings: Surroundings) -> Iterator[None]:
+        """Use other settings, another broker and another clock in the block, as :func:`reliamq.testing.run` does.
 
-    def include(self, *topics: Topic[Any]) -> None:
-        """Add topics that were made with ``Topic(...)``, in modules that do not import the application."""
-        self._registry.include(*topics)
-        for topic in topics:
-            topic.bind(self._hand_over, self.settings.tables, has_tenants=self.tenants is not None)
-
-    def handler(
-        self,
-        topic: Topic[Any],
-        *,
-        group: str,
-        effects: Effects,
-        concurrency: int = 16,
-        timeout: timedelta = DEFAULT_TIMEOUT,
-        retry: Backoff | None = None,
-        batch: Batch | None = None,
-    ) -> Callable[[Callable[P, R]], Callable[P, R]]:
-        """Register the decorated function, unchanged, as the handler of one kind of message for a group.
-
-        group: the named subscriber.  Each group gets every message, and its workers share them.
-        effects: where the handler's effects are, which decides how reliamq keeps them from happening twice (I1–I3):
-            ``"transaction"``: in the database; they commit together with the processed id.
-            ``"lease"``: outside the database; a lease keeps other workers away, a fencing token shows which is newest.
-            ``"repeatable"``: anywhere; running the handler twice is harmless.
-        concurrency: how many messages one process handles at once.  Messages of one key are handled one by one (C3).
-            If the group has several handlers for the topic, the largest number counts for all of them together.
-            Fewer run while all 15 connections to the database (SQLite: 1) or all 64 threads are in use.
-        timeout: how long the function may take (C7).  A plain ``def`` runs in a thread, which cannot be stopped: it
-            may run on beside the next message of its key, and with ``"repeatable"`` beside the next attempt too.
-        retry: when a failed message is tried again, and when it is given up (C6); None means ``Backoff()``.
-        batch: how many messages a function gets that takes a list of models; None means ``Batch()``.
-        Raises HandlerSignatureError if the function cannot be a handler, for example because a parameter cannot be
-        filled, ConfigurationError if an option is wrong, and DuplicateHandler if the group has such a handler already.
+        Raises ConfigurationError if the application is open.
         """
-        self.include(topic)
-        kind, of_message = (Handler, ()) if self.tenants is None else (TenantHandler, (Tenant,))
+        self._need_closed()
+        usual, assigned = self._surroundings, vars(self).get("settings")
+        try:
+            self._move_to(surroundings)
+            yield
+        finally:
+            self._move_to(usual)
+            if assigned is not None:
+                self.settings = assigned
 
-        def register(function: Callable[P, R]) -> Callable[P, R]:
-            handler = kind.read(
-                function,
-                topic=topic,
-                group=group,
-                effects=effects,
-                concurrency=concurrency,
-                timeout=timeout,
-                retry=Backoff() if retry is None else retry,
-                provided=(*self._registry.providers, *of_message),
-                has_session=self._stores.transactions is None,
-                batch=batch,
-            )
-            self._registry.add(handler)
-            return function
+    def _move_to(self, surroundings: Surroundings) -> None:
+        self._surroundings = surroundings
+        vars(self).pop("settings", None)
+        for topic in self.topics.values():
+            self._bind(topic)
 
-        return register
-
-    def provide(self, kind: type[T], value: Provided[T]) -> None:
-        """Give ``value`` to each handler parameter of type ``kind``.  Call this before you register such handlers.
-
-        value: an object of that type, or a function, async or not, that makes one when a worker starts.  It may also be
-            an (async) context manager: a worker enters it at its start, to get the object, and leaves it at its end.
-        """
-        self._registry.provide(kind, value)
-
-    def middleware(self, middleware: Middleware) -> Middleware:
-        """Run ``async def middleware(delivery, call_next)`` around every attempt to handle a message.
-
-        It must await ``call_next()`` once, to run the next middleware or the handler.  The first one is the outermost.
-        """
-        self._registry.add_middleware(middleware)
-        return middleware
+    def _bind(self, topic: Topic[Any]) -> None:
+        home = Home(lambda: self.settings, self._surroundings.clock, has_tenants=self.tenants is not None)
+        topic.bind(self._hand_over, home)
 
     # --- life ------------------------------------------------------------------------------------------------------
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the application is inside ``async with app``, and can publish."""
+        return self._publisher is not None
+
+    def _need_closed(self) -> None:
+        if self._stack is not None:
+            raise ConfigurationError("the application is open already")
 
     async def __aenter__(self) -> Self:
         """Connect, declare the topics, audit the broker, create missing tables in the database and open the publisher.
@@ -263,14 +173,13 @@ class Reliamq:
         OSError or an error of SQLAlchemy, without waiting, if the database is away, and ConfigurationError if a setting
         is wrong or the application is open.  Cancelled: everything is closed again.
         """
-        if self._stack is not None:
-            raise ConfigurationError("the application is open already")
+        self._need_closed()
         check_effects(self.settings, self._registry.all_handlers(), self._stores)
         self._stack = AsyncExitStack()  # nobody else can open it meanwhile
         try:
             self._stack = await self._open()
         except BaseException:
-            self._stack = self._publisher = self._locks = None
+            self._stack = self._publisher = self._locks = self._sessions = None
             raise
         return self
 
@@ -279,6 +188,7 @@ class Reliamq:
         async with AsyncExitStack() as stack:
             if self._lifespan is not None:
                 await stack.enter_async_context(lifespan_of(self._lifespan, self))
+            self._sessions = await stack.enter_async_context(aclosing(Sessions(self.settings, self.tenants)))
             wait = partial(once_there, self.backend, patience=self.settings.start_deadline.total_seconds())
             otel.find_metrics()  # only now, because the lifespan may set up the SDK
             with otel.quiet():
@@ -303,7 +213,7 @@ class Reliamq:
                 return False  # the exception of the block goes on as it was, without the group around it
             raise
         finally:
-            self._stack = self._publisher = self._locks = None
+            self._stack = self._publisher = self._locks = self._sessions = None
 
     async def _prepare_tables(self) -> None:
         if self.tenants is not None:
@@ -365,6 +275,17 @@ class Reliamq:
         sending = self._publisher.publish(message, deadline=deadline)
         return sending if span is None else spans.end_after(span, sending)
 
+    def transaction(self, *, tenant: str | None = None) -> AbstractAsyncContextManager[AsyncSession]:
+        """Open a session on the application's database, and commit it when the block ends without an exception.
+
+        Messages that ``outbox.add`` puts into the session are part of the commit (O1).  tenant: whose database it is.
+        Raises ConfigurationError without a database or when the application is closed, and the errors of SQLAlchemy.
+        Cancelled: the transaction is rolled back, unless its commit has begun.
+        """
+        if self._sessions is None:
+            raise ConfigurationError("the application is not open; begin transactions inside 'async with app:'")
+        return self._sessions.transaction(tenant)
+
     def outbox_store(self, *, tenant: str | None = None) -> AbstractAsyncContextManager[OutboxStore]:
         """Open the outbox, to look at its rows, send them again or remove them.  tenant: whose outbox it is."""
         return open_outbox(self.settings, self.tenants, tenant)
@@ -409,7 +330,8 @@ class Reliamq:
         """
         if not self._registry.handlers:
             raise ConfigurationError("there is nothing to run: the application has no handlers")
-        await Worker(self.settings, self.backend, self._registry, self._stores, stop).run(self._vitals)
+        around, registry = self._surroundings, self._surroundings.changed(self._registry)
+        await Worker(self.settings, self.backend, registry, self._stores, stop, around.clock).run(self._vitals)
 
     @asynccontextmanager
     async def dead_letters(self) -> AsyncIterator[DeadLetterDesk]:

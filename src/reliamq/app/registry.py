@@ -70,11 +70,11 @@ class Registry:
             raise ConfigurationError(f"middleware {name} must take two arguments, (delivery, call_next)") from error
         self.middleware.append(middleware)
 
-    def provide(self, kind: type, value: object) -> None:
+    def provide(self, kind: type, value: object, *, replace: bool = False) -> None:
         """Remember the value for handler parameters of this type, or the function or context manager that makes it."""
         need(isinstance(kind, type), "provide: the type of the parameter", "a class", kind)
-        if kind in self.providers:
-            raise ConfigurationError(f"{kind.__name__} is provided twice")
+        if kind in self.providers and not replace:
+            raise ConfigurationError(f"{kind.__name__} is provided twice; say replace=True if that is meant")
         makes = callable(value) or isinstance(value, AbstractAsyncContextManager | AbstractContextManager)
         wanted = f"a {kind.__name__}, a function that makes one, or a context manager"
         need(isinstance(value, kind) or makes, f"provide: the value for {kind.__name__}", wanted, value)

@@ -14,12 +14,14 @@ import anyio
 from reliamq.app.foreign import is_joined, joining
 from reliamq.app.guards import OwnStores, open_guards
 from reliamq.app.registry import GroupKey, Registry
+from reliamq.app.scheduling import keeping_schedules
 from reliamq.app.tenants.current import for_its_tenant
 from reliamq.app.vitals import Vitals
 from reliamq.app.waiting import once_open
 from reliamq.consuming import GroupMember, Pipeline
 from reliamq.consuming.observing import Observer
 from reliamq.consuming.suspects import Suspects
+from reliamq.parts.clock import Clock
 from reliamq.parts.closing import running_beside
 from reliamq.settings import Settings
 from reliamq.spi import Backend, DeadLetters, EffectGuard, return_topic
@@ -43,6 +45,7 @@ class Worker:
     registry: Registry
     stores: OwnStores
     stop: anyio.Event
+    clock: Clock
     _suspects: Suspects = field(default_factory=Suspects)
     _sites: Sites | None = None
 
@@ -61,6 +64,7 @@ class Worker:
             # Open the guards first, because SQLAlchemy's instrumentation skips engines that are made inside ``quiet``
             stack.enter_context(otel.quiet())
             dead_letters = await stack.enter_async_context(once_open(backend, backend.dead_letters, stop=self.stop))
+            await stack.enter_async_context(keeping_schedules(self.registry, self.settings, self._sites, self.clock))
             members = [
                 self._member(backend, source[0], key, pulses[source], guards, providers, dead_letters)
                 for source, key in sources.items()
@@ -123,6 +127,7 @@ class Worker:
             note_error=observer.failed,
             unknown_patience=self.settings.worker.unknown_patience,
             is_foreign=is_joined(backend, topic),
+            clock=self.clock,
         )
         subscribe = partial(backend.subscription, source, group, lease=self.settings.worker.lease)
         return GroupMember(

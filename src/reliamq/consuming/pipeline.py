@@ -21,8 +21,10 @@ from reliamq.consuming.station import Prepared, Station
 from reliamq.consuming.time_limit import MIDDLEWARE, TimeLimit
 from reliamq.consuming.unknown import UnknownTypes
 from reliamq.handlers import Backoff, Handler
+from reliamq.parts.clock import Clock
 from reliamq.spi import Ack, Delivery, EffectGuard, Message, ProcessedId, ReliamqError, Retry, Undecodable
 from reliamq.topics import Plain, Topic
+from reliamq.topics.delay import DUE_HEADER, delay_left
 
 __all__ = ["Middleware", "Pipeline"]
 
@@ -32,6 +34,7 @@ Middleware = Callable[[Delivery, Callable[[], Awaitable[None]]], Awaitable[None]
 logger = logging.getLogger("reliamq.consuming")
 UNHANDLED = Backoff()
 OUTAGE_PAUSE = timedelta(seconds=2)
+NOT_DUE = "it was published with a delay"
 
 
 class Pipeline:
@@ -56,6 +59,7 @@ class Pipeline:
         note_error: Callable[[Message, Exception], None] = lambda message, error: None,
         unknown_patience: timedelta = timedelta(minutes=10),
         is_foreign: bool = False,
+        clock: Clock | None = None,
     ) -> None:
         self._topic, self._group, self._middleware = topic, group, tuple(middleware)
         self._log, self._note_error = FailureLog(), note_error
@@ -64,10 +68,10 @@ class Pipeline:
             for handler in handlers
         }
         self.has_batches = any(handler.batch is not None for handler in handlers)
-        self._reader, self._is_foreign = topic.reader, is_foreign
+        self._reader, self._is_foreign, self._clock = topic.reader, is_foreign, clock or Clock()
         # The type of a plain message may be the name of a class, whose renaming must not repeat effects (I1)
         self._one_type = "plain" if isinstance(topic.foreign, Plain) else ""
-        self._unknown = UnknownTypes(unknown_patience, keep_order=topic.unknown == "wait")
+        self._unknown = UnknownTypes(unknown_patience, self._clock, keep_order=topic.unknown == "wait")
         # Most messages need nothing but the topic's own ``decode``
         self._direct = {
             name: station
@@ -87,6 +91,8 @@ class Pipeline:
         message = delivery.message
         if message.only_group is not None and message.only_group != self._group:
             return Ack(delivery)  # it is for another group, but the broker delivers it to all
+        if message.headers and (left := self._delay_left(message)):
+            return Retry(delivery, left, keep_order=False, counts=False, reason=NOT_DUE)
         try:
             if (station := self._direct.get(message.type)) is not None and message.topic == self._topic.name:
                 seen, model = delivery, self._topic.decode(message)
@@ -110,7 +116,7 @@ class Pipeline:
 
     def prepared(self, delivery: Delivery) -> Prepared | None:
         """Return a message with its model if it is for a handler that takes batches, and else None."""
-        if delivery.message.only_group not in (None, self._group):
+        if delivery.message.only_group not in (None, self._group) or self._delay_left(delivery.message):
             return None
         with suppress(Exception):  # it runs singly then, and that attempt fails with the same error
             seen = self._as_seen(delivery)
@@ -158,6 +164,9 @@ class Pipeline:
         self._log.write(seen, error, conclusion)
         self._note_error(seen.message, error)
         return replace(conclusion, delivery=delivery)  # the backend gets back what it gave
+
+    def _delay_left(self, message: Message) -> timedelta | None:
+        return delay_left(message, self._clock.now()) if DUE_HEADER in message.headers else None
 
     def _as_seen(self, delivery: Delivery) -> Delivery:
         """Return a delivery as a handler sees it: with its type and id, and from this topic.  Raises Undecodable.

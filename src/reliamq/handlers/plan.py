@@ -19,6 +19,8 @@ from pydantic import BaseModel
 from reliamq.handlers.backoff import Backoff
 from reliamq.handlers.batch import Batch
 from reliamq.handlers.functions import check_runs, label_of
+from reliamq.handlers.outage import Outage
+from reliamq.handlers.rate import Rate
 from reliamq.spi import Delivery, FencingToken, HandlerSignatureError
 from reliamq.spi.arguments import check_name, check_time, check_whole_number, need
 from reliamq.topics import Topic, type_name
@@ -59,6 +61,8 @@ class Handler:
     slots: tuple[tuple[str, int], ...]
     provided: tuple[tuple[str, type], ...]
     batch: Batch | None = None
+    outage: Outage | None = None
+    rate: Rate | None = None
 
     @property
     def message_type(self) -> str:
@@ -100,6 +104,8 @@ class Handler:
         provided: Sequence[type],
         has_session: bool = True,
         batch: Batch | None = None,
+        outage: Outage | None = None,
+        rate: Rate | None = None,
     ) -> Handler:
         """Make a handler from a function and its signature.  provided: the types of which the application has a value.
 
@@ -118,7 +124,22 @@ class Handler:
         if session is not None and not has_session:
             raise HandlerSignatureError(label, session, "is a session, but this application's transactions have none")
         batch = reader.checked_batch(batch, has_session)
-        return cls(function, label, topic, group, model, effects, concurrency, timeout, retry, slots, constants, batch)
+        return cls(
+            function,
+            label,
+            topic,
+            group,
+            model,
+            effects,
+            concurrency,
+            timeout,
+            retry,
+            slots,
+            constants,
+            batch,
+            outage,
+            rate,
+        )
 
 
 def check_options(what: str, group: object, effects: object, concurrency: int, timeout: object, retry: object) -> None:

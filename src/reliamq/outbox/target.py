@@ -27,7 +27,7 @@ class Target:
 
 def target_of(topic: Topic[Any]) -> Target:
     """Return the outbox of a topic's application.  Without an application, the environment and the files name it."""
-    tables = topic.tables or configured_tables()
+    tables = configured_tables() if topic.home is None else topic.home.settings.tables
     return _target(tables.prefix, tables.schema, topic.has_tenants)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import builtins
 import inspect
+import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, Generic, Literal, Protocol, TypeVar, get_args
@@ -11,7 +12,6 @@ from typing import Any, Generic, Literal, Protocol, TypeVar, get_args
 import uuid_utils
 from pydantic import BaseModel
 
-from reliamq.settings import TableSettings
 from reliamq.settings.tenant import check_tenant_name
 from reliamq.spi import (
     ConfigurationError,
@@ -20,12 +20,15 @@ from reliamq.spi import (
     GroupSpec,
     InvalidMessage,
     Message,
+    NotSupported,
     TooLarge,
     TopicSpec,
 )
 from reliamq.spi.arguments import check_name, check_time, check_whole_number, need, shown
 from reliamq.spi.messages import JSON, MAX_ID_CHARACTERS, NO_HEADERS
+from reliamq.topics.delay import due_header
 from reliamq.topics.foreign import CloudEvents, Plain
+from reliamq.topics.home import Home
 from reliamq.topics.kinds import check_type, type_name
 from reliamq.topics.reading import Reader
 from reliamq.topics.tenant import TENANT_BYTES, TENANT_HEADER, of_tenant
@@ -61,12 +64,13 @@ class Topic(Generic[M]):
     durability: what a confirmed message survives, as a ``Durability`` or its name; None: the application decides.
     retention: how long a message is kept for new groups after all groups have finished it.
     max_message_bytes: larger messages are rejected before they are sent (P6).
-    source: a URI reference that names the publisher (CloudEvents ``source``).
+    source: a URI reference that names the publisher (CloudEvents ``source``); None: the application's setting.
     foreign: says that another program made the topic, and how its messages look: ``CloudEvents()`` or ``Plain(…)``.
         reliamq then changes nothing on it, and ``retention`` has no meaning (C13).
     unknown: what becomes of a message whose type is none of the topic's (C14).  ``"wait"``: it waits, with the later
         messages of its key, for a version that knows the type, and is a dead letter after ``worker.unknown_patience``.
         ``"give way"``: the same, but its key goes on.  ``"pass"``: it is passed over for good.
+    broker: the name of the topic's broker in the setting ``brokers``; None: the one in the setting ``broker``.
     Raises ConfigurationError that names the wrong parameter.
     """
 
@@ -79,12 +83,16 @@ class Topic(Generic[M]):
         durability: Durability | str | None = None,
         retention: timedelta = DEFAULT_RETENTION,
         max_message_bytes: int = DEFAULT_MAX_MESSAGE_BYTES,
-        source: str = "reliamq",
+        source: str | None = "reliamq",
         foreign: CloudEvents | Plain | None = None,
         unknown: Unknown = "wait",
+        broker: str | None = None,
     ) -> None:
         check_name("topic name", name)
-        self.name, self.models, self.source = name, models, source
+        if broker is not None:
+            check_name(f"topic '{name}': broker", broker)
+        self.name, self.models, self.broker = name, models, broker
+        self._own_source = self._source = None if source is None else self._checked_source(source)
         self.key = self._checked_key(key)
         self.groups = self._checked_groups(groups)
         self.durability = None if durability is None else Durability.named(f"topic '{name}': durability", durability)
@@ -96,7 +104,7 @@ class Topic(Generic[M]):
         self._by_model, self._by_name = self.reader.by_model, self.reader.by_type
         self._plain = foreign if isinstance(foreign, Plain) else None
         self._publish: PublishCall | None = None
-        self.tables: TableSettings | None = None
+        self.home: Home | None = None
         self.has_tenants = False
 
     def __repr__(self) -> str:
@@ -124,9 +132,22 @@ class Topic(Generic[M]):
     def _check_limits(self) -> None:
         check_time(f"topic '{self.name}': retention", self.retention, may_be_zero=True)
         check_whole_number(f"topic '{self.name}': max_message_bytes", self.max_message_bytes, least=1)
-        fine = isinstance(self.source, str) and self.source.isprintable() and len(self.source) <= MAX_SOURCE_CHARACTERS
-        wanted = f"1 to {MAX_SOURCE_CHARACTERS} printable characters"
-        need(fine and self.source != "", f"topic '{self.name}': source", wanted, self.source)
+
+    def _checked_source(self, source: Any) -> str:
+        fine = isinstance(source, str) and source.isprintable() and 0 < len(source) <= MAX_SOURCE_CHARACTERS
+        need(fine, f"topic '{self.name}': source", f"1 to {MAX_SOURCE_CHARACTERS} printable characters", source)
+        return str(source)
+
+    @property
+    def source(self) -> str:
+        """Who publishes the topic's messages.  Raises ConfigurationError if the application's setting is wrong."""
+        if self._source is None:
+            self._source = self._checked_source("reliamq" if self.home is None else self.home.settings.source)
+        return self._source
+
+    @source.setter
+    def source(self, source: str) -> None:
+        self._own_source = self._source = source
 
     # --- model to message ------------------------------------------------------------------------------------------
 
@@ -158,8 +179,9 @@ class Topic(Generic[M]):
         key = self._key_of(model, message_id)
         headers = self._text_headers(headers, message_id) if headers else NO_HEADERS
         # Arguments by name would double the time, and every message passes here.
+        source = self._source or self.source
         message = Message(
-            self.name, body, message_id, kind.name, self.source, datetime.now(UTC), key, JSON, None, None, headers
+            self.name, body, message_id, kind.name, source, datetime.now(UTC), key, JSON, None, None, headers
         )
         if self._plain is not None:
             message = self._as_plain(self._plain, message)
@@ -278,14 +300,12 @@ class Topic(Generic[M]):
             keyed=self.key is not None,
         )
 
-    def bind(self, publish: PublishCall, tables: TableSettings | None = None, *, has_tenants: bool = False) -> None:
-        """Set the function that publishes for the topic.  Raises ConfigurationError if another application did so.
-
-        tables: where the application has its outbox.  has_tenants: whether it has one for each tenant.
-        """
+    def bind(self, publish: PublishCall, home: Home | None = None) -> None:
+        """Set the function that publishes for the topic.  Raises ConfigurationError if another application did so."""
         if self._publish is not None and self._publish != publish:
             raise ConfigurationError(f"topic '{self.name}' belongs to another application already")
-        self._publish, self.tables, self.has_tenants = publish, tables, has_tenants
+        self._publish, self.home, self._source = publish, home, self._own_source
+        self.has_tenants = home is not None and home.has_tenants
 
     async def publish(
         self,
@@ -295,6 +315,7 @@ class Topic(Generic[M]):
         headers: Mapping[str, str] = NO_HEADERS,
         deadline: timedelta = DEFAULT_DEADLINE,
         tenant: str | None = None,
+        delay: timedelta | None = None,
     ) -> Confirmation:
         """Publish a message.  Return when it is stored to the durability of the topic (P1).
 
@@ -302,6 +323,8 @@ class Topic(Generic[M]):
             must be unique in the topic, because a broker that deduplicates stores only the first message with an id.
         deadline: how long to wait for the confirmation.
         tenant: the name of the tenant to which the message belongs.  It is put before the id and the key.
+        delay: for how long, up to 7 days, no handler gets the message, by the clocks of publisher and worker.  Later
+            messages of its key do not wait for it.  A foreign topic raises NotSupported.
         Raises Rejected (certainly not stored), Unconfirmed (perhaps stored), or ConfigurationError if the application
         is not open.  Cancelled: the message may be stored.
         """
@@ -311,7 +334,16 @@ class Topic(Generic[M]):
             )
         if self.has_tenants and tenant is None and isinstance(headers, Mapping):
             tenant = headers.get(TENANT_HEADER)  # a handler may pass on the headers of its own message
+        if delay is not None and isinstance(headers, Mapping):
+            headers = {**headers, **self._due_header(delay)}
         return await self._publish(self.message(model, id=id, headers=headers, tenant=tenant), deadline=deadline)
+
+    def _due_header(self, delay: timedelta) -> Mapping[str, str]:
+        if self.foreign is not None:
+            raise NotSupported(
+                f"topic '{self.name}' is foreign, and other programs would not wait; use outbox.add(…, delay=…)"
+            )
+        return due_header(self.name, delay, time.time() if self.home is None else self.home.clock.now())
 
 
 def _is_unicode(text: str) -> bool:

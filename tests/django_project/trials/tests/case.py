@@ -33,8 +33,10 @@ class Case(TransactionTestCase):
         self.addCleanup(sql, *(delete(TABLES[name]) for name in ("outbox", "processed", "lease")))
 
     def use_broker(self, url: str | None) -> None:
-        self.enterContext(mock.patch.object(app, "_settings", app.settings.model_copy(update={"broker": url})))
-        self.enterContext(mock.patch.object(app, "_backend", url and open_backend(url, {})))
+        self.enterContext(
+            mock.patch.object(app._surroundings, "settings", app.settings.model_copy(update={"broker": url}))
+        )
+        self.enterContext(mock.patch.object(app._surroundings, "backend", url and open_backend(url, {})))
 
 
 def database_with(**values: object) -> mock._patch_dict:

@@ -1,0 +1,29 @@
+"""What a topic knows of the application to which it belongs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cached_property
+
+from reliamq.parts.clock import Clock
+from reliamq.settings import Settings
+
+__all__ = ["Home"]
+
+
+@dataclass(eq=False)
+class Home:
+    """Gives a topic the settings and the clock of its application.
+
+    read_settings: is not called before the first message is made, because topics are declared during imports.
+    has_tenants: whether the application has an outbox for each tenant.
+    """
+
+    read_settings: Callable[[], Settings]
+    clock: Clock
+    has_tenants: bool = False
+
+    @cached_property
+    def settings(self) -> Settings:
+        return self.read_settings()
