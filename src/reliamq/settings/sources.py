@@ -29,7 +29,8 @@ from reliamq.spi import WORKER_NUMBER, ConfigurationError
 __all__ = ["DELIMITER", "PREFIX", "OurVariables", "PyprojectFile", "SettingsFile", "nearest", "unreadable", "variable"]
 
 PREFIX, DELIMITER = "RELIAMQ_", "__"
-NO_SETTINGS = {"RELIAMQ_TRACEBACK", WORKER_NUMBER}  # the command line uses them
+NO_SETTINGS = {"RELIAMQ_TRACEBACK", WORKER_NUMBER, "RELIAMQ_TEST_BROKER", "RELIAMQ_TEST_DATABASE"}
+"""The command line reads the first two variables, and :func:`reliamq.testing.run` reads the others."""
 # Kubernetes and Docker set such variables for a service with the name reliamq
 _OF_A_SERVICE = re.compile(r"RELIAMQ_(?:\w+_)?(?:SERVICE_HOST|SERVICE_PORT(?:_\w+)?|PORT(?:_\d+_(?:TCP|UDP)\w*)?)")
 
