@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import anyio
 
 from reliamq.app.leases import check_place, database_of, open_lease_store
+from reliamq.app.rates import check_rates
 from reliamq.app.tenants.listing import Tenants
 from reliamq.handlers import Handler
 from reliamq.handlers.repeatable import RepeatableGuard
@@ -45,6 +46,7 @@ class OwnStores:
 
 def check_effects(settings: Settings, handlers: Sequence[Handler], own: OwnStores) -> None:
     """Raise ConfigurationError if the settings name no store for the handlers, or keep processed ids too briefly."""
+    check_rates(settings, handlers, has_tenants=own.tenants is not None)
     longest = [handler.retry.longest() for handler in handlers if handler.effects != "repeatable"]
     if not longest:
         return

@@ -13,6 +13,7 @@ import anyio
 
 from reliamq.app.foreign import is_joined, joining
 from reliamq.app.guards import OwnStores, open_guards
+from reliamq.app.rates import open_timetable
 from reliamq.app.registry import GroupKey, Registry
 from reliamq.app.scheduling import keeping_schedules
 from reliamq.app.tenants.current import for_its_tenant
@@ -20,6 +21,7 @@ from reliamq.app.vitals import Vitals
 from reliamq.app.waiting import once_open
 from reliamq.consuming import GroupMember, Pipeline
 from reliamq.consuming.observing import Observer
+from reliamq.consuming.pacer import Timetable
 from reliamq.consuming.suspects import Suspects
 from reliamq.parts.clock import Clock
 from reliamq.parts.closing import running_beside
@@ -48,6 +50,7 @@ class Worker:
     clock: Clock
     _suspects: Suspects = field(default_factory=Suspects)
     _sites: Sites | None = None
+    _timetable: Timetable | None = None
 
     async def run(self, vitals: Vitals) -> None:
         """Open what the handlers need, and run all members; see :meth:`reliamq.Reliamq.run_worker`."""
@@ -63,6 +66,8 @@ class Worker:
             guards = await stack.enter_async_context(once_open(backend, guarding, stop=self.stop))
             # Open the guards first, because SQLAlchemy's instrumentation skips engines that are made inside ``quiet``
             stack.enter_context(otel.quiet())
+            timetable = open_timetable(self.settings, self.registry.all_handlers(), self.clock)
+            self._timetable = await stack.enter_async_context(timetable)
             dead_letters = await stack.enter_async_context(once_open(backend, backend.dead_letters, stop=self.stop))
             await stack.enter_async_context(keeping_schedules(self.registry, self.settings, self._sites, self.clock))
             members = [
@@ -125,6 +130,8 @@ class Worker:
             providers=providers,
             middleware=[*outermost, *self.registry.middleware],
             note_error=observer.failed,
+            note_waiting=pulse.made_progress,  # neither a restart nor another worker would shorten the wait
+            timetable=self._timetable,
             unknown_patience=self.settings.worker.unknown_patience,
             is_foreign=is_joined(backend, topic),
             clock=self.clock,

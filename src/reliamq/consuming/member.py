@@ -89,6 +89,8 @@ class GroupMember:
                 if holdings:
                     pulse.has_work()
                 await anyio.sleep(BEAT_SECONDS)
+                if self._pipeline.is_paused:
+                    self._observer.paused(BEAT_SECONDS)
                 self._observer.flush()
         finally:
             self._observer.flush()

@@ -99,6 +99,10 @@ class Observer:
             name = message.type if message.type in self._attempts else names.OTHER
             tally.count(names.FAILURES, (*self._labels, (names.TYPE, name), (names.ERROR, kind)))
 
+    def paused(self, seconds: float) -> None:
+        """Note that a handler of the group has paused for so long because of an outage."""
+        tally.count(names.PAUSED, self._labels, seconds)
+
     def lost_leases(self, number: int) -> None:
         """Note that this many acknowledgements came after their lease had expired."""
         tally.count(names.LEASES_LOST, self._labels, number)

@@ -16,6 +16,9 @@ from typing import Any
 
 from reliamq.consuming.dead_letters import FOREIGN
 from reliamq.consuming.failure_log import FailureLog
+from reliamq.consuming.gate import Gate, Run, gate_for
+from reliamq.consuming.pacer import Timetable
+from reliamq.consuming.postponed import Postponed
 from reliamq.consuming.retry import Conclusion, after_crashes, after_failure, describe
 from reliamq.consuming.station import Prepared, Station
 from reliamq.consuming.time_limit import MIDDLEWARE, TimeLimit
@@ -43,6 +46,8 @@ class Pipeline:
     guards: for each value of ``effects=``, the object that keeps an effect from happening twice.
     providers: objects that handlers can ask for, by their types.
     note_error: is called with each error that ends an attempt, and with its message.
+    note_waiting: is called whenever an outage or a rate postpones a message.
+    timetable: where handlers with a rate reserve their calls.
     unknown_patience: how long messages of a type that the topic does not know wait for a newer version.
     is_foreign: whether the broker keeps the topic for another program, so that no replay may write to it.
     """
@@ -57,18 +62,25 @@ class Pipeline:
         providers: Mapping[type, object],
         middleware: Sequence[Middleware] = (),
         note_error: Callable[[Message, Exception], None] = lambda message, error: None,
+        note_waiting: Callable[[], None] = lambda: None,
+        timetable: Timetable | None = None,
         unknown_patience: timedelta = timedelta(minutes=10),
         is_foreign: bool = False,
         clock: Clock | None = None,
     ) -> None:
         self._topic, self._group, self._middleware = topic, group, tuple(middleware)
-        self._log, self._note_error = FailureLog(), note_error
+        self._log, self._note_error, self._note_waiting = FailureLog(), note_error, note_waiting
+        self._reader, self._is_foreign, self._clock = topic.reader, is_foreign, clock or Clock()
         self._stations = {
-            handler.message_type: Station(handler, guards[handler.effects], handler.arguments(providers))
+            handler.message_type: Station(
+                handler,
+                guards[handler.effects],
+                handler.arguments(providers),
+                gate_for(handler, timetable, self._clock),
+            )
             for handler in handlers
         }
         self.has_batches = any(handler.batch is not None for handler in handlers)
-        self._reader, self._is_foreign, self._clock = topic.reader, is_foreign, clock or Clock()
         # The type of a plain message may be the name of a class, whose renaming must not repeat effects (I1)
         self._one_type = "plain" if isinstance(topic.foreign, Plain) else ""
         self._unknown = UnknownTypes(unknown_patience, self._clock, keep_order=topic.unknown == "wait")
@@ -79,6 +91,11 @@ class Pipeline:
             if name not in topic.reader.upcasts
             and topic.reader.by_model[station.handler.model] is topic.reader.by_type[name]
         }
+
+    @property
+    def is_paused(self) -> bool:
+        """True while one of the handlers pauses because of an outage."""
+        return any(station.gate is not None and station.gate.is_paused for station in self._stations.values())
 
     def verdict_on_crashes(self, delivery: Delivery) -> Conclusion | None:
         """Give a message up if it has killed its process too often, or return None if it may be tried again (C4)."""
@@ -102,10 +119,13 @@ class Pipeline:
                 if (station := self._stations.get(current.type)) is None:
                     return self._without_handler(delivery, current.type, limit)
                 model = self._reader.read(current, station.handler.model)
-            if self._middleware:
-                await self._run_around(partial(station.run, self._identity(seen), model, seen, limit), seen, limit)
+            if self._middleware or station.gate is not None:
+                run = partial(station.run, self._identity(seen), model, seen, limit)
+                await self._run_behind(station.gate, seen.message.id, run, seen, limit)
             else:
                 await station.run(self._identity(seen), model, seen, limit)
+        except Postponed as postponed:
+            return self._postponed(delivery, postponed)
         except Exception as error:
             return self.failed(delivery, error)
         except (asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):
@@ -136,7 +156,9 @@ class Pipeline:
             is_applied = await batch[0].station.run_batch(batch, limit)
 
         try:
-            await (self._run_around(run, batch[0].delivery, limit) if self._middleware else run())
+            await self._run_behind(batch[0].station.gate, None, run, batch[0].delivery, limit)
+        except Postponed:  # the gate decides for each message alone how long it waits
+            return False
         except (asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):
             raise
         except BaseException as error:  # also sys.exit(), as in ``conclude``
@@ -148,7 +170,7 @@ class Pipeline:
     def timed_out(self, delivery: Delivery, limit: TimeLimit) -> Conclusion:
         """Return what happens next to a message whose attempt took too long (C7)."""
         if limit.phase:
-            return self.failed(delivery, TimeoutError(f"{limit.phase} took longer than {limit.seconds:g} s"))
+            return self.failed(delivery, limit.as_error())
         why = "its effect could not start, or not be committed, in time: the database, the lease store or a thread"
         logger.warning("message %s, group %s: %s", delivery.message.id, self._group, why)
         return Retry(delivery, OUTAGE_PAUSE, keep_order=True, counts=False, reason=why)
@@ -164,6 +186,13 @@ class Pipeline:
         self._log.write(seen, error, conclusion)
         self._note_error(seen.message, error)
         return replace(conclusion, delivery=delivery)  # the backend gets back what it gave
+
+    def _postponed(self, delivery: Delivery, postponed: Postponed) -> Retry:
+        """Let a message wait at the broker, because of an outage or a rate."""
+        self._note_waiting()
+        if isinstance(postponed.__cause__, Exception):
+            self._note_error(self._as_seen(delivery).message, postponed.__cause__)
+        return Retry(delivery, postponed.delay, keep_order=True, counts=False, reason=str(postponed))
 
     def _delay_left(self, message: Message) -> timedelta | None:
         return delay_left(message, self._clock.now()) if DUE_HEADER in message.headers else None
@@ -210,7 +239,14 @@ class Pipeline:
     def _identity(self, seen: Delivery) -> ProcessedId:
         return ProcessedId(self._topic.name, self._group, self._one_type or seen.message.type, seen.message.id)
 
-    async def _run_around(self, run: Callable[[], Awaitable[None]], delivery: Delivery, limit: TimeLimit) -> None:
+    def _run_behind(
+        self, gate: Gate | None, message: str | None, run: Run, delivery: Delivery, limit: TimeLimit
+    ) -> Awaitable[None]:
+        """Run the handler behind its gate and the middleware.  message: the id of its message; None for a batch."""
+        inner = partial(self._run_around, run, delivery, limit) if self._middleware else run
+        return inner() if gate is None else gate.run(inner, message, limit)
+
+    async def _run_around(self, run: Run, delivery: Delivery, limit: TimeLimit) -> None:
         """Run the handler inside the user's middleware.  run: calls the handler in its guard."""
         results: list[Exception | None] = []
 

@@ -6,10 +6,11 @@ import inspect
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, Protocol, cast
 
 from pydantic import BaseModel
 
+from reliamq.consuming.gate import Gate
 from reliamq.consuming.time_limit import HANDLER, TimeLimit
 from reliamq.handlers import Batch, Handler
 from reliamq.handlers.plan import Arguments
@@ -29,13 +30,21 @@ class Prepared:
     identity: ProcessedId
 
 
+class MarksBatches(Protocol):
+    """A guard for transactions that can commit the processed ids of several messages with one effect."""
+
+    def mark_too(self, session: Any, identities: Sequence[ProcessedId]) -> None:
+        """Insert more processed ids in the session that the guard has given to the effect."""
+        ...
+
+
 class Station:
-    """A handler, with its guard.  arguments: makes the handler's arguments."""
+    """A handler, with its guard and its gate, if it has one.  arguments: makes the handler's arguments."""
 
-    __slots__ = ("_arguments", "_guard", "_is_async", "_seconds", "handler")
+    __slots__ = ("_arguments", "_guard", "_is_async", "_seconds", "gate", "handler")
 
-    def __init__(self, handler: Handler, guard: EffectGuard, arguments: Arguments) -> None:
-        self.handler, self._guard, self._arguments = handler, guard, arguments
+    def __init__(self, handler: Handler, guard: EffectGuard, arguments: Arguments, gate: Gate | None) -> None:
+        self.handler, self._guard, self._arguments, self.gate = handler, guard, arguments, gate
         self._seconds, self._is_async = handler.timeout.total_seconds(), handler.is_async
 
     def run(self, identity: ProcessedId, model: BaseModel, delivery: Delivery, limit: TimeLimit) -> Awaitable[Any]:
@@ -47,7 +56,7 @@ class Station:
     def run_batch(self, batch: Sequence[Prepared], limit: TimeLimit) -> Awaitable[bool]:
         """Run the handler for several messages.  If one was applied before, this returns False or raises."""
         first, *others = [one.identity for one in batch]
-        guard: Any = self._guard  # of the guards for transactions only SQLAlchemy's gets batches
+        guard = cast(MarksBatches, self._guard)  # with any other guard for transactions a batch handler is refused
         mark = partial(guard.mark_too, identities=others) if self.handler.effects == "transaction" else None
         return self._apply(first, [one.model for one in batch], [one.delivery for one in batch], limit, mark)
 

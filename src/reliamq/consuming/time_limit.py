@@ -49,6 +49,10 @@ class TimeLimit:
         if now >= self._deadline:
             self.stop_now()
 
+    def as_error(self) -> TimeoutError:
+        """Return an error that says which phase took too long."""
+        return TimeoutError(f"{self.phase} took longer than {self.seconds:g} s")
+
     def stop_now(self) -> None:
         """Stop the attempt.  Call this from another task, and only while the attempt runs."""
         if not self.expired:

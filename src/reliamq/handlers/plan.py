@@ -47,6 +47,7 @@ class Handler:
     slots: the parameters that get another value for each message, such as the model or the session.
     provided: the parameters that always get the value that the application provides for their type.
     batch: None unless the function takes a list of models.  Then its ``arguments`` take lists of models and deliveries.
+    outage, rate: None unless the handler pauses during outages, or has a limit of calls.
     """
 
     function: Callable[..., Any]
@@ -116,6 +117,9 @@ class Handler:
         label = label_of(function)
         check_runs(label, function)
         check_options(f"handler {label}", group, effects, concurrency, timeout, retry)
+        an_outage, a_rate = "an Outage, such as Outage(on=ConnectionError)", "a Rate, such as Rate(100)"
+        need(outage is None or isinstance(outage, Outage), f"handler {label}: outage", an_outage, outage)
+        need(rate is None or isinstance(rate, Rate), f"handler {label}: rate", a_rate, rate)
         reader = _SignatureReader(label, function, topic, effects, provided)
         slots, constants, model = reader.read()
         session = next((name for name, index in slots if index == _RESOURCE and effects == "transaction"), None)

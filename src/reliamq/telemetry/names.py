@@ -58,6 +58,7 @@ FAILURES = Metric("reliamq.failures", "counter", "{attempt}", "Failed attempts, 
 PROCESS_TIME = Metric("messaging.process.duration", "histogram", "s", "Time of an attempt, with its commit", LONGER)
 EFFECT_DELAY = Metric("reliamq.effect.delay", "histogram", "s", "Time from making a message to its effect", LONGER)
 LEASES_LOST = Metric("reliamq.leases.lost", "counter", "{message}", "Acknowledgements that came after their lease")
+PAUSED = Metric("reliamq.paused", "counter", "s", "Time for which a group has paused because of an outage")
 GROUP_PROGRESS = Metric("reliamq.group.last_progress", "gauge", "s", "Unix time at which a group last finished work")
 CLAIMS_LOST = Metric("reliamq.outbox.claims.lost", "counter", "{claim}", "Claims of a relay that outlasted their lease")
 RELAY_PROGRESS = Metric("reliamq.outbox.last_progress", "gauge", "s", "Unix time at which a relay last sent a row")

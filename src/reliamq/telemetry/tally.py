@@ -35,7 +35,7 @@ class Tally:
         self._numbers: dict[tuple[str, Labels], Sequence[float]] = {}
         self._lock = threading.Lock()
 
-    def count(self, metric: Metric, labels: Labels = (), number: int = 1) -> None:
+    def count(self, metric: Metric, labels: Labels = (), number: float = 1) -> None:
         """Add to a counter.  Adding 0 makes its series appear, so that its first increase can be seen."""
         self._add((metric.name, labels), (number,))
 

@@ -1,0 +1,186 @@
+"""Decides when a handler pauses because another system is down, which message tries next, and whose failure counts.
+
+    running ── ``after`` failures in a row ──► paused ── the pause is over ──► one message tries
+       ▲                                         ▲──────── it fails ────────────┤
+       └─────────────────────────────────────────────────── it succeeds ────────┘
+
+A poison message raises the same error as an outage.  Only the success of a later call tells the two apart.
+No function here awaits.  All times are monotonic seconds of the application's clock.
+"""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import dataclass, field
+from math import inf
+
+from reliamq.consuming.postponed import Postponed
+from reliamq.consuming.retry import describe
+from reliamq.handlers import Backoff, DeadLetter, Outage, RetryAfter
+from reliamq.parts.clock import Clock
+from reliamq.spi import EffectBusy, Undecodable
+
+__all__ = ["Breaker", "Call"]
+
+logger = logging.getLogger("reliamq.consuming")
+PAUSES = "%s pauses after %d failures in a row; one message tries in %g s, and no attempt counts: %s"
+PAUSED = "its handler pauses, because another system is down"
+STEP_ASIDE_SECONDS = 1.0
+RETURNS_A_SECOND = 200
+"""A large backlog comes back at this pace after a pause, so that an outage keeps neither worker nor broker busy."""
+MOST_REMEMBERED = 10_000
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """A call of the handler.  message: the id of its message; None for a batch.  number: grows with each call."""
+
+    message: str | None
+    number: int
+
+
+@dataclass(slots=True)
+class _Failures:
+    """The failures of one message.
+
+    since: the time of its first failure.  first: the number of the newest call then.  last: that of its own last call.
+    """
+
+    since: float
+    first: int
+    last: int = 0
+
+
+@dataclass(slots=True)
+class _Pause:
+    """The time until the next message tries.  An outage, which ``began`` earlier, has one pause after another.
+
+    oldest: the lowest number of a last call among the postponed messages; 0 if one of them has never failed.
+    stepped_aside: the messages that have let another message try first.
+    """
+
+    began: float
+    seconds: float
+    until: float
+    trial: Call | None = None
+    postponed: int = 0
+    oldest: float = inf
+    stepped_aside: set[str] = field(default_factory=set)
+
+
+class Breaker:
+    """Watches the calls of one handler in one member of a group.  label: names the handler in the log."""
+
+    def __init__(self, outage: Outage, retry: Backoff, label: str, clock: Clock) -> None:
+        self._outage, self._retry, self._label, self._clock = outage, retry, label, clock
+        self._shortest, self._longest = outage.pause.total_seconds(), outage.longest_pause.total_seconds()
+        self._calls = self._last_success = 0  # numbers of calls
+        self._failures: dict[str, _Failures] = {}
+        self._in_a_row, self._failed_in_a_row = 0, set[str]()  # the failures, and their messages
+        self._pause: _Pause | None = None
+
+    @property
+    def has_doubts(self) -> bool:
+        """True if the other system may be down, because a call has failed and none has succeeded since."""
+        return self._in_a_row > 0
+
+    @property
+    def is_paused(self) -> bool:
+        """True during an outage, unless no message has come to try for a long time."""
+        return self._pause is not None and self._clock.monotonic() < self._pause.until + self._longest
+
+    # --- before a call ---------------------------------------------------------------------------------------------
+
+    def admit(self, message: str | None) -> Call:
+        """Let a call begin, or raise Postponed.  Call :meth:`leave` at its end.  message: its id; None for a batch."""
+        self._calls += 1
+        call = Call(message, self._calls)
+        if self._pause is not None:
+            if message is None:  # a batch could not tell which of its messages fails
+                raise Postponed(self._shortest, PAUSED)
+            self._check_turn(message, self._pause)
+            self._pause.trial = call
+        return call
+
+    def _check_turn(self, message: str, pause: _Pause) -> None:
+        """Raise Postponed unless this message may try whether the outage is over."""
+        last = self._failures[message].last if message in self._failures else 0
+        left = pause.until - self._clock.monotonic()
+        if pause.trial is not None:
+            raise self._postpone(pause, last, max(left, self._shortest))
+        # The same one or two messages may have failed again and again, and they may be poison
+        is_new_witness = not last and len(self._failed_in_a_row) < self._outage.after
+        if left > 0 and not is_new_witness:
+            raise self._postpone(pause, last, max(left, min(STEP_ASIDE_SECONDS, self._shortest)))
+        # It steps aside only once, because the other message may have gone to another worker
+        if last > pause.oldest and message not in pause.stepped_aside:
+            pause.stepped_aside.add(message)
+            raise Postponed(STEP_ASIDE_SECONDS, PAUSED)
+
+    def _postpone(self, pause: _Pause, last: int, seconds: float) -> Postponed:
+        pause.postponed, pause.oldest = pause.postponed + 1, min(pause.oldest, last)
+        return Postponed(seconds + min(pause.postponed // RETURNS_A_SECOND, self._longest), PAUSED)
+
+    # --- after a call ----------------------------------------------------------------------------------------------
+
+    def leave(self, call: Call) -> None:
+        """Note that a call has ended, in whatever way.  If a trial has shown nothing, the next message may try."""
+        if self._pause is not None and self._pause.trial is call:
+            self._pause.trial = None
+
+    def succeeded(self, call: Call) -> None:
+        """Note that the other system has answered a call."""
+        self._last_success = max(self._last_success, call.number)
+        if call.message is not None:
+            self._failures.pop(call.message, None)
+        if self._pause is not None:
+            if self._pause.trial is not call:  # it began before the outage
+                return
+            seconds = self._clock.monotonic() - self._pause.began
+            logger.warning("%s goes on after a pause of %.0f s", self._label, seconds)
+        self._pause, self._in_a_row = None, 0
+        self._failed_in_a_row.clear()
+
+    def excuse(self, call: Call, error: Exception) -> Postponed | None:
+        """Note that a call has failed.  Return how its message waits, or None if the failure counts as an attempt."""
+        if not self._may_be_outage(error):
+            return None
+        now = self._clock.monotonic()
+        failures = self._remember(call, now)
+        if failures.first < self._last_success and not self.has_doubts:  # the other system serves other messages
+            return None
+        self._count(call, error, now)
+        if now - failures.since >= self._outage.patience.total_seconds():
+            return None
+        if self._pause is None:
+            return Postponed(self._retry.policy_for(error).delay(1).total_seconds(), describe(error))
+        return Postponed(max(self._pause.until - now, self._shortest), describe(error))
+
+    def _may_be_outage(self, error: Exception) -> bool:
+        if isinstance(error, (DeadLetter, RetryAfter, EffectBusy, Undecodable, *self._retry.never)):
+            return False
+        if isinstance(error, ExceptionGroup) and all(map(self._may_be_outage, error.exceptions)):  # from a task group
+            return True
+        return isinstance(error, self._outage.on)
+
+    def _remember(self, call: Call, now: float) -> _Failures:
+        """Return the failures of a call's message, with this one.  Those of a batch are not kept."""
+        failures = _Failures(now, self._calls)
+        if call.message is not None:
+            failures = self._failures[call.message] = self._failures.pop(call.message, failures)
+        failures.last = call.number
+        if len(self._failures) > MOST_REMEMBERED:  # the oldest has become a dead letter, or has gone to another worker
+            del self._failures[next(iter(self._failures))]
+        return failures
+
+    def _count(self, call: Call, error: Exception, now: float) -> None:
+        """Add a failure to those in a row, and begin a pause, or a longer one, if it is time."""
+        self._in_a_row += 1
+        if call.message is not None and len(self._failed_in_a_row) < self._outage.after:
+            self._failed_in_a_row.add(call.message)
+        if self._pause is None and self._in_a_row >= self._outage.after:
+            self._pause = _Pause(now, self._shortest, now + self._shortest)
+            logger.warning(PAUSES, self._label, self._in_a_row, self._shortest, describe(error))
+        elif self._pause is not None and self._pause.trial is call:
+            seconds = min(2 * self._pause.seconds, self._longest)
+            self._pause = _Pause(self._pause.began, seconds, now + seconds)
