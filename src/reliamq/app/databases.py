@@ -12,10 +12,12 @@ from typing import TYPE_CHECKING
 from reliamq.app.leases import database_of
 from reliamq.app.tenants.listing import Tenants
 from reliamq.settings import Settings
-from reliamq.spi import ConfigurationError, OutboxStore
+from reliamq.spi import ConfigurationError
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
+
+    from reliamq.outbox import SqlOutboxStore
 
 __all__ = ["create_tables", "create_tables_in", "open_outbox", "outbox_in"]
 
@@ -42,7 +44,7 @@ async def create_tables_in(engine: AsyncEngine, settings: Settings) -> None:
 
 
 @asynccontextmanager
-async def open_outbox(settings: Settings, tenants: Tenants | None, tenant: str | None) -> AsyncIterator[OutboxStore]:
+async def open_outbox(settings: Settings, tenants: Tenants | None, tenant: str | None) -> AsyncIterator[SqlOutboxStore]:
     """See :meth:`reliamq.Reliamq.outbox_store`."""
     from reliamq.app.tenants.sites import open_sites
     from reliamq.database import open_engine
@@ -56,15 +58,15 @@ async def open_outbox(settings: Settings, tenants: Tenants | None, tenant: str |
         raise ConfigurationError("each tenant has an outbox of its own; name one with tenant=…, or --tenant")
     async with open_sites(tenants, settings) as sites:
         await sites.refresh()
-        yield outbox_in(await sites.named(tenant).engine(), settings)
+        yield outbox_in(await sites.named(tenant).engine(), settings, has_tenants=True)
 
 
-def outbox_in(engine: AsyncEngine, settings: Settings) -> OutboxStore:
-    """Return the outbox in one database."""
+def outbox_in(engine: AsyncEngine, settings: Settings, *, has_tenants: bool = False) -> SqlOutboxStore:
+    """Return the outbox in one database.  has_tenants: whether it is a tenant's."""
     from reliamq.outbox import SqlOutboxStore
 
     attempts, keep = settings.relay.attempts, settings.outbox.keep
-    return SqlOutboxStore(engine, max_attempts=attempts, keep=keep, tables=settings.tables)
+    return SqlOutboxStore(engine, max_attempts=attempts, keep=keep, tables=settings.tables, has_tenants=has_tenants)
 
 
 def _refuse_tenant(tenant: str | None) -> None:

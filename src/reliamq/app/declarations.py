@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from datetime import timedelta
-from typing import Any, ParamSpec, TypeAlias, TypeVar
+from typing import Any, ParamSpec, TypeAlias, TypeVar, Unpack, overload
 
 from pydantic import BaseModel
 
@@ -15,9 +15,12 @@ from reliamq.app.registry import Registry
 from reliamq.app.tenants.current import TenantHandler
 from reliamq.consuming import Middleware
 from reliamq.handlers import Backoff, Batch, Effects, Handler, Outage, Rate
+from reliamq.handlers.functions import label_of
+from reliamq.schedules import Missed, Schedule, Times, effects_for, taking_the_run
 from reliamq.settings import Tenant
-from reliamq.spi import Durability, GroupSpec
+from reliamq.spi import ConfigurationError, Durability, GroupSpec
 from reliamq.topics import DEFAULT_MAX_MESSAGE_BYTES, DEFAULT_RETENTION, CloudEvents, Plain, Topic, Unknown
+from reliamq.topics.typed import A, B, C, D, E, F, G, Key, TopicOptions
 
 __all__ = ["DEFAULT_TIMEOUT", "Declarations"]
 
@@ -32,7 +35,7 @@ DEFAULT_TIMEOUT = timedelta(seconds=60)
 
 
 class Declarations(ABC):
-    """Takes the topics, handlers, provided values and middleware of a :class:`reliamq.Reliamq`."""
+    """Takes the topics, handlers, schedules, provided values and middleware of a :class:`reliamq.Reliamq`."""
 
     def __init__(self, stores: OwnStores) -> None:
         self._stores, self._registry = stores, Registry()
@@ -55,11 +58,42 @@ class Declarations(ABC):
         """The application's handlers."""
         return self._registry.all_handlers()
 
+    @property
+    def schedules(self) -> Mapping[str, Schedule]:
+        """The application's schedules by the names of their topics."""
+        return self._registry.schedules
+
+    @property
+    def provided(self) -> Sequence[type]:
+        """The types for which :meth:`provide` has given a value."""
+        return list(self._registry.providers)
+
+    @overload
+    def topic(
+        self, name: str, model: type[M], /, *, key: Key[M] | None = None, **options: Unpack[TopicOptions]
+    ) -> Topic[M]: ...
+
+    @overload  # see reliamq.topics.typed
     def topic(
         self,
         name: str,
-        *models: type[M],
-        key: Callable[[M], str | bytes | None] | None = None,
+        a: type[A],
+        b: type[B],
+        c: type[C] = ...,
+        d: type[D] = ...,
+        e: type[E] = ...,
+        f: type[F] = ...,
+        /,
+        *more: type[G],
+        key: Key[A | B | C | D | E | F | G] | None = None,
+        **options: Unpack[TopicOptions],
+    ) -> Topic[A | B | C | D | E | F | G]: ...
+
+    def topic(
+        self,
+        name: str,
+        *models: type[Any],
+        key: Key[Any] | None = None,
         groups: Sequence[str | GroupSpec] = (),
         durability: Durability | str | None = None,
         retention: timedelta = DEFAULT_RETENTION,
@@ -67,7 +101,7 @@ class Declarations(ABC):
         foreign: CloudEvents | Plain | None = None,
         unknown: Unknown = "wait",
         broker: str | None = None,
-    ) -> Topic[M]:
+    ) -> Topic[Any]:
         """Make a topic of this application.  The parameters are those of :class:`reliamq.topics.Topic`."""
         topic = Topic(
             name,
@@ -124,10 +158,9 @@ class Declarations(ABC):
         filled, ConfigurationError if an option is wrong, and DuplicateHandler if the group has such a handler already.
         """
         self.include(topic)
-        kind, of_message = (Handler, ()) if self._stores.tenants is None else (TenantHandler, (Tenant,))
 
         def register(function: Callable[P, R]) -> Callable[P, R]:
-            handler = kind.read(
+            handler = self._read(
                 self._adapted(function, effects),
                 topic=topic,
                 group=group,
@@ -135,8 +168,6 @@ class Declarations(ABC):
                 concurrency=concurrency,
                 timeout=timeout,
                 retry=Backoff() if retry is None else retry,
-                provided=(*self._registry.providers, *of_message),
-                has_session=self._stores.transactions is None,
                 batch=batch,
                 outage=outage,
                 rate=rate,
@@ -145,6 +176,56 @@ class Declarations(ABC):
             return function
 
         return register
+
+    def every(
+        self,
+        expression: str,
+        *,
+        zone: str = "UTC",
+        missed: Missed = "latest",
+        name: str | None = None,
+        effects: Effects | None = None,
+        timeout: timedelta = DEFAULT_TIMEOUT,
+        retry: Backoff | None = None,
+        broker: str | None = None,
+    ) -> Callable[[Callable[P, R]], Callable[P, R]]:
+        """Run the decorated function, unchanged, at the times of a cron expression, in one of the workers.
+
+        Each run is a message that goes through the outbox, so a relay must run.  The function may take the
+        :class:`reliamq.ScheduledRun`, and whatever else a handler may take.
+        expression: minute, hour, day, month and weekday, such as ``"0 3 * * *"``; a sixth field in front is the second.
+        zone: the time zone of the expression, such as ``"Europe/Berlin"``.  The clock is the database's (O8).
+        missed: which of the runs are made up for that were due while no worker ran: the ``"latest"``, ``"all"``, or
+            with ``"skip"`` none that is more than a minute late.
+        name: the topic and the group are called ``schedule.NAME``; None: the function's name.
+        effects: None means ``"transaction"`` if the function takes a session, and otherwise ``"lease"``.
+        timeout, retry: as in :meth:`handler`.  broker: as in :meth:`topic`.
+        Raises ConfigurationError if an option is wrong or the name is taken, and HandlerSignatureError.
+        """
+        times = Times(expression, zone)
+
+        def register(function: Callable[P, R]) -> Callable[P, R]:
+            label_of(function)  # it refuses whatever is no function, and has no name
+            schedule = Schedule(function.__name__ if name is None else name, times, missed, broker)
+            topic, chosen = schedule.topic, effects_for(function) if effects is None else effects
+            if topic.name in self.topics:
+                raise ConfigurationError(f"there is a topic '{topic.name}' already; give the schedule another name=…")
+            called, backoff = taking_the_run(self._adapted(function, chosen)), Backoff() if retry is None else retry
+            handler = self._read(
+                called, topic=topic, group=topic.name, effects=chosen, concurrency=1, timeout=timeout, retry=backoff
+            )
+            self.include(topic)
+            self._registry.add(handler)
+            self._registry.schedules[topic.name] = schedule
+            return function
+
+        return register
+
+    def _read(self, function: Callable[..., Any], **options: Any) -> Handler:
+        """Make a handler of this application.  options: those of :meth:`reliamq.handlers.Handler.read`."""
+        kind, of_message = (Handler, ()) if self._stores.tenants is None else (TenantHandler, (Tenant,))
+        provided, has_session = (*self._registry.providers, *of_message), self._stores.transactions is None
+        return kind.read(function, provided=provided, has_session=has_session, **options)
 
     def provide(self, kind: type[T], value: Provided[T], *, replace: bool = False) -> None:
         """Give ``value`` to each handler parameter of type ``kind``.  Call this before you register such handlers.

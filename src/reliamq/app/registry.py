@@ -1,4 +1,4 @@
-"""Keeps what users declare before an application runs: topics, handlers, middleware and provided values.
+"""Keeps what users declare before an application runs: topics, handlers, schedules, middleware and provided values.
 
 A declaration that contradicts an earlier one raises an error at once.
 """
@@ -12,6 +12,7 @@ from typing import Any
 
 from reliamq.consuming import Middleware
 from reliamq.handlers import Handler
+from reliamq.schedules import Schedule
 from reliamq.spi import ConfigurationError, DuplicateHandler, GroupSpec
 from reliamq.spi.arguments import need
 from reliamq.topics import Topic
@@ -29,6 +30,7 @@ class Registry:
         self.handlers: dict[GroupKey, list[Handler]] = {}
         self.middleware: list[Middleware] = []  # the outermost first
         self.providers: dict[type, object] = {}
+        self.schedules: dict[str, Schedule] = {}  # by the names of their topics
 
     def include(self, *topics: Topic[Any]) -> None:
         """Add topics.  Raises ConfigurationError if two different topics have the same name."""

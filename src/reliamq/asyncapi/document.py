@@ -24,10 +24,11 @@ def document_of(app: Reliamq, *, title: str, version: str = "1") -> Json:
     """Return the AsyncAPI 3.0 document of an application, as JSON values.  It names no server, and connects to none.
 
     Each topic is a channel, and each group with handlers an operation that receives.  Each topic also has one that
-    sends, except a foreign topic that the application handles: no declaration says who publishes.
+    sends, except a foreign topic that the application handles: no declaration says who publishes.  The topics of
+    schedules are left out, because no other program uses them.
     title, version: of the application, for the document's ``info``.
     """
-    topics = [app.topics[name] for name in sorted(app.topics)]
+    topics = [app.topics[name] for name in sorted(app.topics) if name not in app.schedules]
     kinds = [kind for topic in topics for _, kind in sorted(topic.reader.by_type.items())]
     references, schemas = schemas_of({kind.model: kind.writes_aliases for kind in kinds})
     return {

@@ -21,7 +21,18 @@ Rules = Mapping[str, Sequence[Rule]]
 _rule = partial(Rule, needed_for=Durability.DEVELOPMENT)
 """Make a rule that holds whatever the topics ask of the broker, because an order must never be lost."""
 NONE = "none"
-TABLES = ("outbox", "outbox_key_lock", "outbox_lease", "outbox_replay", "outbox_sent", "processed", "lease", "lock")
+TABLES = (
+    "outbox",
+    "outbox_key_lock",
+    "outbox_lease",
+    "outbox_replay",
+    "outbox_sent",
+    "outbox_later",
+    "outbox_schedule",
+    "processed",
+    "lease",
+    "lock",
+)
 """The tables of reliamq without their prefix.  Queries have their names as ``:tables``, their schema as ``:schema``."""
 
 SQLITE: Rules = {

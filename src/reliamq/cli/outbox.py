@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from datetime import datetime, timedelta
-from typing import Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 from pydantic import TypeAdapter
 
 from reliamq.app import Reliamq
-from reliamq.app.status import ByTenant, asking_tenants
+from reliamq.app.databases import open_outbox, outbox_in
 from reliamq.app.tenants.listing import Tenants, in_one_line
 from reliamq.cli.application import check_topic, load_app
 from reliamq.cli.arguments import App, Ids, Json, Limit, TenantName, Yes, command_group
@@ -22,6 +22,10 @@ from reliamq.cli.terminal import REFUSED, ask, check_choice, plain, print_record
 from reliamq.settings.durations import Duration
 from reliamq.spi import KeptWindow, OutboxStatus, OutboxStore, ParkedRow
 
+if TYPE_CHECKING:  # they load SQLAlchemy
+    from reliamq.app.tenants.site import Site
+    from reliamq.outbox import SqlOutboxStore
+
 __all__ = ["commands"]
 
 commands = command_group("The outbox of the configured database.")
@@ -29,6 +33,8 @@ Everything = Annotated[bool, typer.Option("--all", help="All parked rows of the 
 MOST = 1_000_000
 WRITTEN = "how long ago, such as 2h, or a moment, such as 2026-11-25T10:00:00Z"
 T = TypeVar("T")
+Counts = tuple[OutboxStatus, int]
+"""The status of an outbox, and how many messages wait for later."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,7 +56,7 @@ class _Outbox:
 
 @commands.command()
 def status(app: App, as_json: Json = False, tenant: TenantName = None) -> None:
-    """Show how many rows wait, how long the oldest has waited, and how many rows are parked or kept.
+    """Show how many rows wait, how long the oldest has waited, and how many rows are for later, parked or kept.
 
     Without --tenant, each tenant has a line.  Exit code 2 if the database of one does not answer.
     """
@@ -58,16 +64,31 @@ def status(app: App, as_json: Json = False, tenant: TenantName = None) -> None:
     if (tenants := application.tenants) is not None and tenant is None:
         _show_tenants(run_async(lambda: _count_all(application, tenants)), as_json)
         return
-    found = _Outbox(application, tenant).ask(lambda store: store.status())
+    found = run_async(lambda: _count_one(application, tenant))
     typer.echo(json.dumps(_for_json(found)) if as_json else _in_words(found))
 
 
-async def _count_all(app: Reliamq, tenants: Tenants) -> ByTenant:
-    async with asking_tenants(app.settings, tenants, keep=app.settings.outbox.keep) as count:
-        return await count()
+async def _count(store: SqlOutboxStore) -> Counts:
+    return await store.status(), await store.later()
 
 
-def _show_tenants(found: ByTenant, as_json: bool) -> None:
+async def _count_one(app: Reliamq, tenant: str | None) -> Counts:
+    async with open_outbox(app.settings, app.tenants, tenant) as store:
+        return await _count(store)
+
+
+async def _count_all(app: Reliamq, tenants: Tenants) -> Mapping[str, Counts | Exception]:
+    from reliamq.app.tenants.sites import on_each, open_sites
+
+    async def count(site: Site) -> Counts:
+        return await _count(outbox_in(await site.engine(), app.settings, has_tenants=True))
+
+    async with open_sites(tenants, app.settings) as sites:
+        await sites.refresh()
+        return await on_each(sites.current.values(), count)
+
+
+def _show_tenants(found: Mapping[str, Counts | Exception], as_json: bool) -> None:
     if as_json:
         typer.echo(json.dumps({name: _for_json(one) for name, one in found.items()}))
     else:
@@ -78,20 +99,23 @@ def _show_tenants(found: ByTenant, as_json: bool) -> None:
         raise typer.Exit(REFUSED)
 
 
-def _for_json(found: OutboxStatus | Exception) -> dict[str, object]:
-    if isinstance(found, Exception):
-        return {"error": in_one_line(found)}
-    return {**asdict(found), "kept_since": found.kept_since and _written(found.kept_since)}
+def _for_json(counts: Counts | Exception) -> dict[str, object]:
+    if isinstance(counts, Exception):
+        return {"error": in_one_line(counts)}
+    found, later = counts
+    return {**asdict(found), "kept_since": found.kept_since and _written(found.kept_since), "later": later}
 
 
-def _in_words(found: OutboxStatus | Exception) -> str:
-    if isinstance(found, Exception):
-        return f"unknown: {in_one_line(found)}"
+def _in_words(counts: Counts | Exception) -> str:
+    if isinstance(counts, Exception):
+        return f"unknown: {in_one_line(counts)}"
+    found, later = counts
     age = "" if found.oldest_seconds is None else f", the oldest for {found.oldest_seconds:.0f} s"
     if found.retrying:
         age += f", {found.retrying} of them rejected before, up to {found.attempts} times"
     kept = "" if found.kept_since is None else f"; {found.kept} sent ones kept, since {_written(found.kept_since)}"
-    return f"{found.waiting} waiting{age}; {found.parked} parked{kept}"
+    for_later = f"; {later} for later" if later else ""
+    return f"{found.waiting} waiting{age}{for_later}; {found.parked} parked{kept}"
 
 
 @commands.command()

@@ -63,9 +63,9 @@ class DjangoReliamq(Reliamq):
         return function  # the guard closes connections, outside of the transaction
 
     async def create_tables(self, *, tenant: str | None = None) -> None:
-        """Create no table, because ``manage.py migrate`` does that.  Raises ConfigurationError if one is missing."""
+        """Raise ConfigurationError if ``manage.py migrate`` has not made the tables that every application needs."""
         await check_migrated(database_of(self.settings, "a table"), self.settings.tables, self.alias)
-        await super().create_tables(tenant=tenant)  # with all tables there, it checks their columns and indexes
+        await super().create_tables(tenant=tenant)  # it checks them, and adds newer tables if it may
 
     async def audit(self) -> Sequence[Finding]:
         """Audit as :meth:`reliamq.Reliamq.audit` does, and also how Django's connections write to SQLite."""

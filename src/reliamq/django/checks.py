@@ -75,8 +75,8 @@ def _check_tables(databases: Sequence[str] | None = None, **_: object) -> Iterat
     if app.alias not in (databases or ()) or app.settings.database is None:
         return
     connection = connections[app.alias]
-    # ``migrate`` runs this check first: so it is no error, and it says nothing before the first migration
-    is_migrated = ("reliamq", "0001_initial") in MigrationRecorder(connection).applied_migrations()
+    # ``migrate`` runs this check first: so it is no error, and it says nothing before the last migration
+    is_migrated = ("reliamq", "0002_later_and_schedules") in MigrationRecorder(connection).applied_migrations()
     if is_migrated and (missing := missing_tables(connection, app.settings.tables)):
         text = f"The migrations have run, but the database lacks {', '.join(one.fullname for one in missing)}."
         yield checks.Warning(text, f"To make them, {how_to_make_again(app.alias)}.", id="reliamq.W005")

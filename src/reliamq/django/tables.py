@@ -71,8 +71,9 @@ def missing_tables(connection: Any, names: TableSettings) -> Sequence[Table]:
 
 
 async def check_migrated(database: str, names: TableSettings, alias: str) -> None:
-    """Raise ConfigurationError if the database at a URL lacks a table of reliamq.  alias: its name, for the error."""
-    tables = metadata_for(names).sorted_tables
+    """Raise ConfigurationError if the database at a URL lacks a needed table.  alias: its name, for the error."""
+    optional = {table.name for table in outbox_tables(names).optional}  # new code may start before the migration runs
+    tables = [table for table in metadata_for(names).sorted_tables if table.name not in optional]
     async with open_engine(database) as engine:
         with lasting_faults(engine.url):
             async with engine.connect() as connection:

@@ -5,8 +5,13 @@ has confirmed its message (O2), or keeps the row for a while, so that it can be 
 ``reliamq.metadata``, because ``outbox.metadata`` lacks the tables of the idempotency stores.
 """
 
-from reliamq.outbox.add import add as add, add_all as add_all
-from reliamq.outbox.insert import insert as insert, insert_async as insert_async
+from reliamq.outbox.add import add as add, add_all as add_all, cancel as cancel
+from reliamq.outbox.insert import (
+    cancel_inserted as cancel_inserted,
+    cancel_inserted_async as cancel_inserted_async,
+    insert as insert,
+    insert_async as insert_async,
+)
 from reliamq.outbox.listening import (
     create_notify_trigger as create_notify_trigger,
     create_notify_trigger_async as create_notify_trigger_async,

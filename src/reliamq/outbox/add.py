@@ -7,15 +7,18 @@ rolled back.  A relay sends the messages of a key in the order in which their tr
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable, Mapping, Sequence
-from typing import ClassVar, TypeVar
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from datetime import datetime, timedelta
+from typing import Any, ClassVar, TypeVar, overload
 
 from pydantic import BaseModel
-from sqlalchemy import BigInteger, BindParameter, ColumnElement, Connection, MetaData, TypeDecorator, event
+from sqlalchemy import BigInteger, BindParameter, ColumnElement, Connection, MetaData, Table, TypeDecorator, event
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, class_mapper, object_session
 
+from reliamq.database import has_table
 from reliamq.outbox.connections import need_transaction, refuse_autocommit
+from reliamq.outbox.due import Due, cancellation, checked_id, due_of, missing_table, needing
 from reliamq.outbox.key_locks import check_locked, key_locks, lock_number, locked_position
 from reliamq.outbox.table import OutboxMessage, columns_of
 from reliamq.outbox.target import Target, target_of
@@ -25,11 +28,13 @@ from reliamq.spi.messages import NO_HEADERS
 from reliamq.telemetry.otel import with_trace
 from reliamq.topics import Topic
 
-__all__ = ["add", "add_all"]
+__all__ = ["add", "add_all", "cancel"]
 
 M = TypeVar("M", bound=BaseModel)
 HAS_ADDED = "reliamq_has_added"
 """The key in ``Session.info`` under which a session notes the outboxes it has added to since its last commit."""
+HAS_FOUND = "reliamq_has_found"
+"""The key in ``Connection.info`` under which a connection notes the tables for later messages that it has found."""
 
 
 class _Position(TypeDecorator[int]):
@@ -58,29 +63,45 @@ class _NewMessage:
     locked = False  # True once the keys of all messages in the same flush are locked, or the INSERT is going to do it
 
 
+class _NewLaterMessage:
+    """A row for later that a session is about to insert.  Its key is locked only when a relay moves it."""
+
+    target: ClassVar[Target]
+
+
 _CLASSES: dict[Target, type] = {}
+_LATER_CLASSES: dict[Target, type] = {}
 _MAPPING = threading.Lock()
 
 
-def _map_class(target: Target) -> type:
-    """Return the class of new rows for an outbox, and map it if no other thread has done so."""
+def _map_class(classes: dict[Target, type], new_class: Callable[[Target], type], target: Target) -> type:
+    """Return a class of new rows for an outbox from ``classes``, and map it if no other thread has done so."""
     with _MAPPING:
-        if target not in _CLASSES:
-            made = _new_class(target, f"_NewMessage{len(_CLASSES)}")
+        if target not in classes:
+            made = new_class(target)
             # SQLAlchemy remembers the tables that a flush writes.  If a flush in another thread worked them out while
             # the next class is being mapped, it could remember them without that class's table
             _ = class_mapper(made).base_mapper._sorted_tables
-            _CLASSES[target] = made
-        return _CLASSES[target]
+            classes[target] = made
+        return classes[target]
 
 
-def _new_class(target: Target, name: str) -> type:
-    table = target.tables.message.to_metadata(MetaData())
+def _new_class(target: Target) -> type:
+    name, table = f"_NewMessage{len(_CLASSES)}", target.tables.message.to_metadata(MetaData())
     table.c.position.type = _Position(target)
     # With the position as primary key, SQLAlchemy would ask the database which position the row got
     mapping = {"concrete": True, "primary_key": [table.c.message_id, table.c.topic], "eager_defaults": False}
     made = type(name, (OutboxMessage, _NewMessage), {"__table__": table, "__mapper_args__": mapping, "target": target})
     event.listen(made, "before_insert", _before_insert)
+    return made
+
+
+def _new_later_class(target: Target) -> type:
+    # As a subclass of OutboxMessage it goes to the same database if a session has several
+    name, table = f"_NewLaterMessage{len(_LATER_CLASSES)}", target.tables.later.to_metadata(MetaData())
+    body = {"__table__": table, "__mapper_args__": {"concrete": True, "eager_defaults": False}, "target": target}
+    made = type(name, (OutboxMessage, _NewLaterMessage), body)
+    event.listen(made, "before_insert", _before_insert_for_later)
     return made
 
 
@@ -96,17 +117,22 @@ def add(
     *,
     id: str | None = None,  # the field's name in CloudEvents
     headers: Mapping[str, str] = NO_HEADERS,
+    at: datetime | None = None,
+    delay: timedelta | None = None,
 ) -> str:
     """Add ``model`` to the session as a message for ``topic``, and return the message's id.
 
     The message is committed or rolled back with everything else in the session (O1).  No statement runs here.
     It goes to the outbox of the topic's application.  If there is none, the configured ``tables`` name the outbox.
     id: 1 to 200 printable characters, unique in the topic; None: a new id.
+    at, delay: the message is sent only at this moment, which needs a time zone, or so long after the flush, by the
+        database's clock.  Until then :func:`cancel` can take it back, and other messages of its key do not wait.
     Raises InvalidMessage and TooLarge as :meth:`reliamq.topics.Topic.message` does, and TransactionRequired on a
     session that commits each statement by itself.  If only its connection does so, the flush raises the error.
+    Raises ConfigurationError if ``at`` or ``delay`` is wrong; so does the flush if the database has no table for them.
     """
     message = with_trace(topic.message(model, id=id, headers=headers), topic.room)
-    _add(session, target_of(topic), [message])
+    _add(session, target_of(topic), [message], due_of(topic.name, at, delay))
     return message.id
 
 
@@ -116,22 +142,76 @@ def add_all(
     models: Iterable[M],
     *,
     headers: Mapping[str, str] = NO_HEADERS,
+    at: datetime | None = None,
+    delay: timedelta | None = None,
 ) -> Sequence[str]:
     """Add a message for each model, and return the messages' ids in the order of the models; see :func:`add`.
 
-    If one of the models cannot be sent, no message is added.  headers: every message gets these headers.
+    If one of the models cannot be sent, no message is added.  headers, at, delay: they hold for every message.
     """
     messages = [topic.message(model, headers=headers) for model in models]
-    _add(session, target_of(topic), [with_trace(message, topic.room) for message in messages])
+    traced = [with_trace(message, topic.room) for message in messages]
+    _add(session, target_of(topic), traced, due_of(topic.name, at, delay))
     return [message.id for message in messages]
 
 
-def _add(session: Session | AsyncSession, target: Target, messages: Sequence[Message]) -> None:
+def _add(session: Session | AsyncSession, target: Target, messages: Sequence[Message], due: Due | None) -> None:
     plain = session.sync_session if isinstance(session, AsyncSession) else session
     bind = plain.get_bind(OutboxMessage)
     refuse_autocommit(bind.get_execution_options(), bind.dialect)
-    new_message = _CLASSES.get(target) or _map_class(target)
-    plain.add_all([new_message(**columns_of(message)) for message in messages])
+    if due is None:
+        new_message = _CLASSES.get(target) or _map_class(_CLASSES, _new_class, target)
+        plain.add_all([new_message(**columns_of(message)) for message in messages])
+        return
+    new_message = _LATER_CLASSES.get(target) or _map_class(_LATER_CLASSES, _new_later_class, target)
+    due_at = Due.after(due.seconds) if due.is_delay else due.seconds
+    plain.add_all([new_message(**columns_of(message), due_at=due_at) for message in messages])
+
+
+@overload
+def cancel(session: Session, topic: Topic[Any], id: str) -> bool: ...
+@overload
+def cancel(session: AsyncSession, topic: Topic[Any], id: str) -> Coroutine[Any, Any, bool]: ...
+def cancel(session: Session | AsyncSession, topic: Topic[Any], id: str) -> bool | Coroutine[Any, Any, bool]:
+    """Take back a message that was added with ``at`` or ``delay``.  With an ``AsyncSession``, await the result.
+
+    Return True if the message was still waiting: once the transaction commits it is never sent, and its id is free at
+    once.  Return False if the topic has no such message, or if the message is on its way already.
+    This executes one DELETE, after a flush if the session has new messages for later.
+    Raises ConfigurationError if ``id`` is no id or the database has no table for such messages, TransactionRequired as
+    :func:`add` does, and the errors of SQLAlchemy.  Cancelled: the row may be deleted, so roll the transaction back.
+    """
+    if isinstance(session, AsyncSession):
+        return session.run_sync(_cancel, topic, id)
+    return _cancel(session, topic, id)
+
+
+def _cancel(session: Session, topic: Topic[Any], id: str) -> bool:
+    names, table = {"topic": topic.name, "id": checked_id(topic.name, id)}, target_of(topic).tables.later
+    if any(isinstance(one, _NewLaterMessage) for one in session.new):
+        session.flush()
+    connection = session.connection(bind_arguments={"mapper": class_mapper(OutboxMessage)})
+    _need_transaction(connection)
+    with needing(table):
+        return connection.execute(cancellation(table), names).rowcount > 0
+
+
+def _need_transaction(connection: Connection) -> None:
+    refuse_autocommit(connection.get_execution_options(), connection.dialect)
+    need_transaction(connection.connection.driver_connection, of_sqlalchemy=True)
+
+
+def _before_insert_for_later(_mapper: object, connection: Connection, message: _NewLaterMessage) -> None:
+    _need_transaction(connection)
+    _need_table(connection, message.target.tables.later)
+
+
+def _need_table(connection: Connection, table: Table) -> None:
+    # The error of the INSERT itself cannot be explained here, because it arises in the user's flush
+    found, name = connection.info.setdefault(HAS_FOUND, set()), (connection.schema_for_object(table), table.name)
+    if name not in found and not has_table(connection, table):
+        raise missing_table(table)
+    found.add(name)
 
 
 def _before_insert(_mapper: object, connection: Connection, message: _NewMessage) -> None:
@@ -139,8 +219,7 @@ def _before_insert(_mapper: object, connection: Connection, message: _NewMessage
     session = object_session(message)
     if message.locked or session is None:
         return
-    refuse_autocommit(connection.get_execution_options(), connection.dialect)
-    need_transaction(connection.connection.driver_connection, of_sqlalchemy=True)
+    _need_transaction(connection)
     added = [one for one in session.new if isinstance(one, _NewMessage)]
     session.info.setdefault(HAS_ADDED, set()).update(one.target for one in added)
     _lock(connection, added)

@@ -8,15 +8,18 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import closing
+from datetime import datetime, timedelta
 from functools import cache, partial
 from typing import Any, TypeVar
 
 from pydantic import BaseModel
-from sqlalchemy import BigInteger, Dialect, bindparam, insert as insert_into
+from sqlalchemy import BigInteger, Dialect, Double, Table, bindparam, insert as insert_into
 from sqlalchemy.engine import Compiled
 from sqlalchemy.sql.compiler import SQLCompiler
 
 from reliamq.outbox.connections import dialect_of, drivers_of, need_transaction
+from reliamq.outbox.due import Due, cancellation, checked_id, due_of, needing
 from reliamq.outbox.key_locks import check_locked, key_locks, lock_number, locked_position
 from reliamq.outbox.table import columns_of
 from reliamq.outbox.target import Target, target_of
@@ -26,7 +29,7 @@ from reliamq.spi.messages import NO_HEADERS
 from reliamq.telemetry.otel import with_trace
 from reliamq.topics import Topic
 
-__all__ = ["insert", "insert_async"]
+__all__ = ["cancel_inserted", "cancel_inserted_async", "insert", "insert_async"]
 
 M = TypeVar("M", bound=BaseModel)
 KEY_LOCK = "key_lock"
@@ -42,25 +45,26 @@ def insert(
     *,
     id: str | None = None,  # the field's name in CloudEvents
     headers: Mapping[str, str] = NO_HEADERS,
+    at: datetime | None = None,
+    delay: timedelta | None = None,
 ) -> str:
     """Add ``model`` as a message for ``topic`` in the connection's transaction, and return the message's id (O1).
 
     connection: of sqlite3, psycopg or PyMySQL, or Django's ``django.db.connection`` inside ``atomic()``.
     This executes one INSERT.  On MySQL, a statement before that locks the message's key, if the message has a key.
     id: 1 to 200 printable characters, unique in the topic; None: a new id.
+    at, delay: as in :func:`reliamq.outbox.add`; :func:`cancel_inserted` takes such a message back.
     Raises the errors of :func:`reliamq.outbox.add`, and ConfigurationError for any other kind of connection, or if the
     table of key locks lacks its rows on MySQL.
     """
-    driver_connection = _of_django(connection) if "django" in drivers_of(connection) else connection
-    dialect = dialect_of(driver_connection)
-    if inspect.iscoroutinefunction(getattr(driver_connection, "commit", None)) or dialect.driver == "asyncpg":
-        raise ConfigurationError(
-            "outbox.insert needs a synchronous connection; await outbox.insert_async(connection, …), or use an "
-            "AsyncSession"
-        )
-    need_transaction(driver_connection)
+    driver_connection, dialect = _synchronous(connection, "insert")
     message = with_trace(topic.message(model, id=id, headers=headers), topic.room)
-    target, cursor = target_of(topic), driver_connection.cursor()
+    target = target_of(topic)
+    if (due := due_of(topic.name, at, delay)) is not None:
+        with needing(target.tables.later), closing(driver_connection.cursor()) as cursor:
+            cursor.execute(*_for_later(target.tables.later, message, due, dialect))
+        return message.id
+    cursor = driver_connection.cursor()
     try:
         for text, parameters, locks in _statements(target, message, dialect):
             cursor.execute(text, parameters)
@@ -80,25 +84,70 @@ async def insert_async(
     *,
     id: str | None = None,  # the field's name in CloudEvents
     headers: Mapping[str, str] = NO_HEADERS,
+    at: datetime | None = None,
+    delay: timedelta | None = None,
 ) -> str:
     """Add a message in the transaction of an asynchronous connection of asyncpg or psycopg; see :func:`insert`.
 
     Cancelled: the message may be in the transaction, so roll the transaction back.
     """
+    dialect, target = _asynchronous(connection, "insert", "add"), target_of(topic)
+    message = with_trace(topic.message(model, id=id, headers=headers), topic.room)
+    if (due := due_of(topic.name, at, delay)) is not None:
+        with needing(target.tables.later):
+            await _execute(connection, dialect, *_for_later(target.tables.later, message, due, dialect))
+        return message.id
+    ((text, parameters, _),) = _statements(target, message, dialect)  # on PostgreSQL the INSERT itself locks the key
+    await _execute(connection, dialect, text, parameters)
+    return message.id
+
+
+def cancel_inserted(connection: Any, topic: Topic[Any], id: str) -> bool:
+    """Do what :func:`reliamq.outbox.cancel` does, in the transaction of a connection that :func:`insert` takes."""
+    (driver_connection, dialect), table = _synchronous(connection, "cancel_inserted"), target_of(topic).tables.later
+    with needing(table), closing(driver_connection.cursor()) as cursor:
+        cursor.execute(*_cancelling(table, topic.name, id, dialect))
+        return bool(cursor.rowcount)
+
+
+async def cancel_inserted_async(connection: Any, topic: Topic[Any], id: str) -> bool:
+    """Do what :func:`reliamq.outbox.cancel` does, with a connection that :func:`insert_async` takes."""
+    dialect, table = _asynchronous(connection, "cancel_inserted", "cancel"), target_of(topic).tables.later
+    with needing(table):
+        return await _execute(connection, dialect, *_cancelling(table, topic.name, id, dialect))
+
+
+def _synchronous(connection: Any, function: str) -> tuple[Any, Dialect]:
+    """Return the driver's connection, which is in a transaction, and its dialect.  function: the caller's name."""
+    driver_connection = _of_django(connection) if "django" in drivers_of(connection) else connection
+    dialect = dialect_of(driver_connection)
+    if inspect.iscoroutinefunction(getattr(driver_connection, "commit", None)) or dialect.driver == "asyncpg":
+        raise ConfigurationError(
+            f"outbox.{function} needs a synchronous connection; await outbox.{function}_async(connection, …), or use "
+            "an AsyncSession"
+        )
+    need_transaction(driver_connection)
+    return driver_connection, dialect
+
+
+def _asynchronous(connection: Any, function: str, for_sessions: str) -> Dialect:
+    """Return the dialect of a connection, which is in a transaction.  The errors name the caller's two siblings."""
     dialect, drivers = dialect_of(connection), drivers_of(connection)
     if "asyncpg" not in drivers and not inspect.iscoroutinefunction(getattr(connection, "commit", None)):
-        raise ConfigurationError("outbox.insert_async needs an asynchronous connection; use outbox.insert")
+        raise ConfigurationError(f"outbox.{function}_async needs an asynchronous connection; use outbox.{function}")
     if drivers & {"aiosqlite"}:
-        raise ConfigurationError("outbox.insert_async does not know aiosqlite; use outbox.add with an AsyncSession")
+        raise ConfigurationError(
+            f"outbox.{function}_async does not know aiosqlite; use outbox.{for_sessions} with an AsyncSession"
+        )
     need_transaction(connection)
-    message = with_trace(topic.message(model, id=id, headers=headers), topic.room)
-    # On PostgreSQL the INSERT itself locks the key
-    ((text, parameters, _),) = _statements(target_of(topic), message, dialect)
-    if "asyncpg" in drivers:
-        await connection.fetch(text, *parameters)
-    else:
-        await connection.execute(text, parameters)
-    return message.id
+    return dialect
+
+
+async def _execute(connection: Any, dialect: Dialect, text: str, parameters: Any) -> bool:
+    """Execute a statement with asyncpg or psycopg, and return whether it changed a row."""
+    if dialect.driver == "asyncpg":
+        return not (await connection.execute(text, *parameters)).endswith(" 0")  # such as "DELETE 0"
+    return bool((await connection.execute(text, parameters)).rowcount)
 
 
 def _of_django(connection: Any) -> Any:
@@ -132,6 +181,24 @@ def _insertion(target: Target, dialect: Dialect, names: tuple[str, ...]) -> Comp
     if KEY_LOCK in names:
         statement = statement.values(position=locked_position(target, bindparam(KEY_LOCK, type_=BigInteger)))
     return statement.compile(dialect=dialect, column_keys=[name for name in names if name != KEY_LOCK])
+
+
+def _for_later(table: Table, message: Message, due: Due, dialect: Dialect) -> tuple[str, Any]:
+    values = columns_of(message)
+    insertion = _insertion_for_later(table, dialect, tuple(values), due.is_delay)
+    return insertion.string, _parameters(insertion, {**values, "seconds": due.seconds})
+
+
+@cache
+def _insertion_for_later(table: Table, dialect: Dialect, names: tuple[str, ...], is_delay: bool) -> Compiled:
+    seconds = bindparam("seconds", type_=Double)
+    statement = insert_into(table).values(due_at=Due.after(seconds) if is_delay else seconds).inline()
+    return statement.compile(dialect=dialect, column_keys=list(names))
+
+
+def _cancelling(table: Table, topic: str, id: str, dialect: Dialect) -> tuple[str, Any]:
+    compiled = cancellation(table).compile(dialect=dialect)
+    return compiled.string, _parameters(compiled, {"topic": topic, "id": checked_id(topic, id)})
 
 
 def _parameters(

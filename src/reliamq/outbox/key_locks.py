@@ -24,22 +24,25 @@ from sqlalchemy import (
     Integer,
     Select,
     Table,
+    bindparam,
     cast,
     func,
     literal_column,
     select,
 )
 from sqlalchemy.dialects import postgresql
+from sqlalchemy.ext.asyncio import AsyncConnection
 from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.compiler import SQLCompiler
 from sqlalchemy.sql.functions import FunctionElement
 
 from reliamq.database import MYSQL, name_of
+from reliamq.outbox.positions import by_position
 from reliamq.outbox.table import KEY_LOCKS
 from reliamq.outbox.target import Target
 from reliamq.spi import ConfigurationError
 
-__all__ = ["check_locked", "key_locks", "lock_number", "locked_position"]
+__all__ = ["check_locked", "key_locks", "lock_free_keys", "lock_number", "locked_position"]
 
 KEY_SPACE, SLOT_SPACE = 0x524C4D51, 0x524C4D52  # "RLMQ" keeps our advisory locks apart from the user's
 SLOTS = 256
@@ -63,6 +66,22 @@ def key_locks(target: Target, numbers: Iterable[int], dialect: Dialect) -> Seque
     if dialect.name in MYSQL:
         return _mysql_locks(target.tables.key_lock, chosen)
     return []
+
+
+async def lock_free_keys(connection: AsyncConnection, target: Target, numbers: set[int]) -> set[int]:
+    """Take those of the locks of :func:`key_locks` that are free, and return their numbers.  This does not wait."""
+    if numbers and connection.dialect.name == "postgresql":
+        wanted = bindparam("numbers", sorted(numbers), postgresql.ARRAY(Integer))
+        number = func.unnest(wanted).table_valued("number").render_derived().c.number
+        in_group = func.pg_try_advisory_xact_lock_shared(_space(target, SLOT_SPACE), number.op("&")(SLOTS - 1))
+        alone = func.pg_try_advisory_xact_lock(_space(target, KEY_SPACE), number)
+        return set(await connection.scalars(select(number).where(in_group, alone)))
+    if numbers and connection.dialect.name in MYSQL:
+        table = target.tables.key_lock
+        rows = select(table.c.slot).where(table.c.slot.in_({number % KEY_LOCKS for number in numbers}))
+        slots = set(await connection.scalars(by_position(rows, table).with_for_update(skip_locked=True)))
+        return {number for number in numbers if number % KEY_LOCKS in slots}
+    return numbers
 
 
 class locked_position(FunctionElement[int]):  # noqa: N801  # reads as an SQL function in statements

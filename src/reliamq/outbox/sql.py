@@ -19,6 +19,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from reliamq.database import READING, REPEATED, lasting_faults, now_seconds
 from reliamq.outbox.claims import claims_on
 from reliamq.outbox.claims.rows import outbox_row, rows_of
+from reliamq.outbox.later import LaterRows
 from reliamq.outbox.positions import CHUNK, Removal, still_there, these
 from reliamq.outbox.sent import SentRows
 from reliamq.outbox.standstill import end_if_it_stands_still
@@ -38,7 +39,7 @@ class SqlOutboxStore:
 
     max_attempts: a row is parked, and not sent any more, after the broker has rejected it so many times (O5).
     keep: how long sent rows are kept so that they can be sent again (O7); 0: they are deleted at once.
-    tables: the prefix and the schema of the outbox.
+    tables: the prefix and the schema of the outbox.  has_tenants: whether the outbox is a tenant's.
     """
 
     def __init__(
@@ -48,6 +49,7 @@ class SqlOutboxStore:
         max_attempts: int = 10,
         keep: timedelta = timedelta(0),
         tables: TableSettings = DEFAULT_TABLES,
+        has_tenants: bool = False,
     ) -> None:
         if engine.dialect.name != "sqlite":
             # At a stricter level, which is MySQL's default, the claim of one relay would make others fail or wait
@@ -59,17 +61,18 @@ class SqlOutboxStore:
         self._rows, self._row = rows_of(self._tables), self._tables.message.c
         self._sent = SentRows(engine, self._tables, keep) if keep else None
         self._claims, self._idle, self._replays = claims_on(engine, self._rows), True, 0
-        self._checked = False
+        self._later, self._checked = LaterRows(engine, tables, has_tenants=has_tenants), False
 
     # --- sending ---------------------------------------------------------------------------------------------------
 
     async def claim(
         self, relay: str, *, limit: int, lease: timedelta, max_bytes: int = CLAIM_BYTES, resting: Sequence[str] = ()
     ) -> Sequence[OutboxRow]:
-        """See :meth:`reliamq.spi.OutboxClaims.claim`."""
+        """See :meth:`reliamq.spi.OutboxClaims.claim`.  It also moves due messages into the outbox."""
         await self._check_rights()
         if self._sent is not None:
             await self._sent.check()
+        await self._later.move_due()
         await self._claims.prepare(idle=self._idle)
         if self._idle and not await self._anything_to_send(resting):
             return []
@@ -159,7 +162,7 @@ class SqlOutboxStore:
     # --- looking after ---------------------------------------------------------------------------------------------
 
     async def status(self) -> OutboxStatus:
-        """See :meth:`reliamq.spi.OutboxStore.status`."""
+        """See :meth:`reliamq.spi.OutboxStore.status`.  A message for later counts as waiting once it is due."""
         if self._sent is not None:
             await self._sent.check()
         row, waiting = self._row, self._rows.waiting
@@ -170,11 +173,16 @@ class SqlOutboxStore:
             func.count(case((waiting & (row.attempts > 0), 1))),
             func.max(case((waiting, row.attempts))),
         ).select_from(self._tables.message)
+        due, due_for = await self._later.overdue()  # first, so that a row that is moved meanwhile is not missed
         async with self._reading.connect() as connection:
             every, parked, oldest, retrying, attempts = (await connection.execute(query)).one()
             kept, since = (0, None) if self._sent is None else await self._sent.count(connection)
-        age = None if oldest is None else max(0.0, float(oldest))
-        return OutboxStatus(every - parked, parked, age, kept, since, retrying, attempts or 0)
+        age = max((max(0.0, float(one)) for one in (oldest, due_for) if one is not None), default=None)
+        return OutboxStatus(every - parked + due, parked, age, kept, since, retrying, attempts or 0)
+
+    async def later(self) -> int:
+        """Return how many messages wait for a time that has not come yet."""
+        return await self._later.count()
 
     async def parked(self, *, limit: int) -> Sequence[ParkedRow]:
         """See :meth:`reliamq.spi.OutboxStore.parked`."""

@@ -2,8 +2,9 @@
 
 ``reliamq_outbox`` has a row for each message that is not sent yet.  ``reliamq_outbox_lease`` says which relay sends
 which bucket, a part of the keys.  If sent rows are kept (O7), there are ``reliamq_outbox_sent`` and
-``reliamq_outbox_replay`` too.  Times are seconds since 1970 by the database's clock, except in the column ``time``: it
-has the message's own time as text.
+``reliamq_outbox_replay`` too.  ``reliamq_outbox_later`` has the messages that are not due yet, and
+``reliamq_outbox_schedule`` says how far each schedule has got.  Times are seconds since 1970 by the database's clock,
+except in the column ``time``: it has the message's own time as text.
 
 The classes define the tables with their default names.  Statements use :class:`OutboxTables`, which has the names that
 the settings give.
@@ -12,8 +13,10 @@ the settings give.
 from __future__ import annotations
 
 import json
+import logging
 import zlib
 from collections.abc import Sequence
+from contextlib import nullcontext
 from functools import cache
 from typing import Any
 
@@ -52,7 +55,7 @@ from reliamq.database import (
     renamed,
 )
 from reliamq.settings import DEFAULT_TABLES, TableSettings
-from reliamq.spi import ConfigurationError, Message, rfc3339
+from reliamq.spi import ConfigurationError, Message, NotPermitted, rfc3339
 
 __all__ = [
     "BUCKETS",
@@ -74,6 +77,7 @@ __all__ = [
     "what_keeping_lacks",
 ]
 
+logger = logging.getLogger("reliamq.outbox")
 KEY_LOCKS = 1024
 """How many rows ``reliamq_outbox_key_lock`` has for all keys.  Transactions whose keys share a row wait in turn."""
 BUCKETS = 64
@@ -88,7 +92,7 @@ metadata = _Tables.metadata
 
 
 class _MessageColumns:
-    """The columns that unsent and sent messages have in common."""
+    """The columns that all tables of messages have in common."""
 
     bucket: Mapped[int] = mapped_column(Integer)
     topic: Mapped[str] = mapped_column(String(255))
@@ -192,6 +196,38 @@ class OutboxKeyLock(_Tables):
     slot: Mapped[int] = mapped_column(Integer, primary_key=True, autoincrement=False)
 
 
+class LaterMessage(_MessageColumns, _Tables):
+    """A message that gets into the outbox at ``due_at``.  position: orders the messages that are due together."""
+
+    __tablename__ = "reliamq_outbox_later"
+    __table_args__ = (
+        Index("reliamq_outbox_later_id", "message_id", "topic", unique=True),
+        Index("reliamq_outbox_later_due", "due_at", "position"),
+        {"sqlite_autoincrement": True, **BY_BYTES},
+    )
+
+    position: Mapped[int] = mapped_column(
+        BigInteger().with_variant(Integer, "sqlite"), primary_key=True, autoincrement=True
+    )
+    message_id: Mapped[str] = mapped_column(String(200))
+    due_at: Mapped[float] = mapped_column(Double)
+    created_at: Mapped[float] = mapped_column(Double, default=now_seconds())
+
+
+class OutboxSchedule(_Tables):
+    """Says that each run of a schedule up to ``done_until`` was added to the outbox, or was left out.
+
+    rule: a checksum of the expression and the zone with which the row was last written.
+    """
+
+    __tablename__ = "reliamq_outbox_schedule"
+    __table_args__ = BY_BYTES
+
+    name: Mapped[str] = mapped_column(String(150), primary_key=True)
+    rule: Mapped[int] = mapped_column(BigInteger)
+    done_until: Mapped[int] = mapped_column(BigInteger)
+
+
 class OutboxTables:
     """The tables of one outbox, with the prefix and in the schema that ``settings`` name."""
 
@@ -201,6 +237,12 @@ class OutboxTables:
         named = {table.name.removeprefix(settings.prefix): table for table in self.metadata.sorted_tables}
         self.message, self.lease, self.key_lock = named["outbox"], named["outbox_lease"], named["outbox_key_lock"]
         self.sent, self.replay = named["outbox_sent"], named["outbox_replay"]
+        self.later, self.schedule = named["outbox_later"], named["outbox_schedule"]
+
+    @property
+    def optional(self) -> Sequence[Table]:
+        """The tables that the first release did not have.  An application that does not use them runs without them."""
+        return self.later, self.schedule
 
     @property
     def kept(self) -> Sequence[Table]:
@@ -255,6 +297,7 @@ def create_tables(engine: Engine, *, keep: bool = False, tables: TableSettings =
     keep: also create the tables for sent rows, which the setting ``outbox.keep`` needs (O7).
     tables: their prefix and their schema, such as ``app.settings.tables``.  A missing schema is created too.
     Raises ConfigurationError if the user may not create a table, or if an existing table lacks a column or an index.
+    Only the tables for later messages and for schedules are left out if the user may not create them.
     """
     with lasting_faults(engine.url), engine.begin() as connection:
         _create(connection, outbox_tables(tables), keep)
@@ -285,6 +328,17 @@ def _create(connection: Connection, tables: OutboxTables, keep: bool) -> None:
     add_missing_leases(connection, tables)
     if keep:
         _create_for_keeping(connection, tables, what_keeping_lacks(connection, tables))
+    _create_if_permitted(connection, tables)
+
+
+def _create_if_permitted(connection: Connection, tables: OutboxTables) -> None:
+    # On PostgreSQL an error would end the whole transaction
+    apart = connection.begin_nested() if connection.dialect.name == "postgresql" else nullcontext()
+    try:
+        with lasting_faults(connection.engine.url), apart:
+            create_missing_tables(connection, tables.metadata, tables.optional)
+    except NotPermitted as error:
+        logger.info("messages for later and schedules need tables that this user cannot make: %s", error.right)
 
 
 def _add_missing(connection: Connection, column: Column[int], count: int) -> None:

@@ -10,7 +10,7 @@ from reliamq.outbox.table import OutboxTables, outbox_tables
 from reliamq.settings import DEFAULT_TABLES, Settings, TableSettings
 from reliamq.topics import Topic
 
-__all__ = ["Target", "target_of"]
+__all__ = ["Target", "target_for", "target_of"]
 
 
 @dataclass(frozen=True, eq=False)
@@ -28,7 +28,7 @@ class Target:
 def target_of(topic: Topic[Any]) -> Target:
     """Return the outbox of a topic's application.  Without an application, the environment and the files name it."""
     tables = configured_tables() if topic.home is None else topic.home.settings.tables
-    return _target(tables.prefix, tables.schema, topic.has_tenants)
+    return target_for(tables.prefix, tables.schema, topic.has_tenants)
 
 
 @cache
@@ -38,6 +38,7 @@ def configured_tables() -> TableSettings:
 
 
 @cache  # by texts, because comparing settings would cost a third of what an INSERT does
-def _target(prefix: str, schema: str | None, has_tenants: bool) -> Target:
+def target_for(prefix: str, schema: str | None, has_tenants: bool) -> Target:
+    """Return the outbox with this prefix and schema."""
     tables = TableSettings(prefix=prefix, schema=schema)
     return Target(outbox_tables(tables), has_own_locks=has_tenants or tables != DEFAULT_TABLES)

@@ -89,7 +89,7 @@ class RelayOfTenants:
     async def _relay(self, site: Site, served: _Served, publisher: Publisher) -> None:
         database, settings = site.database, self._settings
         shared = Shared(self._sending, database.turns, lambda: database.tenants)
-        store, options = outbox_in(await site.engine(), settings), relay_options(settings)
+        store, options = outbox_in(await site.engine(), settings, has_tenants=True), relay_options(settings)
         served.relay = TenantRelay(store, publisher, site.tenant.name, shared, pulse=served.pulse, **options)
         if site.tenant.schema is not None and database not in self._watching:
             wake = partial(self._wake, database)

@@ -6,7 +6,7 @@ import asyncio
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
 
-from sqlalchemy import Connection, Engine, select
+from sqlalchemy import Connection, Engine, inspect, select
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.app.databases import create_tables_in
@@ -91,6 +91,9 @@ class Site:
 
     def _is_prepared(self, connection: Connection) -> bool:
         tables = outbox_tables(self.settings.tables)
+        # The tenant may be older than this table.  Asked by name, MySQL would refuse a user without a right to it
+        if tables.later.name not in inspect(connection).get_table_names(connection.schema_for_object(tables.later)):
+            return False
         if not all(has_table(connection, table) for table in (tables.lease, placed(processed, tables.settings))):
             return False
         # A migration makes the tables, but not the rows that must be in some of them

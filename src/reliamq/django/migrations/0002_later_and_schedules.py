@@ -1,0 +1,10 @@
+"""Creates the tables for later messages and for schedules."""
+
+from django.db import migrations
+
+from reliamq.django.tables import CreateMissingTables
+
+
+class Migration(migrations.Migration):
+    dependencies = (("reliamq", "0001_initial"),)
+    operations = (CreateMissingTables(),)

@@ -1,0 +1,77 @@
+"""Checks the arguments for later messages and their cancellation, the same for sessions and for plain connections."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from functools import cache
+from typing import Any
+
+from sqlalchemy import ColumnElement, Delete, Table, bindparam, delete
+from sqlalchemy.exc import DBAPIError
+
+from reliamq.database import lacks_table, now_seconds
+from reliamq.spi import ConfigurationError
+from reliamq.spi.arguments import check_time, need
+
+__all__ = ["Due", "cancellation", "checked_id", "due_of", "missing_table", "needing"]
+
+
+@dataclass(frozen=True, slots=True)
+class Due:
+    """Says when a message is due.  seconds: since 1970, or from the database's present if it ``is_delay``."""
+
+    seconds: float
+    is_delay: bool
+
+    @staticmethod
+    def after(seconds: Any) -> ColumnElement[float]:
+        """Return SQL for the end of a delay that begins now."""
+        return now_seconds() + seconds  # type: ignore[no-any-return]  # a number, or SQL for one
+
+
+def due_of(topic: str, at: datetime | None, delay: timedelta | None) -> Due | None:
+    """Return when a message is due; None: at once.  Raises ConfigurationError that names the wrong argument."""
+    if delay is not None:
+        need(at is None, f"topic '{topic}': at", "None if there is a delay", at)
+        check_time(f"topic '{topic}': delay", delay, may_be_zero=True)
+        return Due(delay.total_seconds(), is_delay=True)
+    if at is None:
+        return None
+    is_aware = isinstance(at, datetime) and at.utcoffset() is not None
+    need(is_aware, f"topic '{topic}': at", "a datetime with a time zone, such as datetime.now(UTC)", at)
+    return Due(at.timestamp(), is_delay=False)
+
+
+def checked_id(topic: str, id: str) -> str:
+    """Return the id of a message that is to be cancelled.  Raises ConfigurationError if no message can have it."""
+    need(isinstance(id, str) and id.isprintable(), f"topic '{topic}': id", "the text that outbox.add returned", id)
+    return id
+
+
+@cache
+def cancellation(table: Table) -> Delete:
+    """Return the statement that cancels a message.  Its parameters are ``topic`` and ``id``."""
+    return delete(table).where(table.c.message_id == bindparam("id"), table.c.topic == bindparam("topic"))
+
+
+def missing_table(table: Table) -> ConfigurationError:
+    """Return the error for a table that applications may run without, as long as they do not use it."""
+    return ConfigurationError(
+        f"the database has no table {table.fullname}, which is new in this version of reliamq; start the application "
+        "once as a user who may create tables, or let a migration make it (Alembic finds it by reliamq.metadata; with "
+        "Django, run 'manage.py migrate')"
+    )
+
+
+@contextmanager
+def needing(table: Table) -> Iterator[None]:
+    """Raise :func:`missing_table` if the block fails for that reason, with an error of SQLAlchemy or of a driver."""
+    try:
+        yield
+    except Exception as error:  # the errors of drivers have no base class in common
+        if lacks_table(error if isinstance(error, DBAPIError) else DBAPIError(None, None, error), table.name):
+            raise missing_table(table) from error
+        raise
