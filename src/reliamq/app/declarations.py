@@ -20,7 +20,7 @@ from reliamq.schedules import Missed, Schedule, Times, effects_for, taking_the_r
 from reliamq.settings import Tenant
 from reliamq.spi import ConfigurationError, Durability, GroupSpec
 from reliamq.topics import DEFAULT_MAX_MESSAGE_BYTES, DEFAULT_RETENTION, CloudEvents, Plain, Topic, Unknown
-from reliamq.topics.typed import A, B, C, D, E, F, G, Key, TopicOptions
+from reliamq.topics.typed import A, B, C, D, E, Key, TopicOptions
 
 __all__ = ["DEFAULT_TIMEOUT", "Declarations"]
 
@@ -68,26 +68,24 @@ class Declarations(ABC):
         """The types for which :meth:`provide` has given a value."""
         return list(self._registry.providers)
 
+    # The overloads are for type checkers; see reliamq.topics.typed
+    # fmt: off
     @overload
-    def topic(
-        self, name: str, model: type[M], /, *, key: Key[M] | None = None, **options: Unpack[TopicOptions]
-    ) -> Topic[M]: ...
-
-    @overload  # see reliamq.topics.typed
-    def topic(
-        self,
-        name: str,
-        a: type[A],
-        b: type[B],
-        c: type[C] = ...,
-        d: type[D] = ...,
-        e: type[E] = ...,
-        f: type[F] = ...,
-        /,
-        *more: type[G],
-        key: Key[A | B | C | D | E | F | G] | None = None,
-        **options: Unpack[TopicOptions],
-    ) -> Topic[A | B | C | D | E | F | G]: ...
+    def topic(self, name: str, a: type[A], b: type[B], /, *,
+              key: Key[A | B] | None = None, **rest: Unpack[TopicOptions]) -> Topic[A | B]: ...
+    @overload
+    def topic(self, name: str, a: type[A], b: type[B], c: type[C], /, *,
+              key: Key[A | B | C] | None = None, **rest: Unpack[TopicOptions]) -> Topic[A | B | C]: ...
+    @overload
+    def topic(self, name: str, a: type[A], b: type[B], c: type[C], d: type[D], /, *,
+              key: Key[A | B | C | D] | None = None, **rest: Unpack[TopicOptions]) -> Topic[A | B | C | D]: ...
+    @overload
+    def topic(self, name: str, a: type[A], b: type[B], c: type[C], d: type[D], e: type[E], /, *,
+              key: Key[A | B | C | D | E] | None = None, **rest: Unpack[TopicOptions]) -> Topic[A | B | C | D | E]: ...
+    @overload
+    def topic(self, name: str, *models: type[M],
+              key: Key[M] | None = None, **rest: Unpack[TopicOptions]) -> Topic[M]: ...
+    # fmt: on
 
     def topic(
         self,

@@ -7,6 +7,7 @@ them.  Each backend adds the prefix that its broker uses, such as ``ce_id`` or `
 from __future__ import annotations
 
 import re
+import uuid
 from collections.abc import Hashable, Mapping
 from contextlib import suppress
 from dataclasses import field
@@ -64,6 +65,10 @@ class Message:
         self.size = size  # type: ignore[misc]  # frozen for others
 
 
+def _blank_message() -> Message:
+    return Message("topic", b"{}", str(uuid.uuid4()), "type", "reliamq", datetime.now(UTC))
+
+
 @value
 class Delivery:
     """One hand-over of a message to one member of a group.
@@ -75,12 +80,13 @@ class Delivery:
     redelivered: an earlier delivery was not settled, so reliamq calls ``begin`` before the handler starts.
     position: where the broker keeps the message, for people.
     receipt: identifies this delivery.  Only the backend knows what it means.
+    A backend gives the first four fields.  Their defaults are for tests that call a handler: ``Delivery(failures=2)``.
     """
 
-    message: Message
-    group: str
-    position: str
-    receipt: Hashable
+    message: Message = field(default_factory=_blank_message)
+    group: str = "group"
+    position: str = ""
+    receipt: Hashable = None
     failures: int = 0
     crashes: int = 0
     redelivered: bool = False

@@ -1,7 +1,10 @@
-"""Tests for people who write a backend, and backends that are broken on purpose to show that these tests can fail.
+"""Runs an application in its tests, and holds the tests that every backend must pass.
 
 Needs pytest, which the extra ``reliamq[testing]`` installs.
 """
+
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
 
 try:
     import pytest  # a missing one is said here, once
@@ -10,4 +13,20 @@ except ModuleNotFoundError as error:
         "reliamq.testing needs pytest; run: pip install 'reliamq[testing]'", name="pytest"
     ) from error
 
+if TYPE_CHECKING:
+    from reliamq.testing.crashing import Cut as Cut, UnsafeToRepeat as UnsafeToRepeat, crash_matrix as crash_matrix
+    from reliamq.testing.staging import Stage as Stage, fixture as fixture, run as run
+
 pytest.register_assert_rewrite(f"{__name__}.conformance", f"{__name__}.harness")  # so that failures show values
+
+_HOME = dict.fromkeys(("Cut", "UnsafeToRepeat", "crash_matrix"), "crashing")
+_HOME |= dict.fromkeys(("Stage", "fixture", "run"), "staging")
+
+__all__ = ["Cut", "Stage", "UnsafeToRepeat", "crash_matrix", "fixture", "run"]
+
+
+def __getattr__(name: str) -> Any:
+    # The tests of a backend need neither an application nor SQLAlchemy
+    if name not in _HOME:
+        raise AttributeError(f"module '{__name__}' has no attribute '{name}'")
+    return getattr(import_module(f"{__name__}.{_HOME[name]}"), name)

@@ -7,7 +7,7 @@ import inspect
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
-from typing import Any, Generic, Literal, Protocol, TypeVar, get_args
+from typing import Any, Generic, Protocol, TypeVar, Unpack, get_args, overload
 
 import uuid_utils
 from pydantic import BaseModel
@@ -32,13 +32,13 @@ from reliamq.topics.home import Home
 from reliamq.topics.kinds import check_type, type_name
 from reliamq.topics.reading import Reader
 from reliamq.topics.tenant import TENANT_BYTES, TENANT_HEADER, of_tenant
+from reliamq.topics.typed import A, B, C, D, E, Key, Unknown as Unknown, WithSource
 from reliamq.topics.versions import Upcast
 
 __all__ = ["DEFAULT_DEADLINE", "DEFAULT_MAX_MESSAGE_BYTES", "DEFAULT_RETENTION", "Topic", "new_message_id"]
 
 M = TypeVar("M", bound=BaseModel)
 U = TypeVar("U", bound=Upcast)
-Unknown = Literal["wait", "give way", "pass"]
 DEFAULT_DEADLINE = timedelta(seconds=30)
 DEFAULT_MAX_MESSAGE_BYTES = 1_048_576
 DEFAULT_RETENTION = timedelta(days=7)
@@ -74,11 +74,30 @@ class Topic(Generic[M]):
     Raises ConfigurationError that names the wrong parameter.
     """
 
+    # The overloads are for type checkers; see reliamq.topics.typed
+    # fmt: off
+    @overload
+    def __init__(self: Topic[A | B], name: str, a: type[A], b: type[B], /, *,
+                 key: Key[A | B] | None = None, **rest: Unpack[WithSource]) -> None: ...
+    @overload
+    def __init__(self: Topic[A | B | C], name: str, a: type[A], b: type[B], c: type[C], /, *,
+                 key: Key[A | B | C] | None = None, **rest: Unpack[WithSource]) -> None: ...
+    @overload
+    def __init__(self: Topic[A | B | C | D], name: str, a: type[A], b: type[B], c: type[C], d: type[D], /, *,
+                 key: Key[A | B | C | D] | None = None, **rest: Unpack[WithSource]) -> None: ...
+    @overload
+    def __init__(self: Topic[A | B | C | D | E], name: str, a: type[A], b: type[B], c: type[C], d: type[D], e: type[E],
+                 /, *, key: Key[A | B | C | D | E] | None = None, **rest: Unpack[WithSource]) -> None: ...
+    @overload
+    def __init__(self, name: str, *models: type[M],
+                 key: Key[M] | None = None, **rest: Unpack[WithSource]) -> None: ...
+    # fmt: on
+
     def __init__(
         self,
         name: str,
-        *models: type[M],
-        key: Callable[[M], str | bytes | None] | None = None,
+        *models: type[Any],
+        key: Key[Any] | None = None,
         groups: Sequence[str | GroupSpec] = (),
         durability: Durability | str | None = None,
         retention: timedelta = DEFAULT_RETENTION,
@@ -91,7 +110,8 @@ class Topic(Generic[M]):
         check_name("topic name", name)
         if broker is not None:
             check_name(f"topic '{name}': broker", broker)
-        self.name, self.models, self.broker = name, models, broker
+        self.name, self.broker = name, broker
+        self.models: tuple[type[M], ...] = models
         self._own_source = self._source = None if source is None else self._checked_source(source)
         self.key = self._checked_key(key)
         self.groups = self._checked_groups(groups)

@@ -1,0 +1,53 @@
+"""Makes a new database for one test, and removes it afterwards."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from tempfile import TemporaryDirectory
+
+import anyio
+from sqlalchemy import MetaData, make_url
+from sqlalchemy.exc import DBAPIError
+
+from reliamq.database import open_engine
+from reliamq.database.urls import shown
+from reliamq.spi import ConfigurationError
+
+__all__ = ["create_all", "new_database"]
+
+
+@asynccontextmanager
+async def new_database(server: str | None) -> AsyncIterator[str]:
+    """Yield the URL of an empty database.  server: the URL of any database on the same server; None: SQLite."""
+    if server is None or server.startswith("sqlite"):
+        with TemporaryDirectory(prefix="reliamq-") as folder:
+            yield f"sqlite:///{folder}/test.db"
+        return
+    name = f"reliamq_test_{uuid.uuid4().hex[:12]}"
+    await _execute(server, f"CREATE DATABASE {name}")
+    try:
+        yield make_url(server).set(database=name).render_as_string(hide_password=False)
+    finally:
+        with anyio.CancelScope(shield=True):  # the user's own engine may still be connected
+            await _execute(server, f"DROP DATABASE {name}{' WITH (FORCE)' if server.startswith('postgresql') else ''}")
+
+
+async def _execute(server: str, statement: str) -> None:
+    async with open_engine(server) as engine, engine.connect() as connection:
+        await connection.execution_options(isolation_level="AUTOCOMMIT")
+        try:
+            await connection.exec_driver_sql(statement)
+        except DBAPIError as error:
+            said = str(error.orig).partition("\n")[0]
+            raise ConfigurationError(
+                f"{shown(engine.url)}: each test needs a database of its own, but {statement} failed: {said}; "
+                "let this user create databases"
+            ) from error
+
+
+async def create_all(url: str, metadata: MetaData) -> None:
+    """Create the user's own tables."""
+    async with open_engine(url) as engine, engine.begin() as connection:
+        await connection.run_sync(metadata.create_all)

@@ -1,0 +1,111 @@
+"""Notes what became of each message on a stage, and says what is unfinished.  It does no I/O."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from reliamq.parts.clock import Clock
+from reliamq.spi import Ack, Confirmation, Delivery, Message, Outcome, Rejection, Retry, Settlement
+
+__all__ = ["Ledger", "Unfinished"]
+
+
+@dataclass(slots=True)
+class Unfinished:
+    """A message that one group has not finished.
+
+    copies: how often it was published with this id.  due: when its retry is due by the stage's clock.
+    keeps_order: whether the other messages of its key wait for that retry.  is_held: the worker has it now.
+    """
+
+    message: Message
+    group: str
+    copies: int = 0
+    due: float = 0.0
+    keeps_order: bool = False
+    is_held: bool = False
+
+    @property
+    def queue(self) -> tuple[str, str, bytes | None]:
+        """The same for all messages that are handled one after another, and for those without a key."""
+        return self.message.topic, self.group, self.message.key
+
+
+class Ledger:
+    """Follows messages from publisher to acknowledgement.  groups: by topic, the groups that have handlers.
+
+    published: the confirmed messages.  retried: the retries that counted.  changed: is set by every entry.
+    """
+
+    def __init__(self, groups: Mapping[str, Sequence[str]], clock: Clock) -> None:
+        self._groups, self._clock = groups, clock
+        self._unfinished: dict[tuple[str, str, str], Unfinished] = {}  # by topic, group and id
+        self.published: list[Message] = []
+        self.retried: list[Retry] = []
+        self.changed = asyncio.Event()
+
+    def sending(self, message: Message) -> None:
+        """Expect a message from now on, because a worker may get it before its publisher gets the confirmation."""
+        for key in self._keys_of(message):
+            self._unfinished.setdefault(key, Unfinished(message, key[1])).copies += 1
+
+    def sent(self, message: Message, outcome: Outcome) -> None:
+        is_replay = message.only_group is not None  # it is delivered even if the broker knows its id
+        is_dropped = isinstance(outcome, Confirmation) and outcome.duplicate and not is_replay
+        if is_dropped or isinstance(outcome, Rejection):
+            for key in self._keys_of(message):
+                self._finish(key)
+        elif not is_replay:
+            self.published.append(message)
+        self.changed.set()
+
+    def delivered(self, delivery: Delivery) -> None:
+        if (entry := self._unfinished.get(_key_of(delivery))) is not None:
+            entry.is_held = True
+
+    def settled(self, settlement: Settlement) -> None:
+        key = _key_of(settlement.delivery)
+        if (entry := self._unfinished.get(key)) is not None:
+            entry.is_held = False
+            if isinstance(settlement, Ack):
+                self._finish(key)
+            elif isinstance(settlement, Retry):
+                entry.due = self._clock.now() + settlement.delay.total_seconds()
+                entry.keeps_order = settlement.keep_order
+        if isinstance(settlement, Retry) and settlement.counts:
+            self.retried.append(settlement)
+        self.changed.set()
+
+    def not_due(self, delivery: Delivery) -> Unfinished | None:
+        """Return the entry of a delivery that comes before its time, or None if it may be handled."""
+        entry = self._unfinished.get(_key_of(delivery))
+        return entry if entry is not None and entry.due > self._clock.now() else None
+
+    def busy(self) -> list[Unfinished]:
+        """Return the messages that will be handled although the clock stands still."""
+        stopped = {one.queue for one in self._waiting() if one.keeps_order and one.message.key is not None}
+        due = (one for one in self._unfinished.values() if one.due <= self._clock.now())
+        return [one for one in due if one.is_held or one.queue not in stopped]
+
+    def next_due(self) -> float | None:
+        """Return when the next retry is due, or None if no message waits for one."""
+        return min((one.due for one in self._waiting()), default=None)
+
+    def _waiting(self) -> Iterator[Unfinished]:
+        return (one for one in self._unfinished.values() if one.due > self._clock.now())
+
+    def _keys_of(self, message: Message) -> list[tuple[str, str, str]]:
+        groups = self._groups.get(message.topic, ())
+        return [(message.topic, group, message.id) for group in groups if message.only_group in (None, group)]
+
+    def _finish(self, key: tuple[str, str, str]) -> None:
+        if (entry := self._unfinished.get(key)) is not None:
+            entry.copies -= 1
+            if not entry.copies:
+                del self._unfinished[key]
+
+
+def _key_of(delivery: Delivery) -> tuple[str, str, str]:
+    return delivery.message.topic, delivery.group, delivery.message.id

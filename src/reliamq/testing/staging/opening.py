@@ -1,0 +1,141 @@
+"""Sets a stage up for an application, and takes it down again."""
+
+from __future__ import annotations
+
+import os
+import time
+import uuid
+from collections.abc import AsyncIterator, Callable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Any, TypedDict, Unpack
+
+import pytest
+from sqlalchemy import MetaData
+
+from reliamq.app import Reliamq
+from reliamq.backends import open_backend
+from reliamq.database import open_engine
+from reliamq.settings import Settings
+from reliamq.spi import Durability, NotSupported
+from reliamq.spi.arguments import need
+from reliamq.testing.staging.broker import StagedBackend
+from reliamq.testing.staging.clock import StageClock
+from reliamq.testing.staging.database import create_all, new_database
+from reliamq.testing.staging.ledger import Ledger
+from reliamq.testing.staging.outbox import StagedOutbox
+from reliamq.testing.staging.stage import Stage
+from reliamq.testing.staging.surroundings import StagedSurroundings
+from reliamq.testing.staging.worker import StagedWorker
+
+__all__ = ["Options", "Plan", "fixture", "run"]
+
+BROKER, DATABASE = "RELIAMQ_TEST_BROKER", "RELIAMQ_TEST_DATABASE"
+STOP_DEADLINE = timedelta(seconds=1)  # a handler that still runs at the end of a test hangs, as a rule
+
+
+class Options(TypedDict, total=False):
+    """The keyword arguments of :func:`run`."""
+
+    metadata: MetaData | None
+    broker: str | None
+    database: str | None
+    start: datetime | None
+    deliver_twice: bool
+
+
+def run(app: Reliamq, **options: Unpack[Options]) -> AbstractAsyncContextManager[Stage]:
+    """Open an application for a test: ``async with run(app) as stage``.  Its own broker and database are not touched.
+
+    metadata: your tables, which are created in the test's database.
+    broker: the URL of a real broker; None: the one in ``RELIAMQ_TEST_BROKER``, or else a broker in memory.  All topics
+        are on this broker, under names that begin with ``test-``.  They stay there after the test.
+    database: the URL of a server on which a new database is made and dropped; None: the one in
+        ``RELIAMQ_TEST_DATABASE``, or else a temporary SQLite file.  With Django it is Django's test database.
+    start: where the stage's clock starts, with a time zone; None: now.
+    deliver_twice: whether each message is delivered again after its handler has succeeded.
+    Raises ConfigurationError if the application is open or an argument is wrong, NotSupported if it has tenants, and
+    what ``async with app`` raises.
+    """
+    return Plan(app, **options).staged()
+
+
+def fixture(app: Reliamq, **options: Unpack[Options]) -> Any:
+    """Return a pytest fixture that gives each test a new :class:`Stage`: ``stage = fixture(app)``.
+
+    It works with anyio's plugin, and with pytest-asyncio if ``asyncio_mode`` is ``auto``.  options: see :func:`run`.
+    """
+    plan = Plan(app, **options)
+
+    async def stage() -> AsyncIterator[Stage]:
+        async with plan.staged() as made:
+            yield made
+
+    return pytest.fixture(stage)
+
+
+@dataclass(frozen=True)
+class Plan:
+    """The arguments of :func:`run`, from which any number of stages can be made."""
+
+    app: Reliamq
+    metadata: MetaData | None = None
+    broker: str | None = None
+    database: str | None = None
+    start: datetime | None = None
+    deliver_twice: bool = False
+
+    def __post_init__(self) -> None:
+        need(isinstance(self.app, Reliamq), "run: app", "a Reliamq", self.app)
+        need(isinstance(self.metadata, MetaData | None), "run: metadata", "like Base.metadata", self.metadata)
+        is_aware = self.start is None or (isinstance(self.start, datetime) and self.start.utcoffset() is not None)
+        need(is_aware, "run: start", "a datetime with a time zone", self.start)
+        if self.app.tenants is not None:
+            raise NotSupported("a stage cannot run an application with tenants, whose function names real databases")
+
+    @asynccontextmanager
+    async def staged(self, prepare: Callable[[StagedSurroundings], None] | None = None) -> AsyncIterator[Stage]:
+        """Yield a new stage.  prepare: may change its surroundings first."""
+        app, clock = self.app, StageClock(time.time() if self.start is None else self.start.timestamp())
+        async with AsyncExitStack() as stack:
+            settings, ledger = await self._settings(stack), Ledger(_groups_of(app), clock)
+            backend = StagedBackend(open_backend(str(settings.broker), settings.backends), ledger)
+            surroundings = StagedSurroundings(settings, backend, clock)
+            surroundings.delivers_twice = self.deliver_twice
+            if prepare is not None:
+                prepare(surroundings)
+            stack.enter_context(app.running_in(surroundings))
+            outbox = await self._open(stack, clock)
+            worker = await stack.enter_async_context(aclosing(StagedWorker(app, ledger.changed)))
+            yield Stage(app, surroundings, backend, clock, ledger, worker, outbox)
+
+    async def _settings(self, stack: AsyncExitStack) -> Settings:
+        """Return the application's settings, with a new broker and a new database in place of all that they name."""
+        own, server = self.app.settings, self.database or os.environ.get(DATABASE) or None
+        database = await stack.enter_async_context(new_database(server))
+        changes = {
+            "broker": self.broker or os.environ.get(BROKER) or f"memory://{uuid.uuid4().hex}",
+            "database": database,
+            "leases": None,
+            "durability": Durability.DEVELOPMENT,
+            "tables": own.tables.model_copy(update={"schema": None}),
+            "worker": own.worker.model_copy(update={"stop_deadline": STOP_DEADLINE}),
+        }
+        return own.model_copy(update=changes)
+
+    async def _open(self, stack: AsyncExitStack, clock: StageClock) -> StagedOutbox | None:
+        """Open the application, and return its outbox; None if Django's database is one that reliamq cannot open."""
+        database = self.app.settings.database
+        if database is not None and self.metadata is not None:
+            await create_all(database, self.metadata)
+        await stack.enter_async_context(self.app)
+        if database is None:
+            return None
+        engine = await stack.enter_async_context(open_engine(database))
+        publisher = await stack.enter_async_context(self.app.backend.publisher())
+        return StagedOutbox(engine, self.app.settings, publisher, clock)
+
+
+def _groups_of(app: Reliamq) -> dict[str, list[str]]:
+    return {name: sorted({one.group for one in app.handlers if one.topic.name == name}) for name in app.topics}

@@ -1,0 +1,44 @@
+"""Lets type checkers see a topic of several models as a topic of their union.
+
+From ``*models: type[M]`` mypy infers their common base, and so lets any model be published.  So up to five models have
+an overload for their number.  Optional parameters would need only one, but pyright does not solve their variables.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from datetime import timedelta
+from typing import Literal, TypeAlias, TypedDict, TypeVar
+
+from pydantic import BaseModel
+
+from reliamq.spi import Durability, GroupSpec
+from reliamq.topics.foreign import CloudEvents, Plain
+
+__all__ = ["A", "B", "C", "D", "E", "Key", "TopicOptions", "Unknown", "WithSource"]
+
+A = TypeVar("A", bound=BaseModel)
+B = TypeVar("B", bound=BaseModel)
+C = TypeVar("C", bound=BaseModel)
+D = TypeVar("D", bound=BaseModel)
+E = TypeVar("E", bound=BaseModel)
+Key: TypeAlias = Callable[[A], str | bytes | None]
+Unknown = Literal["wait", "give way", "pass"]
+
+
+class TopicOptions(TypedDict, total=False):
+    """The keyword arguments of :meth:`reliamq.Reliamq.topic` that do not depend on the models."""
+
+    groups: Sequence[str | GroupSpec]
+    durability: Durability | str | None
+    retention: timedelta
+    max_message_bytes: int
+    foreign: CloudEvents | Plain | None
+    unknown: Unknown
+    broker: str | None
+
+
+class WithSource(TopicOptions, total=False):
+    """The keyword arguments of :class:`reliamq.Topic` that do not depend on the models."""
+
+    source: str | None
