@@ -51,7 +51,7 @@ groups:
 
       # Without this one the alerts above would be silent just when nobody can tell what waits.
       - alert: ReliamqCannotSee
-        expr: max(reliamq_broker_up) == 0 or max(reliamq_outbox_up) == 0 or absent(reliamq_broker_up)
+        expr: max by (reliamq_broker) (reliamq_broker_up) == 0 or max(reliamq_outbox_up) == 0 or absent(reliamq_broker_up)
         for: 2m
         labels: {severity: critical}
         annotations:

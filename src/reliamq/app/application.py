@@ -23,6 +23,8 @@ from typing import TYPE_CHECKING, Any, Self
 
 import anyio
 
+from reliamq.app.brokers import Brokers, backend_of
+from reliamq.app.brokers.publishing import Publishers, open_publishers
 from reliamq.app.databases import create_tables, open_outbox
 from reliamq.app.declarations import Declarations
 from reliamq.app.departure import Relaying, open_publisher
@@ -33,7 +35,7 @@ from reliamq.app.lifespan import check_lifespan, lifespan_of
 from reliamq.app.locks import DEFAULT_LEASE, check_lock
 from reliamq.app.lookout import look_out
 from reliamq.app.sessions import Sessions
-from reliamq.app.shelter import check_shelter, default_durability
+from reliamq.app.shelter import check_shelter, required_on
 from reliamq.app.status import Status, asking_all
 from reliamq.app.surroundings import Surroundings
 from reliamq.app.tenants.listing import Tenants, check_tenants
@@ -74,7 +76,7 @@ class Reliamq(Declarations):
     """An application: it connects topics and handlers with a broker and a database.
 
     settings: if None, they are read from the environment and from files when the application starts.
-    backend: used instead of the broker that ``settings.broker`` names, for example in a test.
+    backend: used for every topic instead of the brokers in the settings, for example in a test.
     lease_store: keeps the leases of ``effects="lease"``; None: the server in ``settings.leases``, or the database does.
     transactions: opens the guard for ``effects="transaction"``, for a library other than SQLAlchemy, such as Django.
         Handlers then get no session, and the guard removes old processed ids itself.
@@ -102,7 +104,7 @@ class Reliamq(Declarations):
         super().__init__(OwnStores(lease_store, transactions, tenants))
         self._surroundings, self._lifespan, self.tenants = Surroundings(settings, backend), lifespan, tenants
         self._vitals = Vitals(lambda pulse: look_out(self.backend, self.specs(), self.settings, tenants, pulse))
-        self._publisher: ConfirmingPublisher | None = None
+        self._publisher: ConfirmingPublisher | Publishers | None = None
         self._locks: DistributedLock | None = None
         self._sessions: Sessions | None = None
         self._stack: AsyncExitStack | None = None
@@ -126,7 +128,7 @@ class Reliamq(Declarations):
 
         Raises ConfigurationError if no broker is configured, and what :func:`reliamq.backends.open_backend` raises.
         """
-        return self._surroundings.backend_for(self.settings)
+        return self._surroundings.backend_for(self.settings, self._registry.topics, self.specs)
 
     @contextmanager
     def running_in(self, surroundings: Surroundings) -> Iterator[None]:
@@ -169,6 +171,7 @@ class Reliamq(Declarations):
         """Connect, declare the topics, audit the broker, create missing tables in the database and open the publisher.
 
         Wait up to ``start_deadline`` for a networked broker that is away, or that catches up after a restart.
+        With the setting ``brokers``, the application opens without a broker that is away, and uses it when it comes.
         Raises DurabilityError if the broker is less durable than required (S3), BrokerUnavailable if it stays away,
         OSError or an error of SQLAlchemy, without waiting, if the database is away, and ConfigurationError if a setting
         is wrong or the application is open.  Cancelled: everything is closed again.
@@ -191,11 +194,16 @@ class Reliamq(Declarations):
             self._sessions = await stack.enter_async_context(aclosing(Sessions(self.settings, self.tenants)))
             wait = partial(once_there, self.backend, patience=self.settings.start_deadline.total_seconds())
             otel.find_metrics()  # only now, because the lifespan may set up the SDK
+            specs, backend = self.specs(), joining(self.backend, self.topics.values())
+            opening: Callable[[], AbstractAsyncContextManager[ConfirmingPublisher | Publishers]]
             with otel.quiet():
-                await wait(lambda: check_shelter(self.backend, self.specs(), self.required_durability))
+                if isinstance(backend, Brokers):  # each broker is audited before its own publisher opens
+                    opening = partial(open_publishers, backend, self.settings)
+                else:
+                    await wait(lambda: check_shelter(self.backend, specs, self.required_durability))
+                    opening = partial(open_publisher, backend, self.settings.publisher)
                 await self._prepare_tables()
                 self._locks = await wait(lambda: stack.enter_async_context(open_locks(self.settings)))
-                opening = partial(open_publisher, joining(self.backend, self.topics.values()), self.settings.publisher)
                 self._publisher = await wait(lambda: stack.enter_async_context(opening()))
             return stack.pop_all()
 
@@ -228,14 +236,16 @@ class Reliamq(Declarations):
     @property
     def required_durability(self) -> Durability:
         """The setting ``durability``.  If it is None: the broker's default, as a rule replicated or its best (S3)."""
-        default = default_durability(self.backend.capabilities)
-        return default if self.settings.durability is None else self.settings.durability
+        return required_on(self.backend, self.settings)
 
     def specs(self) -> Sequence[TopicSpec]:
         """Return what the broker must have for each topic: its groups, its durability and its limits."""
-        durability, groups_of = self.required_durability, self._registry.groups_of
-        own = [(one, one.spec(durability=durability, groups=groups_of(one.name))) for one in self.topics.values()]
-        return [spec for topic, wanted in own for spec in specs_on(self.backend, topic, wanted)]
+        self._surroundings.check_brokers(self.settings, self.topics)  # topics may be younger than the backend
+        backend, specs = self.backend, list[TopicSpec]()
+        for name, topic in self.topics.items():
+            durability = required_on(backend_of(backend, name), self.settings)
+            specs += specs_on(backend, topic, topic.spec(durability=durability, groups=self._registry.groups_of(name)))
+        return specs
 
     async def declare(self) -> Sequence[Finding]:
         """Create missing topics and groups on the broker (S1).  Return which existing ones are not as declared."""
@@ -271,7 +281,8 @@ class Reliamq(Declarations):
         if (spans := otel.spans) is None:
             return self._publisher.publish(message, deadline=deadline)
         topic = self._registry.topics.get(message.topic)
-        span = spans.begin("send", message, self.backend.name, 0 if topic is None else topic.max_message_bytes)
+        system = backend_of(self.backend, message.topic).name
+        span = spans.begin("send", message, system, 0 if topic is None else topic.max_message_bytes)
         sending = self._publisher.publish(message, deadline=deadline)
         return sending if span is None else spans.end_after(span, sending)
 
@@ -345,6 +356,7 @@ class Reliamq(Declarations):
         """Ask the broker and the outbox what waits (S4).  The application need not be open, and nothing is changed.
 
         Raises BrokerUnavailable, NotPermitted, and OSError or an error of SQLAlchemy if the database does not answer.
+        With the setting ``brokers``, the error of a broker is not raised, but is in ``Status.away``.
         """
         async with asking_all(self.backend, self.specs(), self.settings, self.tenants) as ask:
             return await ask()

@@ -14,7 +14,7 @@ __all__ = ["log_findings"]
 logger = logging.getLogger("reliamq")
 
 
-def log_findings(findings: Sequence[Finding], durability: Durability) -> None:
+def log_findings(findings: Sequence[Finding], durability: Durability, broker: str = "this broker") -> None:
     """Log what the audit found, and warn if messages may be lost.  Of several workers only the first does that."""
     if os.environ.get(WORKER_NUMBER, "0") == "0":
         for finding in findings:
@@ -22,7 +22,7 @@ def log_findings(findings: Sequence[Finding], durability: Durability) -> None:
                 logger.log(logging.INFO if finding.severity is Severity.NOTE else logging.WARNING, "%s", finding)
         _sum_up([finding for finding in findings if finding.promise != "C13"])
         if durability is Durability.DEVELOPMENT:
-            logger.warning("durability = development: messages on this broker can be lost")
+            logger.warning("durability = development: messages on %s can be lost", broker)
 
 
 def _sum_up(findings: Sequence[Finding]) -> None:

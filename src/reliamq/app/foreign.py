@@ -11,6 +11,7 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
+from reliamq.app.brokers import backend_of
 from reliamq.spi import Backend, GroupSpec, JoinsForeign, NotSupported, TopicSpec, return_topic
 from reliamq.topics import Topic
 
@@ -19,6 +20,7 @@ __all__ = ["is_joined", "joining", "specs_on"]
 
 def is_joined(backend: Backend, topic: Topic[Any]) -> bool:
     """Return whether the backend treats a topic as another program's.  Raises NotSupported if it must and cannot."""
+    backend = backend_of(backend, topic.name)
     if topic.foreign is None or backend.capabilities.only_own_topics:
         return False
     if not isinstance(backend, JoinsForeign):

@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import TypeVar
 
 import anyio
 
+from reliamq.app.brokers import Brokers
 from reliamq.app.status import ByTenant, asking_broker, asking_outbox, asking_tenants
 from reliamq.app.tenants.listing import Tenants
 from reliamq.settings import Settings
@@ -27,12 +28,16 @@ __all__ = ["look_out"]
 logger = logging.getLogger("reliamq.status")
 T = TypeVar("T")
 Gauge = tuple[names.Metric, Labels, float]
+Name = str | None
+"""The name of a broker; None if the application has only one."""
 EVERY_SECONDS, AGAIN_SECONDS, LONGEST_SECONDS = 10.0, 2.0, 300.0
 REFUSED_SECONDS = 60.0
 OUTBOX_FACTOR = 20
 """To spare a slow database, the pause after counting the outbox lasts at least this many times as long as the count."""
 TENANTS_FACTOR = 2
 """With tenants the pause is shorter, because one tenant that does not answer makes the whole count take long."""
+BROKER = "reliamq.broker"
+"""The label that says which of several brokers is up."""
 OF_BROKER = (names.BROKER_UP, names.UNFINISHED, names.GROUP_AGE, names.RETRYING, names.MEMBERS, names.DEAD_LETTERS)
 OF_OUTBOX = (names.OUTBOX_UP, names.WAITING, names.OUTBOX_AGE, names.PARKED)
 
@@ -43,8 +48,11 @@ async def look_out(
     """Keep the gauges up to date until cancelled, and log errors.  Note in ``pulse`` whether the broker answers."""
     try:
         async with anyio.create_task_group() as tasks:
-            asking = partial(asking_broker, backend, specs)
-            tasks.start_soon(_keep_asking, "the broker", asking, _Broker(pulse).take, 0)
+            each = _each_broker(backend, specs)
+            answers = _Answers(each, pulse)
+            for name, (one, own) in each.items():
+                whom = "the broker" if name is None else f"broker '{name}'"
+                tasks.start_soon(_keep_asking, whom, partial(asking_broker, one, own), partial(answers.take, name), 0)
             if tenants is not None and tally.wanted:
                 counting_all = partial(asking_tenants, settings, tenants)
                 tasks.start_soon(_keep_asking, "the list of tenants", counting_all, _take_tenants, TENANTS_FACTOR)
@@ -53,6 +61,13 @@ async def look_out(
                 tasks.start_soon(_keep_asking, "the outbox", counting, _take_outbox, OUTBOX_FACTOR)
     finally:
         tally.replace((*OF_BROKER, *OF_OUTBOX), ())
+
+
+def _each_broker(backend: Backend, specs: Sequence[TopicSpec]) -> Mapping[Name, tuple[Backend, Sequence[TopicSpec]]]:
+    """Return the backend and the topics of each broker."""
+    if not isinstance(backend, Brokers):
+        return {None: (backend, specs)}
+    return {one.name: (one.backend, backend.routes.specs_of(one, specs)) for one in backend.routes.in_use()}
 
 
 async def _keep_asking(
@@ -87,21 +102,31 @@ async def _keep_asking(
             await pause(REFUSED_SECONDS if isinstance(error, NotPermitted) else AGAIN_SECONDS)
 
 
-class _Broker:
-    """Sets the gauges of the groups, and notes in a pulse whether the broker answers."""
+class _Answers:
+    """Sets the gauges of the groups, and notes in a pulse whether any broker answers.
 
-    def __init__(self, pulse: Pulse) -> None:
-        self._pulse, self._failures = pulse, 0
+    One broker is enough, because a process that is not ready is taken from the topics of the other brokers too.
+    """
 
-    def take(self, answer: Sequence[GroupStatus] | Exception | None) -> None:
+    def __init__(self, brokers: Iterable[Name], pulse: Pulse) -> None:
+        self._pulse, self._failures, self._gauges = pulse, dict.fromkeys(brokers, 0), dict[Name, list[Gauge]]()
+
+    def take(self, broker: Name, answer: Sequence[GroupStatus] | Exception | None) -> None:
         is_silent = isinstance(answer, Exception) and not isinstance(answer, NotPermitted)  # a refusal is an answer
-        self._failures = self._failures + 1 if is_silent else 0
-        if self._failures != 1:  # a single failure may be a leader change, which would make all processes unready
-            self._pulse.trouble = "it does not answer" if is_silent else None
-        if isinstance(answer, Exception):
-            tally.replace(OF_BROKER, [(names.BROKER_UP, (), 0)])
-        elif answer is not None:
-            tally.replace(OF_BROKER, [(names.BROKER_UP, (), 1), *(one for group in answer for one in _gauges(group))])
+        self._failures[broker] = self._failures[broker] + 1 if is_silent else 0
+        if not is_silent:
+            self._pulse.trouble = None
+        elif min(self._failures.values()) > 1:  # one failure may be a leader change, which would make all unready
+            self._pulse.trouble = "it does not answer"
+        if answer is not None:
+            self._gauges[broker] = _broker_gauges(answer, () if broker is None else ((BROKER, broker),))
+            tally.replace(OF_BROKER, [one for gauges in self._gauges.values() for one in gauges])
+
+
+def _broker_gauges(answer: Sequence[GroupStatus] | Exception, labels: Labels) -> list[Gauge]:
+    if isinstance(answer, Exception):
+        return [(names.BROKER_UP, labels, 0)]
+    return [(names.BROKER_UP, labels, 1), *(one for group in answer for one in _gauges(group))]
 
 
 def _gauges(status: GroupStatus) -> Iterator[Gauge]:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
 
 from reliamq.app.findings import log_findings
-from reliamq.spi import Backend, Capabilities, Durability, DurabilityError, Severity, TopicSpec
+from reliamq.settings import Settings
+from reliamq.spi import Backend, Capabilities, Durability, DurabilityError, Finding, Severity, TopicSpec
 
-__all__ = ["check_shelter", "default_durability"]
+__all__ = ["check_shelter", "default_durability", "on_broker", "required_on"]
 
 
 def default_durability(capabilities: Capabilities) -> Durability:
@@ -17,11 +19,27 @@ def default_durability(capabilities: Capabilities) -> Durability:
     return Durability.REPLICATED if capabilities.networked else capabilities.durability
 
 
-async def check_shelter(backend: Backend, specs: Sequence[TopicSpec], required: Durability) -> None:
-    """Declare the topics and audit the broker.  Raises DurabilityError if it can lose messages, and must not."""
+def required_on(backend: Backend, settings: Settings) -> Durability:
+    """Return what a broker must offer."""
+    return default_durability(backend.capabilities) if settings.durability is None else settings.durability
+
+
+async def check_shelter(
+    backend: Backend, specs: Sequence[TopicSpec], required: Durability, *, name: str | None = None
+) -> None:
+    """Declare the topics and audit the broker.  Raises DurabilityError if it can lose messages, and must not.
+
+    name: the broker's, if the application has several.
+    """
     async with backend.storage() as storage:
-        findings = dict.fromkeys([*await storage.declare(specs), *await storage.audit(specs)])
+        found = [*await storage.declare(specs), *await storage.audit(specs)]
+    findings = dict.fromkeys(found if name is None else on_broker(name, found))
     losing = [one for one in findings if one.severity is Severity.LOSES]
     if losing and required > Durability.DEVELOPMENT:
         raise DurabilityError(losing)
-    log_findings(list(findings), required)
+    log_findings(list(findings), required, "this broker" if name is None else f"broker '{name}'")
+
+
+def on_broker(name: str, findings: Iterable[Finding]) -> Sequence[Finding]:
+    """Return the findings with the name of their broker, for an application that has several."""
+    return [replace(one, subject=f"broker '{name}', {one.subject}") for one in findings]

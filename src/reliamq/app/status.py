@@ -5,13 +5,24 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 
+from reliamq.app.brokers import Broker, Brokers
 from reliamq.app.leases import database_of
 from reliamq.app.tenants.listing import Tenants
 from reliamq.settings import Settings
-from reliamq.spi import Backend, BrokerUnavailable, GroupStatus, OutboxStatus, StatusReader, TellsStatus, TopicSpec
+from reliamq.spi import (
+    Backend,
+    BrokerUnavailable,
+    GroupStatus,
+    NotPermitted,
+    NotSupported,
+    OutboxStatus,
+    StatusReader,
+    TellsStatus,
+    TopicSpec,
+)
 
 __all__ = ["Status", "asking_all", "asking_broker", "asking_outbox", "asking_tenants", "sum_of"]
 
@@ -32,12 +43,14 @@ class Status:
     outbox: the status of the outbox; None if no database is configured.  The rows of other applications are counted
         too, but kept rows are not.  With tenants, it is the sum of those that answered.
     tenants: the status of each tenant's outbox, or the error that its database gave; None without tenants.
+    away: of several brokers, the error of each one that did not tell, by its name.  Its groups are left out.
     """
 
     groups: Sequence[GroupStatus] | None
     undeclared: Sequence[tuple[str, str]]
     outbox: OutboxStatus | None
     tenants: ByTenant | None = None
+    away: Mapping[str, Exception] = field(default_factory=dict)
 
 
 @asynccontextmanager
@@ -122,18 +135,41 @@ async def asking_all(
     backend: Backend, specs: Sequence[TopicSpec], settings: Settings, tenants: Tenants | None
 ) -> AsyncIterator[Callable[[], Awaitable[Status]]]:
     """Yield a function that returns the status of broker and outbox.  Do not call it again after it has raised."""
-    wanted = [(spec.name, group.name) for spec in specs for group in spec.groups]
 
     async def ask() -> Status:
-        groups = await ask_broker()
-        there = set(wanted) if groups is None else {(one.topic, one.group) for one in groups}
-        undeclared = [one for one in wanted if one not in there]
+        found = await _of_several(backend, specs) if isinstance(backend, Brokers) else _of(specs, await ask_broker())
         if ask_tenants is None:
-            return Status(groups, undeclared, ask_outbox and await ask_outbox())
+            return replace(found, outbox=ask_outbox and await ask_outbox())
         by_tenant = await ask_tenants()
-        return Status(groups, undeclared, sum_of(by_tenant), by_tenant)
+        return replace(found, outbox=sum_of(by_tenant), tenants=by_tenant)
 
     outbox = asking_outbox(settings) if settings.database is not None and tenants is None else nullcontext()
     outboxes = nullcontext() if tenants is None else asking_tenants(settings, tenants)
     async with asking_broker(backend, specs) as ask_broker, outbox as ask_outbox, outboxes as ask_tenants:
         yield ask
+
+
+def _of(specs: Sequence[TopicSpec], groups: Sequence[GroupStatus] | None) -> Status:
+    """Return the status of one broker, without the outbox.  groups: what the broker told of these topics."""
+    wanted = [(spec.name, group.name) for spec in specs for group in spec.groups]
+    there = set(wanted) if groups is None else {(one.topic, one.group) for one in groups}
+    return Status(groups, [one for one in wanted if one not in there], None)
+
+
+async def _of_several(brokers: Brokers, specs: Sequence[TopicSpec]) -> Status:
+    """Ask all brokers at the same time, and return their status without the outbox."""
+
+    async def of_one(broker: Broker) -> Status:
+        own = brokers.routes.specs_of(broker, specs)
+        try:
+            async with asking_broker(broker.backend, own) as ask:
+                found = _of(own, await ask())
+        except (BrokerUnavailable, NotPermitted) as error:
+            return Status([], [], None, away={broker.name: error})
+        untold = {broker.name: NotSupported(f"backend '{broker.backend.name}' does not tell what waits")}
+        return replace(found, away=untold) if found.groups is None else found
+
+    each = await asyncio.gather(*map(of_one, brokers.routes.in_use()))
+    groups = [group for one in each for group in one.groups or ()]
+    away = {name: error for one in each for name, error in one.away.items()}
+    return Status(groups, [group for one in each for group in one.undeclared], None, away=away)

@@ -6,6 +6,7 @@ from typing import Annotated, Protocol, runtime_checkable
 
 import typer
 
+from reliamq.app.brokers import backend_of
 from reliamq.cli.application import check_topic, load_shared_app
 from reliamq.cli.arguments import Target
 from reliamq.cli.serving import run_async
@@ -39,9 +40,10 @@ def adopt(target: Target, topic: Annotated[str, typer.Argument(help="Name of the
         refuse(f"topic '{topic}' is declared as foreign, so reliamq removes nothing from it; leave out foreign= first")
 
     async def work() -> None:
-        async with app.backend.storage() as storage:
+        backend = backend_of(app.backend, topic)
+        async with backend.storage() as storage:
             if not isinstance(storage, Adopting):
-                refuse(f"on {app.backend.name} every topic is reliamq's own; there is nothing to adopt")
+                refuse(f"on {backend.name} every topic is reliamq's own; there is nothing to adopt")
             await storage.adopt(topic)
 
     run_async(work)

@@ -17,6 +17,7 @@ from pathlib import Path
 from types import ModuleType
 
 from reliamq.app import Reliamq
+from reliamq.app.brokers import each_backend
 from reliamq.cli.arguments import LogFormat, LogLevel
 from reliamq.cli.terminal import TRACEBACK, refuse, say
 from reliamq.settings import masked
@@ -46,12 +47,12 @@ def load_shared_app(target: str) -> Reliamq:
     """Import an application as :func:`load_app` does.  Exit with 2 unless several processes can use its broker."""
     app = load_app(target)
     try:
-        shared = app.backend.capabilities.shared_between_processes
+        private = [one for one in each_backend(app.backend) if not one.capabilities.shared_between_processes]
     except ReliamqError as error:
         refuse(str(error))
-    if not shared:
+    if private:
         refuse(
-            f"{masked(app.backend.url)} is in the memory of one process, and this command is another; "
+            f"{masked(private[0].url)} is in the memory of one process, and this command is another; "
             "use embedded:///file.db or a networked broker"
         )
     return app

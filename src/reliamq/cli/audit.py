@@ -12,6 +12,7 @@ from typing import Annotated
 import typer
 
 from reliamq.app import Reliamq
+from reliamq.app.brokers import each_backend
 from reliamq.app.tenants.listing import list_tenants
 from reliamq.audit import audit_database, audit_durability
 from reliamq.cli.application import load_app
@@ -60,10 +61,15 @@ def _paragraph(finding: Finding) -> Iterator[str]:
 async def _findings(loaded: Reliamq | None, broker: str | None, database: str | None) -> Sequence[Finding]:
     given = {name: value for name, value in (("broker", broker), ("database", database)) if value is not None}
     app = loaded or Reliamq(load_settings(**given))
-    database_alone = loaded is None and app.settings.broker is None and database is not None
+    if broker is not None:  # this broker alone, without those in the setting ``brokers``
+        app.settings = app.settings.model_copy(update={"brokers": {}})
+    database_alone = loaded is None and not app.settings.broker_urls and database is not None
     findings: list[Finding] = []
     if not database_alone:
-        findings += [*audit_durability(app.backend, app.settings.durability), *await app.audit()]
+        findings += [
+            one for each in each_backend(app.backend) for one in audit_durability(each, app.settings.durability)
+        ]
+        findings += await app.audit()
     if app.settings.database is not None:
         async with open_engine(app.settings.database) as engine:
             findings += await audit_database(engine, tables=app.settings.tables)

@@ -26,6 +26,7 @@ import typer
 from pydantic import RootModel
 
 from reliamq.app import Reliamq
+from reliamq.app.brokers import Brokers
 from reliamq.app.tenants.listing import list_tenants
 from reliamq.cli.application import check_topic, load_shared_app
 from reliamq.cli.arguments import TenantName
@@ -143,12 +144,20 @@ async def _publish(app: Reliamq, run: _Run, lines: BufferedReader, concurrency: 
         finally:
             free.release()
 
+    await _reach_broker(app, run.topic)
     async with app, running_beside(keep_reporting(run.report)), anyio.create_task_group() as tasks:
         async for number, line in _numbered(lines, run.longest):
             await free.acquire()
             run.line, run.begun = number, run.begun + 1
             tasks.start_soon(work, number, line)  # tasks begin in this order, which keeps that of each key
         run.is_read = True
+
+
+async def _reach_broker(app: Reliamq, topic: Topic[Any]) -> None:
+    """Raise BrokerUnavailable if the topic's broker is away, because an application with several opens all the same."""
+    if isinstance(app.backend, Brokers):
+        async with app.backend.routes.of(topic.name).backend.storage():
+            pass
 
 
 async def _numbered(lines: BufferedReader, longest: int) -> AsyncIterator[tuple[int, bytes]]:

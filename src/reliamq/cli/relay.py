@@ -16,6 +16,7 @@ from reliamq.cli.arguments import HealthFile, HealthPort, LogFormatOption, LogLe
 from reliamq.cli.failures import what_passes
 from reliamq.cli.monitoring import start_monitoring
 from reliamq.cli.serving import keep_reporting, run_async, serve
+from reliamq.cli.terminal import refuse
 from reliamq.parts.closing import running_beside
 from reliamq.settings import masked
 from reliamq.spi import OutboxClaims, OutboxRow, Rejection
@@ -40,6 +41,8 @@ def relay(
     """
     app = load_shared_app(target)
     log_to_stderr(target, log_level, log_format)
+    if app.settings.brokers and not app.topics:
+        refuse(f"there are several brokers, and {target} has no topics that say which row goes to which; include them")
     is_monitored = start_monitoring(partial(_health, app), metrics, health, health_file)
 
     async def serve_and_watch() -> None:

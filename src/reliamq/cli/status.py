@@ -95,6 +95,8 @@ def _too_old(found: Status, limit: float) -> Iterator[str]:
             yield f"{where}: the broker does not tell how old some messages are, so they may be too old"
     if found.groups is None:
         yield "the backend does not tell how old messages are, so they may be too old"
+    for name in found.away:
+        yield f"broker '{name}' does not tell how old messages are, so they may be too old"
     of_tenants = [(f"the outbox of tenant '{name}'", rows) for name, rows in (found.tenants or {}).items()]
     for whose, rows in [("the outbox", found.outbox)] if found.tenants is None else of_tenants:
         if isinstance(rows, Exception):
@@ -112,6 +114,7 @@ def _for_json(found: Status) -> dict[str, object]:
         "undeclared": [{"topic": topic, "group": group} for topic, group in found.undeclared],
         "outbox": found.outbox and _rows_for_json(found.outbox),
         **({} if found.tenants is None else {"tenants": tenants}),
+        **({"away": {name: in_one_line(error) for name, error in found.away.items()}} if found.away else {}),
     }
 
 
@@ -133,8 +136,10 @@ def _lines(found: Status) -> Iterator[str]:
             yield f"{one.topic}/{one.group}: {member.name} has shares {' '.join(map(str, member.shares))}"
     elif found.groups is None:
         yield "groups: this backend does not tell what they have not finished"
-    elif not found.undeclared:
+    elif not found.undeclared and not found.away:
         yield "groups: the application has none"
+    for name, error in found.away.items():
+        yield f"broker {name}: its groups are left out: {in_one_line(error)}"
     for topic, group in found.undeclared:
         yield f"{topic}/{group}: not declared on the broker; the first start of the application does that"
     if found.outbox is not None:

@@ -7,10 +7,10 @@ import re
 import warnings
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Literal, cast
+from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
 from urllib.parse import unquote
 
-from pydantic import BaseModel, ConfigDict, Field, ValidationInfo, field_validator, model_validator
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationInfo, field_validator, model_validator
 from pydantic_settings import (
     BaseSettings,
     DotEnvSettingsSource,
@@ -19,6 +19,7 @@ from pydantic_settings import (
     SettingsConfigDict,
 )
 
+from reliamq.settings.brokers import DEFAULT_BROKER, BrokerUrl, check_broker_names
 from reliamq.settings.durations import Duration
 from reliamq.settings.faults import ENV_FILE, ENVIRONMENT, PYPROJECT, SETTINGS_FILE, clear_faults
 from reliamq.settings.masking import masked
@@ -147,6 +148,7 @@ class Settings(BaseSettings):
 
     broker: the URL of the broker.  It has no default, because an application whose configuration was forgotten would
         send the messages in its outbox to a broker that nobody reads.
+    brokers: the URLs of more brokers, by the names that topics give as ``broker=``.
     database: the SQLAlchemy URL of the database, for the outbox and ``effects="transaction"``.
     leases: the URL of a Redis that keeps locks and the leases of ``effects="lease"``; None: the database keeps them.
     durability: what the broker must offer before the application starts; None: *replicated* on a networked broker,
@@ -172,6 +174,7 @@ class Settings(BaseSettings):
     )
 
     broker: str | None = Field(default=None, repr=False)
+    brokers: Annotated[dict[str, BrokerUrl], AfterValidator(check_broker_names)] = Field(default={}, repr=False)
     database: str | None = Field(default=None, repr=False)
     leases: str | None = Field(default=None, repr=False)
     durability: Durability | None = None
@@ -190,6 +193,11 @@ class Settings(BaseSettings):
         def __init__(self, **values):
             with clear_faults(type(self), lambda: self._origins(values)):
                 super().__init__(**values)
+
+    @property
+    def broker_urls(self) -> Mapping[str, str]:
+        """The URLs of all brokers by name.  The setting ``broker`` has the name ``default``."""
+        return self.brokers if self.broker is None else {DEFAULT_BROKER: self.broker, **self.brokers}
 
     @field_validator("durability", mode="before")
     @classmethod
@@ -223,7 +231,7 @@ class Settings(BaseSettings):
     @model_validator(mode="after")
     def _two_files(self) -> Settings:
         file = _file_of(self.database) if (self.database or "").startswith("sqlite") else None
-        if file is not None and file == _file_of(self.broker):
+        if file is not None and file in map(_file_of, self.broker_urls.values()):
             raise ValueError(f"broker and database are the same file {file}; each needs one of its own")
         return self
 
@@ -235,6 +243,8 @@ class Settings(BaseSettings):
 
     def __repr_args__(self) -> Any:
         yield "broker", None if self.broker is None else masked(self.broker)
+        if self.brokers:
+            yield "brokers", {name: masked(url) for name, url in self.brokers.items()}
         yield "database", None if self.database is None else masked(self.database)
         yield "leases", None if self.leases is None else masked(self.leases)
         yield from super().__repr_args__()

@@ -57,7 +57,7 @@ class OurVariables(PydanticBaseSettingsSource):
             name = name.upper()
             if (
                 not name.startswith(PREFIX)
-                or name.startswith(variable("backends", ""))
+                or name.startswith((variable("backends", ""), variable("brokers", "")))
                 or _OF_A_SERVICE.fullmatch(name)
             ):
                 continue
@@ -118,6 +118,7 @@ def nearest(name: str, known: Collection[str]) -> str:
 def _sections(settings: type[BaseSettings]) -> dict[str, list[str]]:
     """Return the variable of each section, such as ``RELIAMQ_WORKER``, with the variables of the settings in it."""
     found = {variable("backends"): [variable("backends", "embedded", "max_bytes")]}
+    found[variable("brokers")] = [variable("brokers", "legacy")]
     for name, field in settings.model_fields.items():
         if isinstance(field.annotation, type) and issubclass(field.annotation, BaseModel):
             found[variable(name)] = [variable(name, inner) for inner in field.annotation.model_fields]
