@@ -1,0 +1,161 @@
+"""The same shop in each framework.  Its endpoints store an order and its message, and then end as the path says."""
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from typing import Any
+
+import anyio
+import fastapi
+import httpx
+import litestar
+import starlette.applications
+import starlette.exceptions
+from litestar.di import NamedDependency
+from litestar.params import FromPath
+from pydantic import BaseModel
+from sqlalchemy import Column, Integer, MetaData, Table, UniqueConstraint, insert, orm, text
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.ext.asyncio import AsyncSession
+from starlette.responses import Response
+from starlette.routing import Route
+
+import reliamq.fastapi
+import reliamq.starlette
+from reliamq import Reliamq, Topic
+from reliamq.litestar import ReliamqPlugin
+from reliamq.web import Outbox, Publisher, SyncOutbox
+
+
+class Placed(BaseModel):
+    number: int
+
+
+def orders_table(**options: Any) -> Table:
+    return Table("orders", MetaData(), Column("number", Integer), UniqueConstraint("number", **options))
+
+
+ORDERS = orders_table()
+
+
+@dataclass
+class Shop:
+    app: Reliamq
+    topic: Topic[Placed]
+    api: Any = None
+
+    def store(
+        self, session: orm.Session, outbox: Outbox | SyncOutbox, number: int, end: str, refusal: Exception
+    ) -> int:
+        """Do the work of an endpoint, and return its status."""
+        session.execute(insert(ORDERS).values(number=number))
+        outbox.add(self.topic, Placed(number=number))
+        session.flush()
+        if end == "raise":
+            raise refusal
+        if end == "swallow":
+            with suppress(DBAPIError):
+                session.execute(text("SELECT 1 / 0"))
+        return 409 if end == "return" else 200
+
+    def client(self, **options: Any) -> httpx.AsyncClient:
+        transport = httpx.ASGITransport(self.api, raise_app_exceptions=False)
+        return httpx.AsyncClient(transport=transport, base_url="http://shop", **options)
+
+    @asynccontextmanager
+    async def served(self) -> AsyncIterator[httpx.AsyncClient]:
+        """Run the lifespan as a server does, by ASGI."""
+        tell, told = anyio.create_memory_object_stream[Any](1)
+        answer, answered = anyio.create_memory_object_stream[Any](1)
+        with tell, told, answer, answered:
+            async with anyio.create_task_group() as tasks, self.client() as client:
+                tasks.start_soon(self.api, {"type": "lifespan", "state": {}}, told.receive, answer.send)
+                await tell.send({"type": "lifespan.startup"})
+                assert await answered.receive() == {"type": "lifespan.startup.complete"}
+                yield client
+                await tell.send({"type": "lifespan.shutdown"})
+                assert await answered.receive() == {"type": "lifespan.shutdown.complete"}
+
+
+def in_fastapi(shop: Shop, lifespan: Any, options: dict[str, Any]) -> Any:
+    api, refusal = fastapi.FastAPI(lifespan=lifespan), fastapi.HTTPException(409)
+    reliamq.fastapi.attach(api, shop.app, **options)
+
+    @api.post("/async/{number}/{end}")
+    async def in_task(number: int, end: str, session: reliamq.fastapi.Session, outbox: reliamq.fastapi.Outbox) -> Any:
+        return Response(status_code=await session.run_sync(shop.store, outbox, number, end, refusal))
+
+    @api.post("/plain/{number}/{end}")
+    def plain(number: int, end: str, session: reliamq.fastapi.SyncSession, outbox: reliamq.fastapi.SyncOutbox) -> Any:
+        return Response(status_code=shop.store(session, outbox, number, end, refusal))
+
+    @api.post("/publish/{number}")
+    async def publish(number: int, publisher: reliamq.fastapi.Publisher) -> str:
+        return (await publisher.publish(shop.topic, Placed(number=number))).message_id
+
+    return api
+
+
+def in_litestar(shop: Shop, lifespan: Any, options: dict[str, Any]) -> Any:
+    refusal = litestar.exceptions.HTTPException(status_code=409)
+
+    @litestar.post("/async/{number:int}/{end:str}")
+    async def in_task(
+        number: FromPath[int],
+        end: FromPath[str],
+        session: NamedDependency[AsyncSession],
+        outbox: NamedDependency[Outbox],
+    ) -> litestar.Response[str]:
+        return litestar.Response("", status_code=await session.run_sync(shop.store, outbox, number, end, refusal))
+
+    @litestar.post("/plain/{number:int}/{end:str}", sync_to_thread=True)
+    def plain(
+        number: FromPath[int],
+        end: FromPath[str],
+        sync_session: NamedDependency[orm.Session],
+        sync_outbox: NamedDependency[SyncOutbox],
+    ) -> litestar.Response[str]:
+        return litestar.Response("", status_code=shop.store(sync_session, sync_outbox, number, end, refusal))
+
+    @litestar.post("/publish/{number:int}", status_code=200)
+    async def publish(number: FromPath[int], publisher: NamedDependency[Publisher]) -> str:
+        return (await publisher.publish(shop.topic, Placed(number=number))).message_id
+
+    @asynccontextmanager
+    async def into_state(api: litestar.Litestar) -> AsyncIterator[None]:
+        async with lifespan(api) as state:
+            api.state.update(state)
+            yield
+
+    plugin, lifespans = ReliamqPlugin(shop.app, **options), [into_state] if lifespan else []
+    api = litestar.Litestar([in_task, plain, publish], plugins=[plugin], lifespan=lifespans, logging_config=None)
+    plugin.share_state(api)
+    return api
+
+
+def in_starlette(shop: Shop, lifespan: Any, options: dict[str, Any]) -> Any:
+    refusal = starlette.exceptions.HTTPException(409)
+
+    @reliamq.starlette.transactional
+    async def in_task(request: Any, session: AsyncSession) -> Response:
+        status = await session.run_sync(shop.store, Outbox(session), **request.path_params, refusal=refusal)
+        return Response(status_code=status)
+
+    @reliamq.starlette.transactional
+    def plain(request: Any, session: orm.Session) -> Response:
+        return Response(status_code=shop.store(session, SyncOutbox(session), **request.path_params, refusal=refusal))
+
+    endpoints = {"async": in_task, "plain": plain}
+    routes = [Route(f"/{kind}/{{number:int}}/{{end}}", one, methods=["POST"]) for kind, one in endpoints.items()]
+    api = starlette.applications.Starlette(routes=routes, lifespan=lifespan)
+    reliamq.starlette.attach(api, shop.app, **options)
+    return api
+
+
+FRAMEWORKS: dict[str, Callable[..., Any]] = {"fastapi": in_fastapi, "litestar": in_litestar, "starlette": in_starlette}
+
+
+def make_shop(framework: str, app: Reliamq, *, lifespan: Any = None, **options: Any) -> Shop:
+    shop = Shop(app, app.topic("orders", Placed, groups=["billing"]))
+    shop.api = FRAMEWORKS[framework](shop, lifespan, options)
+    return shop
