@@ -78,7 +78,7 @@ def test_the_tables_are_those_for_which_there_are_migrations() -> None:
     statements = [*map(CreateTable, tables), *(CreateIndex(index) for table in tables for index in table.indexes)]
     words = " ".join(sorted(map(str, statements))).split()
 
-    assert hashlib.sha256(" ".join(words).encode()).hexdigest()[:12] == "0e68b0f744bd"
+    assert hashlib.sha256(" ".join(words).encode()).hexdigest()[:12] == "43ab7f9852f6"
 
 
 @pytest.mark.slow
