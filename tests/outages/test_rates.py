@@ -164,13 +164,13 @@ async def test_several_processes_stay_within_the_rate_and_reach_most_of_it(
             tasks.start_soon(jobs.publish, limited.Job(number=number))
     variables = {f"RELIAMQ_{name.upper()}": url for name, url in urls.items()}
     variables |= {"RELIAMQ_WORKER__PREFETCH": "100", "PYTHONPATH": str(Path(__file__).parents[2])}
-    command = [sys.executable, "-m", "reliamq", "run", "tests.outages.limited:app", "--workers", "3"]
+    command = [Path(sys.executable).with_name("reliamq"), "run", "tests.outages.limited:app", "--workers", "3"]
     calls.touch()
     async with await anyio.open_process(
         command, cwd=tmp_path, env=os.environ | variables, stdout=None, stderr=None
     ) as workers:
         try:
-            await eventually(lambda: calls.read_text().count("\n") == 20 * rate, seconds=100)
+            await eventually(lambda: workers.returncode is not None or calls.read_text().count("\n") == 20 * rate)
         finally:
             workers.terminate()
 
