@@ -44,12 +44,14 @@ def far(tmp_path: Path) -> Iterator[Far]:
 class Shop:
     """Has the topic ``near`` on an embedded broker, and ``far`` on ``legacy``.  Negative orders are given up."""
 
-    def __init__(self, folder: Path, legacy: str, *, far_durability: str | None = "development", **more: Any) -> None:
+    def __init__(
+        self, folder: Path, legacy: str, *, far: str = "far", far_durability: str | None = "development", **more: Any
+    ) -> None:
         urls = {"broker": f"embedded:///{folder}/near.db", "database": f"sqlite:///{folder}/shop.db"}
         self.app = app = Reliamq(load_settings(**urls, brokers={"legacy": legacy}, **more))
         self.near = app.topic("near", Order, key=lambda one: one.account)
-        self.far = app.topic("far", Order, key=lambda one: one.account, broker="legacy", durability=far_durability)
-        self.handled: dict[str, list[int]] = {"near": [], "far": []}
+        self.far = app.topic(far, Order, key=lambda one: one.account, broker="legacy", durability=far_durability)
+        self.handled: dict[str, list[int]] = {"near": [], far: []}
         for name in self.handled:
             self._handle(name)
 

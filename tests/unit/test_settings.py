@@ -69,7 +69,7 @@ def test_a_backends_section_is_kept_for_the_backend(folder: Path) -> None:
     [
         ("broker = [", "reliamq.toml: not valid TOML"),
         ('brokr = "memory://a"', "setting 'brokr' in reliamq.toml is unknown; did you mean broker?"),
-        ('colour = "red"', "setting 'colour' in reliamq.toml is unknown; there are backends, broker, database, "),
+        ('colour = "red"', "setting 'colour' in reliamq.toml is unknown; there are backends, broker, brokers, "),
         ('broker = "localhost"', "setting 'broker' in reliamq.toml is no URL; write something like embedded:///app.db"),
         ('leases = "localhost"', "setting 'leases' in reliamq.toml is no URL; write something like redis://host"),
         ("broker = 3", "setting 'broker' in reliamq.toml must be text"),
