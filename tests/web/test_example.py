@@ -66,12 +66,9 @@ def test_the_tests_of_the_example_are_short_and_do_not_sleep() -> None:
     assert (len(tests.splitlines()) <= 25, "sleep" in tests, (EXAMPLE / "conftest.py").exists()) == (True, False, False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
-    "name",
-    [
-        pytest.param(name, marks=[pytest.mark.xdist_group(name), *[pytest.mark.slow] * (name != "redis")])
-        for name in ("kafka", "rabbitmq", "redis")
-    ],
+    "name", [pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in ("kafka", "rabbitmq", "redis")]
 )
 def test_the_same_tests_pass_on_a_real_broker_with_postgresql(
     name: str, folder: Path, postgresql_url: str, request: pytest.FixtureRequest

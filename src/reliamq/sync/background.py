@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import threading
-from collections.abc import Callable, Coroutine
+import time
+from collections.abc import Callable, Coroutine, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from typing import Any, TypeVar
 
 from reliamq.parts.closing import end_tasks
@@ -13,6 +17,7 @@ from reliamq.sync.opened import Opened
 __all__ = ["Background"]
 
 T = TypeVar("T")
+GONE_SECONDS = 5.0
 
 
 class Background:
@@ -35,21 +40,25 @@ class Background:
 
     def close(self) -> None:
         """Wait for the work that has begun, close what it has opened, and end the loop."""
-        self.pause()
-        self.resume()
+        if not self._is_own_thread():
+            with self._lock:
+                self._end()
 
     def pause(self) -> None:
         """Close, and let new calls wait until :meth:`resume`."""
         if not self._is_own_thread():
             self._lock.acquire()
-            running, self._running = self._running, None
-            if running is not None:
-                running.end()
+            self._end()
 
     def resume(self) -> None:
         """Let calls begin again."""
         if not self._is_own_thread():
             self._lock.release()
+
+    def _end(self) -> None:
+        running, self._running = self._running, None
+        if running is not None:
+            running.end()
 
     def _is_own_thread(self) -> bool:
         # The lifespan of an application may start a program there, and the loop cannot wait for its own end
@@ -67,11 +76,10 @@ class _Running(threading.Thread):
 
     def run(self) -> None:
         # Not asyncio.run, which starts a thread at its end.  Python 3.12 refuses that while the process ends
-        try:
+        with closing(self.loop), ThreadPoolExecutor(thread_name_prefix=self.name) as threads:
+            self.loop.set_default_executor(threads)
             self.loop.run_until_complete(self._serve())
             self.loop.run_until_complete(self.loop.shutdown_asyncgens())
-        finally:
-            self.loop.close()
 
     async def counted(self, work: Callable[[Opened], Coroutine[Any, Any, T]]) -> T:
         self._calls.add(task := asyncio.current_task())
@@ -81,8 +89,10 @@ class _Running(threading.Thread):
             self._calls.remove(task)
 
     def end(self) -> None:
+        threads = threading.enumerate()
         self.loop.call_soon_threadsafe(self._ending.set)
         self.join()
+        _wait_until_gone([one for one in threads if one not in threading.enumerate()])
 
     async def _serve(self) -> None:
         await self._ending.wait()
@@ -92,3 +102,11 @@ class _Running(threading.Thread):
             await self._opened.aclose()
         finally:
             await end_tasks(asyncio.all_tasks() - {asyncio.current_task()})
+
+
+def _wait_until_gone(ended: Sequence[threading.Thread]) -> None:
+    """Wait until Linux too has ended threads that have ended for Python."""
+    # Until then such a thread may hold a lock of OpenSSL, for which the child of a fork would wait for ever
+    gives_up = time.monotonic() + GONE_SECONDS
+    while any(os.path.exists(f"/proc/self/task/{one.native_id}") for one in ended) and time.monotonic() < gives_up:
+        time.sleep(0.001)
