@@ -4,6 +4,7 @@ PYTHON ?= $(shell for p in python3.13 python3.12 python3.11 python3; do \
 	$$p -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && { echo $$p; break; }; done)
 VENV := .venv
 BIN := $(VENV)/bin
+CODE := src tests benchmarks examples/bridge examples/django examples/fastapi docs/*.py
 # Compiled code is kept whatever the machine has by itself: the tests start a thousand processes of half a second each.
 export PYTHONDONTWRITEBYTECODE =
 
@@ -19,8 +20,8 @@ test: lint
 checks: types imports docs
 
 lint: $(VENV)/.installed-dev
-	$(BIN)/ruff format --check src tests benchmarks examples/django docs/*.py
-	$(BIN)/ruff check src tests benchmarks examples/django docs/*.py
+	$(BIN)/ruff format --check $(CODE)
+	$(BIN)/ruff check $(CODE)
 
 types: $(VENV)/.installed-dev
 	$(BIN)/mypy
@@ -84,8 +85,8 @@ bench-postgresql: $(VENV)/.installed-dev
 	$(BIN)/python -m benchmarks.postgresql
 
 format: $(VENV)/.installed-dev
-	$(BIN)/ruff check --fix src tests benchmarks examples/django docs/*.py
-	$(BIN)/ruff format src tests benchmarks examples/django docs/*.py
+	$(BIN)/ruff check --fix $(CODE)
+	$(BIN)/ruff format $(CODE)
 
 clean:
 	rm -rf $(VENV) build site .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache

@@ -33,15 +33,20 @@ validation: {links: {not_found: warn, anchors: warn, absolute_links: warn, unrec
 nav:
   - Start: index.md
   - Install: quickstart.md
-  - Publish: departure.md
+  - Publish:
+      - Publish a message: departure.md
+      - Later, and on a schedule: later.md
   - Handle:
       - Handle a message: handlers.md
       - What ends a delivery: arrival.md
+      - Outages and rates: outages.md
       - Change a message: versions.md
   - Fit it in:
       - Messages of other programs: foreign.md
       - Tables and tenants: tables.md
+      - Web frameworks: web.md
       - Django: django.md
+      - Several brokers: several-brokers.md
   - Test: testing.md
   - Deploy:
       - Processes: deploying.md
@@ -63,6 +68,7 @@ nav:
       - Glossary: glossary.md
       - API:
           - Applications: api/application.md
+          - Web frameworks: api/web.md
           - Django: api/django.md
           - Contracts of a backend: api/spi.md
           - Brokers that keep logs: api/logkit.md

@@ -10,7 +10,7 @@ import subprocess
 import sys
 import textwrap
 import tomllib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import timedelta
@@ -35,6 +35,7 @@ from reliamq.spi import Ack, Release, Retry
 from reliamq.telemetry import Health
 from reliamq.telemetry.pages import health_pages
 from reliamq.testing import conformance
+from reliamq.testing.staging import opening
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_nats.settings import NatsSettings
 from reliamq_postgresql.settings import PostgresqlSettings
@@ -51,7 +52,8 @@ from tests.test_readme import quickstart
 
 ROOT = Path(__file__).parent.parent
 DOCS = ROOT / "docs"
-LONGEST_PROSE, MOST_LINES = 100, 2700
+LONGEST_PROSE, MOST_LINES = 100, 3100
+UNTYPED_PAGES = ("backend-author.md", "django.md")
 BLOCK = re.compile(
     r'^(?P<indent> *)```(?P<language>\w+)(?: title="(?P<title>.+?)")?\n(?P<text>.*?)^ *```$', re.M | re.S
 )
@@ -203,11 +205,11 @@ def test_a_message_and_a_file_are_published_as_the_pages_say(folder: Path) -> No
     assert (done.returncode, "1" in done.stdout + done.stderr) == (0, True), done
 
 
-def test_the_test_of_an_application_passes(folder: Path) -> None:
+def test_the_test_of_an_application_passes_and_its_variables_are_those_that_the_stage_reads(folder: Path) -> None:
     (exported, run) = commands("testing.md")
-    variables = dict(one.split("=", 1) for one in exported[1:])
 
-    assert "1 passed" in python(folder, "-m", *run, "-p", "no:cacheprovider", **variables)
+    assert "1 passed" in python(folder, "-m", *run, "-p", "no:cacheprovider")
+    assert [one.partition("=")[0] for one in exported[1:]] == [opening.BROKER, opening.DATABASE]
 
 
 # --- the shop of the page about handlers -----------------------------------------------------------------------------
@@ -334,7 +336,7 @@ anyio.run(main)
 
 
 def test_the_settings_page_has_every_setting_with_its_default() -> None:
-    examples = {"broker", "database", "leases", "durability", "backends"}
+    examples = {"broker", "database", "leases", "durability", "backends", "brokers"}
     shown = tomllib.loads(titled("settings.md", "reliamq.toml"))
 
     for name, field in Settings.model_fields.items():
@@ -532,12 +534,15 @@ def test_the_authors_page_has_a_row_for_every_promise_that_the_kit_tests() -> No
 # --- the manual as a text --------------------------------------------------------------------------------------------
 
 
-def test_every_program_of_the_manual_passes_mypy_strict(folder: Path) -> None:
-    programs: Sequence[str] = [path.name for path in folder.glob("*.py")]
-    assert {"orders.py", "shop.py", "place.py", "announce.py", "batches.py", "test_orders.py"} == set(programs)
+def test_every_program_of_the_manual_passes_mypy_strict(tmp_path: Path) -> None:
+    # The author's page leaves out the broker's client, and Django has no types
+    programs = [one for one in BLOCKS if one.title.endswith(".py") and one.page not in UNTYPED_PAGES]
+    for block in programs:
+        (tmp_path / block.title).write_text(block.text)
+    assert len(list(tmp_path.iterdir())) == len(programs) > 15
 
     # With the settings and the cache of "make types", which has read all else
-    arguments = ("-m", "mypy", "--config-file", str(ROOT / "pyproject.toml"), str(folder))
+    arguments = ("-m", "mypy", "--config-file", str(ROOT / "pyproject.toml"), str(tmp_path))
     done = subprocess.run([sys.executable, *arguments], cwd=ROOT, capture_output=True, text=True, timeout=110)
 
     assert done.returncode == 0, done.stdout

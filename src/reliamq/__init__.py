@@ -20,6 +20,7 @@ if TYPE_CHECKING:
         Rate as Rate,
         RetryAfter as RetryAfter,
     )
+    from reliamq.schedules import ScheduledRun as ScheduledRun
     from reliamq.settings import Settings as Settings, Tenant as Tenant
     from reliamq.spi import (
         BrokerUnavailable as BrokerUnavailable,
@@ -76,6 +77,7 @@ _HOME = {
     "Reliamq": "reliamq.app",
     "ReliamqError": "reliamq.spi",
     "RetryAfter": "reliamq.handlers",
+    "ScheduledRun": "reliamq.schedules",
     "Settings": "reliamq.settings",
     "StorageFull": "reliamq.spi",
     "StoreUnavailable": "reliamq.spi",
@@ -114,6 +116,7 @@ __all__ = [  # in the order of the table above, which a test compares
     "Reliamq",
     "ReliamqError",
     "RetryAfter",
+    "ScheduledRun",
     "Settings",
     "StorageFull",
     "StoreUnavailable",

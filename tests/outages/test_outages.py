@@ -47,6 +47,7 @@ async def ride_out_ten_minutes(
 
 @pytest.mark.parametrize("effects", ["repeatable", "lease", "transaction"])
 async def test_ten_minutes_of_outage_cost_no_attempt_and_under_ten_calls(carrier: Carrier, effects: str) -> None:
+    """C15"""
     await ride_out_ten_minutes(carrier, effects=effects)
 
 

@@ -290,7 +290,8 @@ class Reliamq(Declarations):
         """Open a session on the application's database, and commit it when the block ends without an exception.
 
         Messages that ``outbox.add`` puts into the session are part of the commit (O1).  tenant: whose database it is.
-        Raises ConfigurationError without a database or when the application is closed, and the errors of SQLAlchemy.
+        Raises ConfigurationError without a database or when the application is closed, TransactionRequired if a
+        statement has failed and the block went on, and the errors of SQLAlchemy.
         Cancelled: the transaction is rolled back, unless its commit has begun.
         """
         if self._sessions is None:

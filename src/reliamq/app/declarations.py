@@ -150,7 +150,7 @@ class Declarations(ABC):
             may run on beside the next message of its key, and with ``"repeatable"`` beside the next attempt too.
         retry: when a failed message is tried again, and when it is given up (C6); None means ``Backoff()``.
         batch: how many messages a function gets that takes a list of models; None means ``Batch()``.
-        outage: which errors mean that another system is down, so that the group pauses; None: no error does.
+        outage: which errors mean that another system is down, so that the handler pauses; None: no error does.
         rate: how often the function may be called, by all workers together; None: as often as messages come.
         Raises HandlerSignatureError if the function cannot be a handler, for example because a parameter cannot be
         filled, ConfigurationError if an option is wrong, and DuplicateHandler if the group has such a handler already.

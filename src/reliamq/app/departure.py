@@ -12,6 +12,7 @@ from typing import Any
 import anyio
 import anyio.lowlevel
 
+from reliamq.app.brokers import Brokers
 from reliamq.app.leases import database_of
 from reliamq.app.tenants.listing import Tenants
 from reliamq.app.vitals import Vitals
@@ -99,8 +100,14 @@ class Relaying:
         async with AsyncExitStack() as stack:
             if settings.relay.listen:
                 await stack.enter_async_context(listening(database_of(settings, "the outbox"), settings.tables))
-            sender = await stack.enter_async_context(once_open(backend, backend.publisher, stop=self.stop))
-            yield traced(counted(sender, backend.name), backend.name, continues=settings.traces == "continue")
+            if isinstance(backend, Brokers):
+                yield await stack.enter_async_context(backend.publisher(self._observed))
+            else:
+                sender = await stack.enter_async_context(once_open(backend, backend.publisher, stop=self.stop))
+                yield self._observed(sender, backend.name)
+
+    def _observed(self, sender: Publisher, system: str) -> Publisher:
+        return traced(counted(sender, system), system, continues=self.settings.traces == "continue")
 
 
 def relay_options(settings: Settings) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 import anyio
 
+from reliamq.app.brokers import backend_of
 from reliamq.app.foreign import is_joined, joining
 from reliamq.app.guards import OwnStores, open_guards
 from reliamq.app.rates import open_timetable
@@ -120,7 +121,8 @@ class Worker:
         """Return a member of a group.  source: the topic on the broker.  key: the topic and group of its handlers."""
         topic, group = self.registry.topics[key[0]], key[1]
         continues = self.settings.traces == "continue"
-        observer = Observer(backend.name, source, group, topic.reader.by_type, pulse, continues=continues)
+        system = backend_of(backend, source).name
+        observer = Observer(system, source, group, topic.reader.by_type, pulse, continues=continues)
         outermost = [] if self._sites is None else [partial(for_its_tenant, self._sites)]
         pipeline = Pipeline(
             topic,

@@ -1,4 +1,4 @@
-"""Stands before a handler that has an ``Outage`` or a ``Rate``, and lets a call pass or postpones its message.
+"""Stands before a handler that has an ``Outage`` or a ``Rate``, and lets a call pass or postpones its message (C15).
 
 The gate is outside of middleware and guard.  So a lane that waits here holds no transaction, lease or thread, and the
 handler's timeout has not begun.

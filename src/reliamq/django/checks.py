@@ -38,7 +38,7 @@ def _listed(check: Callable[..., Iterator[Any]]) -> Callable[..., list[Any]]:
 @_listed
 def _check_broker(**_: object) -> Iterator[Any]:
     # These are no errors, because migrations must run where no broker is configured
-    if app.settings.broker is None:
+    if not app.settings.broker_urls:
         hint = "Set RELIAMQ['broker'] or RELIAMQ_BROKER, such as embedded:///broker.db or kafka://host:9092."
         yield checks.Warning("No broker is configured, so messages stay in the outbox.", hint, id="reliamq.W001")
         return
@@ -84,7 +84,7 @@ def _check_tables(databases: Sequence[str] | None = None, **_: object) -> Iterat
 
 @_listed
 def _audit(**_: object) -> Iterator[Any]:
-    if app.settings.broker is not None:
+    if app.settings.broker_urls:
         yield from _findings_of("broker", _audit_broker)
     if app.settings.database is not None:
         yield from _findings_of("database", _audit_database)

@@ -12,7 +12,7 @@ from typing import Any
 from reliamq.app.brokers.broker import Broker, Shelter
 from reliamq.app.brokers.dead_letters import open_dead_letters
 from reliamq.app.brokers.late import closing_all
-from reliamq.app.brokers.relaying import open_sender
+from reliamq.app.brokers.relaying import Observed, open_sender
 from reliamq.app.brokers.routes import Routes
 from reliamq.app.brokers.storage import Storages
 from reliamq.app.brokers.subscription import LateSubscription
@@ -83,9 +83,9 @@ class Brokers:
         """Open a storage that declares and audits each topic on its broker."""
         return nullcontext(Storages(self.routes))
 
-    def publisher(self) -> AbstractAsyncContextManager[Publisher]:
+    def publisher(self, observed: Observed = lambda sender, system: sender) -> AbstractAsyncContextManager[Publisher]:
         """Open a publisher for a relay, whose batches mix the topics of all brokers."""
-        return open_sender(self.routes)
+        return open_sender(self.routes, observed)
 
     @asynccontextmanager
     async def subscription(self, topic: str, group: str, *, lease: timedelta) -> AsyncIterator[Subscription]:

@@ -11,7 +11,7 @@ from functools import partial
 from typing import TypeVar
 
 from reliamq.app.brokers.late import Late
-from reliamq.spi import Backend, Publisher, Subscription
+from reliamq.spi import Backend, Subscription
 
 __all__ = ["Broker", "Shelter"]
 
@@ -51,10 +51,6 @@ class Broker:
     def late(self, opening: Callable[[], AbstractAsyncContextManager[T]]) -> Late[T]:
         """Return a part of this broker that is opened as soon as the broker is there."""
         return Late(str(self), self.backend, opening)
-
-    def publisher(self) -> Late[Publisher]:
-        """Return a publisher that opens after the broker's audit."""
-        return self.audited(self.backend.publisher)
 
     def subscription(self, topic: str, group: str, lease: timedelta) -> Late[Subscription]:
         """Return a subscription that opens after the broker's audit."""

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Hashable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Hashable, Mapping, Sequence
 from contextlib import asynccontextmanager
 
 import anyio
@@ -28,17 +28,19 @@ from reliamq.spi import (
     RejectionReason,
 )
 
-__all__ = ["open_sender"]
+__all__ = ["Observed", "open_sender"]
 
 logger = logging.getLogger("reliamq.outbox")
+Observed = Callable[[Publisher, str], Publisher]
+"""Takes a publisher and the name of its backend, and returns the publisher with metrics and traces."""
 CONNECT_SECONDS = 2.0
 """How long the first batch waits for the brokers, so that it is not rejected only because they are still connecting."""
 
 
 @asynccontextmanager
-async def open_sender(routes: Routes) -> AsyncIterator[Publisher]:
+async def open_sender(routes: Routes, observed: Observed) -> AsyncIterator[Publisher]:
     """Open a publisher that sends each message to the broker of its topic."""
-    lines = {broker.name: _Line(broker) for broker in routes.in_use()}
+    lines = {broker.name: _Line(broker, observed) for broker in routes.in_use()}
     publishers = [line.publisher for line in lines.values()]
     async with closing_all(publishers), running_beside(*(line.keep_watch() for line in lines.values())):
         await try_all(publishers, CONNECT_SECONDS)
@@ -48,8 +50,13 @@ async def open_sender(routes: Routes) -> AsyncIterator[Publisher]:
 class _Line:
     """Sends messages to one broker, as long as the broker answers."""
 
-    def __init__(self, broker: Broker) -> None:
-        self._broker, self.publisher, self._is_silent = broker, broker.publisher(), asyncio.Event()
+    def __init__(self, broker: Broker, observed: Observed) -> None:
+        @asynccontextmanager
+        async def opening() -> AsyncIterator[Publisher]:
+            async with broker.backend.publisher() as sender:
+                yield observed(sender, broker.backend.name)
+
+        self._broker, self.publisher, self._is_silent = broker, broker.audited(opening), asyncio.Event()
 
     async def send(self, batch: Sequence[Message], deadline: float, chained: bool) -> Sequence[Outcome]:
         if self._is_silent.is_set():
