@@ -83,6 +83,45 @@ async def test_a_user_without_the_new_tables_starts_and_relays_as_before(
             await app.run_worker(anyio.Event())
 
 
+@pytest.mark.parametrize("database", [MARIADB], indirect=True)
+async def test_a_user_who_may_create_tables_but_no_indexes_can_start_again(
+    engine: AsyncEngine, limited: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    url = make_url(limited)
+    await execute(engine, *DROP, f"GRANT SELECT, CREATE ON `{url.database}`.* TO {url.username}@localhost")
+    for _ in range(2):  # the first start leaves a table without its indexes
+        async with application(limited):
+            pass
+
+    assert "lacks an index of reliamq_outbox_later" in caplog.text
+
+
+@only_postgresql
+async def test_a_database_that_refuses_new_tables_for_another_reason_does_not_end_the_start(
+    engine: AsyncEngine, caplog: pytest.LogCaptureFixture
+) -> None:
+    await execute(engine, *DROP)
+    await outbox.create_tables_async(engine.execution_options(postgresql_readonly=True))
+
+    assert "cannot execute CREATE TABLE in a read-only transaction" in caplog.text
+
+
+@only_postgresql
+@pytest.mark.slow
+async def test_the_command_says_in_one_line_that_the_table_of_schedules_is_missing(
+    engine: AsyncEngine, limited: str, tmp_path: Path
+) -> None:
+    await execute(engine, *DROP)
+    (tmp_path / "reminders.py").write_text(titled("later.md", "reminders.py"))
+    (tmp_path / "reliamq.toml").write_text(f'broker = "embedded:///broker.db"\ndatabase = "{limited}"\n')
+
+    ended = reliamq(tmp_path, "run", "reminders:app")
+
+    assert ended.returncode == 2
+    assert "the database has no table reliamq_outbox_schedule" in ended.stderr.splitlines()[-1]
+    assert "Traceback" not in ended.stderr
+
+
 async def test_without_its_table_the_feature_says_what_to_do_and_the_next_start_makes_it(engine: AsyncEngine) -> None:
     await execute(engine, *DROP)
     said = "no table reliamq_outbox_later.*start the application once.*migration"

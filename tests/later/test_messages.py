@@ -34,7 +34,7 @@ on_servers = pytest.mark.parametrize("database", ["psycopg", MARIADB], indirect=
 
 @every_driver
 async def test_a_message_is_sent_at_its_time_by_the_clock_of_the_database(clock: DatabaseClock) -> None:
-    """O8"""
+    """O8 O9"""
     await clock.set(NOON)
     async with clock.open() as engine:
         await add(engine, "at", at=NOON + 2 * HOUR)

@@ -21,8 +21,7 @@ from reliamq.outbox.later import BATCH
 from reliamq.outbox.table import columns_of, outbox_tables
 from reliamq.settings import DEFAULT_TABLES
 from reliamq.spi import Message
-from tests.databases import MARIADB
-from tests.outbox.conftest import Recorder, orders, relaying, until
+from tests.outbox.conftest import Recorder, every_driver, orders, relaying, until
 
 from .conftest import DAY, HOUR, PAST, DatabaseClock, order, sent
 
@@ -91,21 +90,12 @@ class Night:
         return ids <= {id for id, _ in self.sent}
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize(
-    ("database", "count"),
-    [
-        ("psycopg", 500),
-        *[pytest.param(kind, 10_000, marks=pytest.mark.slow) for kind in ("sqlite", "psycopg", "asyncpg")],
-        pytest.param("aiomysql", 10_000, marks=[pytest.mark.slow, *MARIADB.marks], id="mariadb"),
-    ],
-    indirect=["database"],
-)
-async def test_over_a_night_each_message_is_sent_once_at_its_time_unless_it_was_cancelled(
-    clock: DatabaseClock, count: int
-) -> None:
-    """O3 O8"""
-    night = Night(clock, count)
+@every_driver
+async def test_over_a_night_each_message_is_sent_once_at_its_time_unless_it_was_cancelled(clock: DatabaseClock) -> None:
+    """O3 O8 O9"""
+    night = Night(clock, 10_000)
     await clock.set(EVENING)
     async with clock.open() as engine, clock.open() as first, clock.open() as second:
         await night.add(engine)

@@ -123,6 +123,7 @@ async def test_missed_runs_are_made_up_for_as_chosen(
 
 
 async def test_workers_that_look_at_the_same_moment_add_each_run_once(engine: AsyncEngine) -> None:
+    """O10"""
     app = scheduled("* * * * *", missed="all")
     for moment in ("01T00:00", "01T00:01", "01T10:00"):
         async with anyio.create_task_group() as workers:
@@ -193,9 +194,10 @@ def runs_in(log: Path) -> list[list[float]]:
 
 
 @only_postgresql
+@pytest.mark.slow
 @pytest.mark.timeout(120)
 async def test_two_processes_whose_clocks_are_a_minute_apart_run_each_time_once(database: str, tmp_path: Path) -> None:
-    """O8"""
+    """O8 O10"""
     (log := tmp_path / "runs").touch()
     with ExitStack() as stack:
         commands = [[sys.executable, "-c", PROCESS, database, skew, str(log)] for skew in ("-30", "30")]

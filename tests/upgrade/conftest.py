@@ -81,7 +81,7 @@ class Surroundings:
     late_seconds = 4.0
 
     def __init__(self, folder: Path, broker: str, database: str, leases: str | None) -> None:
-        self.folder, self._database = folder, database
+        self.folder, self.database = folder, database
         self.topic = f"test-{uuid.uuid4()}"
         self._processes = ExitStack()
         self._settings = {
@@ -129,12 +129,12 @@ class Surroundings:
 
     def effects(self) -> list[Effect]:
         """In the order in which they happened."""
-        with open_sync_engine(self._database) as engine, engine.connect() as connection:
+        with open_sync_engine(self.database) as engine, engine.connect() as connection:
             return [Effect(*row[1:]) for row in connection.execute(select(effects).order_by(effects.c.place))]
 
     def placed(self) -> dict[str, int]:
         """By account, how many orders were placed."""
-        with open_sync_engine(self._database) as engine, engine.connect() as connection:
+        with open_sync_engine(self.database) as engine, engine.connect() as connection:
             return {one.name: one.last for one in connection.execute(select(accounts))}
 
     def wait_until(self, condition: Callable[[], object]) -> None:

@@ -60,9 +60,8 @@ def cancellation(table: Table) -> Delete:
 def missing_table(table: Table) -> ConfigurationError:
     """Return the error for a table that applications may run without, as long as they do not use it."""
     return ConfigurationError(
-        f"the database has no table {table.fullname}, which is new in this version of reliamq; start the application "
-        "once as a user who may create tables, or let a migration make it (Alembic finds it by reliamq.metadata; with "
-        "Django, run 'manage.py migrate')"
+        f"the database has no table {table.fullname}; start the application once as a user who may create tables, or "
+        "let a migration make it (Alembic finds it by reliamq.metadata; with Django, run 'manage.py migrate')"
     )
 
 

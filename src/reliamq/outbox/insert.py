@@ -131,7 +131,7 @@ def _synchronous(connection: Any, function: str) -> tuple[Any, Dialect]:
 
 
 def _asynchronous(connection: Any, function: str, for_sessions: str) -> Dialect:
-    """Return the dialect of a connection, which is in a transaction.  The errors name the caller's two siblings."""
+    """Return the dialect of a connection in a transaction.  function, for_sessions: what errors suggest instead."""
     dialect, drivers = dialect_of(connection), drivers_of(connection)
     if "asyncpg" not in drivers and not inspect.iscoroutinefunction(getattr(connection, "commit", None)):
         raise ConfigurationError(f"outbox.{function}_async needs an asynchronous connection; use outbox.{function}")

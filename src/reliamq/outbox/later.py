@@ -1,4 +1,4 @@
-"""Moves the messages that wait for later into the outbox when they are due, by the database's clock (O8).
+"""Moves the messages that wait for later into the outbox when they are due, by the database's clock (O8, O9).
 
 They wait in a table of their own, where they hold up no key, and where relays of older versions do not see them.  One
 transaction inserts a row into the outbox and deletes it here, so a message is either moved once or cancelled.
@@ -35,7 +35,7 @@ __all__ = ["LaterRow", "LaterRows"]
 
 logger = logging.getLogger("reliamq.outbox")
 BATCH = 250
-"""The most rows that one transaction moves.  Each takes up to two of the 6,400 locks that PostgreSQL has for all."""
+"""The most rows that one transaction moves.  Each takes up to two of the 6,400 locks in PostgreSQL's pool."""
 LOOK_SECONDS, AGAIN_SECONDS = 0.5, 5.0
 """How often a relay looks for new rows, and how often for a table that is missing or has failed."""
 MESSAGE = COLUMNS[2:]

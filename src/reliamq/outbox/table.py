@@ -297,7 +297,7 @@ def create_tables(engine: Engine, *, keep: bool = False, tables: TableSettings =
     keep: also create the tables for sent rows, which the setting ``outbox.keep`` needs (O7).
     tables: their prefix and their schema, such as ``app.settings.tables``.  A missing schema is created too.
     Raises ConfigurationError if the user may not create a table, or if an existing table lacks a column or an index.
-    Only the tables for later messages and for schedules are left out if the user may not create them.
+    For the tables of later messages and of schedules, such a fault is only logged.
     """
     with lasting_faults(engine.url), engine.begin() as connection:
         _create(connection, outbox_tables(tables), keep)
@@ -328,10 +328,11 @@ def _create(connection: Connection, tables: OutboxTables, keep: bool) -> None:
     add_missing_leases(connection, tables)
     if keep:
         _create_for_keeping(connection, tables, what_keeping_lacks(connection, tables))
-    _create_if_permitted(connection, tables)
+    _create_optional(connection, tables)
 
 
-def _create_if_permitted(connection: Connection, tables: OutboxTables) -> None:
+def _create_optional(connection: Connection, tables: OutboxTables) -> None:
+    """Create the optional tables, or log why not, because an application that does not use them must still start."""
     # On PostgreSQL an error would end the whole transaction
     apart = connection.begin_nested() if connection.dialect.name == "postgresql" else nullcontext()
     try:
@@ -339,6 +340,10 @@ def _create_if_permitted(connection: Connection, tables: OutboxTables) -> None:
             create_missing_tables(connection, tables.metadata, tables.optional)
     except NotPermitted as error:
         logger.info("messages for later and schedules need tables that this user cannot make: %s", error.right)
+    except (ConfigurationError, DBAPIError) as error:  # for example, MySQL has made a table but refused its indexes
+        if connection.invalidated:
+            raise
+        logger.warning("messages for later and schedules cannot be used yet: %s", str(error).partition("\n")[0])
 
 
 def _add_missing(connection: Connection, column: Column[int], count: int) -> None:

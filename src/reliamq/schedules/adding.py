@@ -1,4 +1,4 @@
-"""Adds the due runs of schedules to the outbox of one database.
+"""Adds the due runs of schedules to the outbox of one database, each of them once (O10).
 
 There is no leader.  Every worker tries to advance a schedule's row from the values that it has read, and only the one
 that comes first finds them still there.  That worker adds the runs in the same transaction.

@@ -32,7 +32,7 @@ class ScheduledRun(BaseModel):
 
 
 class Progress(NamedTuple):
-    """Says that each run up to ``done_until`` was added or left out.  rule: that of the :class:`Times` that said so."""
+    """Says that each run up to ``done_until`` was added or left out.  rule: see :class:`Times`."""
 
     rule: int
     done_until: int
