@@ -1,5 +1,6 @@
 """Eight handlers that look right and are not, each beside its corrected form.  The harmful line says so."""
 
+import asyncio
 import uuid
 from collections import Counter
 from dataclasses import dataclass, field
@@ -169,3 +170,15 @@ def writes_in_one_transaction(order: Order, session: Session) -> None:
 async def skips_what_comes_again(order: Order, world: World, delivery: Delivery) -> None:
     if not delivery.redelivered:
         await world.charge(order.number, key=order.number)
+
+
+async def charges_in_a_task_group(order: Order, world: World) -> None:
+    async with asyncio.TaskGroup():
+        await world.charge(order.number, key=order.number)
+
+
+async def translates_every_error(order: Order, world: World) -> None:
+    try:
+        await world.charge(order.number, key=order.number)
+    except BaseException as error:
+        raise RuntimeError from error

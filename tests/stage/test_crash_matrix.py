@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import subprocess
 import sys
 from collections.abc import Callable, Sequence
@@ -10,7 +11,7 @@ from pathlib import Path
 import pytest
 import sqlalchemy as sa
 
-from reliamq import ConfigurationError, Reliamq, Settings
+from reliamq import ConfigurationError, Delivery, Reliamq, Settings
 from reliamq.testing import Cut, Stage, UnsafeToRepeat, crash_matrix
 from tests.stage import handlers as h
 from tests.stage.handlers import Order, World
@@ -73,6 +74,53 @@ async def test_each_await_and_each_statement_is_cut_and_the_end() -> None:
 async def test_after_a_cut_the_message_comes_as_redelivered() -> None:
     with pytest.raises(UnsafeToRepeat, match="if it dies after  its start"):
         await matrix_of(h.skips_what_comes_again, "repeatable", CHARGED)
+
+
+@pytest.mark.parametrize("handler", [h.charges_in_a_task_group, h.translates_every_error])
+async def test_a_crash_is_no_failed_attempt_although_the_handler_wraps_it(handler: Callable) -> None:
+    assert await matrix_of(handler, "repeatable", CHARGED)
+
+
+async def test_handlers_that_run_at_once_do_not_put_the_blame_on_a_harmless_line() -> None:
+    app, charges = Reliamq(Settings()), []
+    orders = app.topic("orders", Order)
+
+    @app.handler(orders, group="billing", effects="repeatable")
+    async def charge(order: Order) -> None:
+        await asyncio.sleep(0.01 if order.number == 2 else 0)
+        charges.append(order.number)  # harmful
+        await asyncio.sleep(0.02 if order.number == 1 else 0)
+        await asyncio.sleep(0)
+
+    async def story(stage: Stage) -> None:
+        charges.clear()
+        for number in (1, 2):
+            await stage.publish(orders, Order(number=number))
+        await stage.settled()
+        if len(charges) != 2:
+            pytest.fail("its error is no Exception")
+
+    with pytest.raises(UnsafeToRepeat) as caught:
+        await crash_matrix(app, story)
+
+    assert [cut.after.text for cut, _ in caught.value.culprits] == ["charges.append(order.number)  # harmful"]
+
+
+async def test_a_story_that_keeps_what_an_earlier_run_did_is_refused() -> None:
+    app, seen = Reliamq(Settings()), set()
+    orders = app.topic("orders", Order)
+
+    @app.handler(orders, group="billing", effects="repeatable")
+    async def note(order: Order, delivery: Delivery) -> None:
+        seen.add(delivery.message.id)
+
+    async def story(stage: Stage) -> None:
+        await stage.publish(orders, Order(number=1))
+        await stage.settled()
+        assert len(seen) == 1
+
+    with pytest.raises(ConfigurationError, match="fails when it runs again, even without a crash"):
+        await crash_matrix(app, story)
 
 
 async def test_a_story_that_fails_without_a_crash_raises_its_own_error() -> None:

@@ -12,7 +12,7 @@ import anyio
 import pytest
 import sqlalchemy as sa
 
-from reliamq import CloudEvents, ConfigurationError, Delivery, Reliamq, ReliamqError, Settings, Topic, outbox
+from reliamq import Batch, CloudEvents, ConfigurationError, Delivery, Reliamq, ReliamqError, Settings, Topic, outbox
 from reliamq.database import open_sync_engine
 from reliamq.spi import NotSupported
 from reliamq.testing import Stage, run
@@ -131,6 +131,22 @@ async def test_delivering_twice_repeats_only_what_has_no_guard(stage: Stage, sho
     assert (mailer.sent, await shop.booked(), stage.published(shop.bookings)) == ([1, 1], [1], [Booked(number=1)])
 
 
+async def test_a_batch_does_not_wait_for_more_messages_than_the_test_has() -> None:
+    app, seen = Reliamq(Settings()), []
+    orders = app.topic("orders", Order)
+
+    @app.handler(orders, group="books", effects="repeatable", batch=Batch(within=timedelta(minutes=1)))
+    def book(batch: list[Order]) -> None:
+        seen.extend(order.number for order in batch)
+
+    async with run(app) as stage:
+        for number in (1, 2):
+            await stage.publish(orders, Order(number=number))
+        await stage.settled()
+
+    assert sorted(seen) == [1, 2]
+
+
 async def test_a_value_can_be_replaced_again_while_handlers_run_and_by_any_object(
     stage: Stage, shop: Shop, mailer: Mailer
 ) -> None:
@@ -196,6 +212,15 @@ async def test_a_handler_that_hangs_is_named_after_the_patience() -> None:
         stage.patience = timedelta(milliseconds=200)
         await stage.publish(orders, Order(number=1), id="stuck")
         with pytest.raises(TimeoutError, match="stuck of topic 'orders' in group 'slow'"):
+            await stage.settled()
+
+
+async def test_settling_inside_a_transaction_says_that_it_is_in_the_way(stage: Stage, shop: Shop) -> None:
+    stage.patience = timedelta(milliseconds=200)
+    async with shop.app.transaction() as session:
+        outbox.add(session, shop.orders, Order(number=1))
+        await session.flush()
+        with pytest.raises(TimeoutError, match="is a transaction still open"):
             await stage.settled()
 
 

@@ -35,7 +35,7 @@ class Watch:
     """Asks ``is_cut(step, its line, the line before)`` before each step of one call of a handler.
 
     Steps are each await, database statement and call of a fake, the first call in any other line, and the end.
-    fakes: objects that stand for other processes, which do not die with this one.
+    fakes: objects that stand for other processes, which do not die with this one.  is_dead: the cut was made.
     """
 
     def __init__(self, function: Callable[..., Any], fakes: Iterable[object], is_cut: IsCut) -> None:
@@ -44,7 +44,7 @@ class Watch:
         self._seen: set[FrameType] = set()  # a coroutine is "called" again each time it goes on
         self._users: set[FrameType] = set()
         self._line: Line | None = None
-        self._is_dead = False
+        self.is_dead = False
 
     @contextmanager
     def watching(self) -> Iterator[None]:
@@ -55,7 +55,7 @@ class Watch:
             yield
         finally:
             sys.setprofile(profiler)
-            if self._is_dead:
+            if self.is_dead:
                 sys.settrace(tracer)
             _CURRENT.reset(token)
 
@@ -77,11 +77,12 @@ class Watch:
 
     def end(self) -> None:
         """Take the last step.  Raises Crash also if the handler has caught the first one."""
-        if self._is_dead or self._is_cut(END, None, self._line):
+        self.is_dead = self.is_dead or self._is_cut(END, None, self._line)
+        if self.is_dead:
             raise Crash
 
     def statement(self) -> None:
-        if self._line is not None and not self._is_dead:
+        if self._line is not None and not self.is_dead:
             self._step(STATEMENT, self._line)
 
     def _on_event(self, frame: FrameType, event: str, callee: Any) -> None:
@@ -105,7 +106,7 @@ class Watch:
 
     def _calls(self, caller: FrameType, step: str, *, always: bool) -> None:
         line = Line(caller.f_code.co_filename, caller.f_lineno)
-        if self._is_dead:
+        if self.is_dead:
             self._die()
         if always or line != self._line:
             self._step(step, line)
@@ -117,7 +118,7 @@ class Watch:
 
     def _die(self) -> None:
         # Python removes a profiler that raises.  A tracer sees the exception arrive, and puts the profiler back
-        self._is_dead = True
+        self.is_dead = True
         sys.settrace(lambda *_: None)
         for frame in self._users:
             frame.f_trace = self._watch_again

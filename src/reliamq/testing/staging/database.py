@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import re
 import uuid
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -15,7 +17,7 @@ from reliamq.database import open_engine
 from reliamq.database.urls import shown
 from reliamq.spi import ConfigurationError
 
-__all__ = ["create_all", "new_database"]
+__all__ = ["check_is_for_tests", "create_all", "new_database"]
 
 
 @asynccontextmanager
@@ -45,6 +47,21 @@ async def _execute(server: str, statement: str) -> None:
                 f"{shown(engine.url)}: each test needs a database of its own, but {statement} failed: {said}; "
                 "let this user create databases"
             ) from error
+
+
+def check_is_for_tests(url: str) -> None:
+    """Raise ConfigurationError unless a stage may empty this database's outbox.  Django chooses its own database."""
+    parsed = make_url(url)
+    if parsed.query.get("mode") == "memory":
+        raise ConfigurationError(
+            "a stage cannot reach Django's database in memory; add 'TEST': {'NAME': 'test.db'} to it in DATABASES"
+        )
+    if "test" not in re.split(r"[\W_]", os.path.basename(parsed.database or "").lower()):
+        raise ConfigurationError(
+            f"Django uses {shown(parsed)}, whose name lacks the word 'test', and a stage would take the messages out "
+            "of its outbox; use a TransactionTestCase or pytest's mark django_db(transaction=True), and a 'NAME' "
+            "under 'TEST' in DATABASES that has this word"
+        )
 
 
 async def create_all(url: str, metadata: MetaData) -> None:

@@ -22,7 +22,7 @@ from reliamq.spi import Durability, NotSupported
 from reliamq.spi.arguments import need
 from reliamq.testing.staging.broker import StagedBackend
 from reliamq.testing.staging.clock import StageClock
-from reliamq.testing.staging.database import create_all, new_database
+from reliamq.testing.staging.database import check_is_for_tests, create_all, new_database
 from reliamq.testing.staging.ledger import Ledger
 from reliamq.testing.staging.outbox import StagedOutbox
 from reliamq.testing.staging.stage import Stage
@@ -55,8 +55,8 @@ def run(app: Reliamq, **options: Unpack[Options]) -> AbstractAsyncContextManager
         ``RELIAMQ_TEST_DATABASE``, or else a temporary SQLite file.  With Django it is Django's test database.
     start: where the stage's clock starts, with a time zone; None: now.
     deliver_twice: whether each message is delivered again after its handler has succeeded.
-    Raises ConfigurationError if the application is open or an argument is wrong, NotSupported if it has tenants, and
-    what ``async with app`` raises.
+    Raises ConfigurationError if the application is open, an argument is wrong or Django's database is not one for
+    tests; NotSupported if the application has tenants; and what ``async with app`` raises.
     """
     return Plan(app, **options).staged()
 
@@ -127,8 +127,10 @@ class Plan:
     async def _open(self, stack: AsyncExitStack, clock: StageClock) -> StagedOutbox | None:
         """Open the application, and return its outbox; None if Django's database is one that reliamq cannot open."""
         database = self.app.settings.database
-        if database is not None and self.metadata is not None:
-            await create_all(database, self.metadata)
+        if database is not None:
+            check_is_for_tests(database)
+            if self.metadata is not None:
+                await create_all(database, self.metadata)
         await stack.enter_async_context(self.app)
         if database is None:
             return None

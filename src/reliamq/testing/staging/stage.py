@@ -105,7 +105,8 @@ class Stage:
         return has_sent or bool(self._ledger.busy())
 
     def _unsettled(self) -> str:
-        busy = self._ledger.busy()
+        if not (busy := self._ledger.busy()):
+            return "the outbox could not be emptied; is a transaction still open, or does a handler add without end?"
         some = [f"{one.message.id} of topic '{one.message.topic}' in group '{one.group}'" for one in busy[:SHOWN]]
         return (
             f"{len(busy)} messages are unfinished after {self.patience.total_seconds():g} s: {', '.join(some)}; "

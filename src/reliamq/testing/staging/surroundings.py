@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
+from dataclasses import replace
 
 from reliamq.app.registry import Registry
 from reliamq.app.surroundings import Surroundings
-from reliamq.handlers import Handler
+from reliamq.handlers import Batch, Handler
 from reliamq.settings import Settings
 from reliamq.spi import Backend, Delivery
 from reliamq.testing.staging.clock import StageClock
@@ -22,6 +23,8 @@ class StagedSurroundings(Surroundings):
     registry: what the latest worker runs.
     """
 
+    hears_pauses = False  # asking the database would make each test start more slowly
+
     def __init__(self, settings: Settings, backend: Backend, clock: StageClock) -> None:
         super().__init__(settings, backend, clock)
         self.replaced: dict[type, object] = {}
@@ -30,7 +33,7 @@ class StagedSurroundings(Surroundings):
 
     def changed(self, registry: Registry) -> Registry:
         self.registry = staged = _WithReplacements(registry, dict(self.replaced))
-        staged.handlers = {key: [self.wrap(one) for one in handlers] for key, handlers in registry.handlers.items()}
+        staged.handlers = {key: [self.wrap(_hurried(one)) for one in group] for key, group in registry.handlers.items()}
         staged.middleware = [self._perhaps_twice, *registry.middleware]
         return staged
 
@@ -38,6 +41,13 @@ class StagedSurroundings(Surroundings):
         await call_next()
         if self.delivers_twice:  # as after a lost acknowledgement
             await call_next()
+
+
+def _hurried(handler: Handler) -> Handler:
+    """Let a batch gather no longer than by default, because it does that in real time."""
+    if handler.batch is None:
+        return handler
+    return replace(handler, batch=replace(handler.batch, within=min(handler.batch.within, Batch().within)))
 
 
 class _WithReplacements(Registry):
