@@ -6,7 +6,7 @@ without the required durability is refused before it gets a message (S3).  Leavi
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
     AsyncExitStack,
@@ -34,6 +34,7 @@ from reliamq.app.leases import check_place, open_locks
 from reliamq.app.lifespan import check_lifespan, lifespan_of
 from reliamq.app.locks import DEFAULT_LEASE, check_lock
 from reliamq.app.lookout import look_out
+from reliamq.app.pausing import Paused, Pauses
 from reliamq.app.sessions import Sessions
 from reliamq.app.shelter import check_shelter, required_on
 from reliamq.app.status import Status, asking_all
@@ -343,13 +344,40 @@ class Reliamq(Declarations):
         if not self._registry.handlers:
             raise ConfigurationError("there is nothing to run: the application has no handlers")
         around, registry = self._surroundings, self._surroundings.changed(self._registry)
-        await Worker(self.settings, self.backend, registry, self._stores, stop, around.clock).run(self._vitals)
+        worker = Worker(self.settings, self.backend, registry, self._stores, stop, around.clock, around.hears_pauses)
+        await worker.run(self._vitals)
 
     @asynccontextmanager
     async def dead_letters(self) -> AsyncIterator[DeadLetterDesk]:
         """Open the dead letters, to list, replay or drop them.  Replaying works only while the application is open."""
         async with self.backend.dead_letters() as dead_letters:
             yield DeadLetterDesk(dead_letters, self.publish)
+
+    # --- pausing ---------------------------------------------------------------------------------------------------
+
+    async def pause(self, group: str, *, by: str) -> None:
+        """Pause a group on all its topics, until :meth:`resume`.  The application need not be open.
+
+        Its workers hear of it within about a second.  Running handlers finish; other messages wait, without an attempt.
+        by: who does it, for the log and for :meth:`paused`.  If the group is paused already, nothing changes.
+        Raises ConfigurationError for an unknown group, and without a database or its tables; NotPermitted; and
+        StoreUnavailable.  After StoreUnavailable or a cancellation, the group may be paused or not.
+        """
+        await self._pauses().pause(group, by)
+
+    async def resume(self, group: str, *, by: str) -> None:
+        """Let a group go on, if it is paused.  Arguments, errors and cancellation are those of :meth:`pause`."""
+        await self._pauses().resume(group, by)
+
+    async def paused(self) -> Mapping[str, Paused]:
+        """Return the paused groups of the application by their names; without a database there are none.
+
+        The application need not be open.  Raises NotPermitted, StoreUnavailable, or ConfigurationError for a bad URL.
+        """
+        return await self._pauses().read()
+
+    def _pauses(self) -> Pauses:
+        return Pauses(self.settings, [group for _, group in self._registry.handlers])
 
     # --- seeing it run ---------------------------------------------------------------------------------------------
 

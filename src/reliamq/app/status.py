@@ -10,16 +10,19 @@ from datetime import timedelta
 
 from reliamq.app.brokers import Broker, Brokers
 from reliamq.app.leases import database_of
+from reliamq.app.pausing import Paused, open_pauses
 from reliamq.app.tenants.listing import Tenants
 from reliamq.settings import Settings
 from reliamq.spi import (
     Backend,
     BrokerUnavailable,
+    ConfigurationError,
     GroupStatus,
     NotPermitted,
     NotSupported,
     OutboxStatus,
     StatusReader,
+    StoreUnavailable,
     TellsStatus,
     TopicSpec,
 )
@@ -44,6 +47,7 @@ class Status:
         too, but kept rows are not.  With tenants, it is the sum of those that answered.
     tenants: the status of each tenant's outbox, or the error that its database gave; None without tenants.
     away: of several brokers, the error of each one that did not tell, by its name.  Its groups are left out.
+    paused: the paused groups, by their names; None if the database does not tell them.
     """
 
     groups: Sequence[GroupStatus] | None
@@ -51,6 +55,7 @@ class Status:
     outbox: OutboxStatus | None
     tenants: ByTenant | None = None
     away: Mapping[str, Exception] = field(default_factory=dict)
+    paused: Mapping[str, Paused] | None = field(default_factory=dict)
 
 
 @asynccontextmanager
@@ -118,6 +123,22 @@ async def asking_tenants(
         yield ask
 
 
+@asynccontextmanager
+async def _asking_pauses(
+    settings: Settings, specs: Sequence[TopicSpec]
+) -> AsyncIterator[Callable[[], Awaitable[Mapping[str, Paused] | None]]]:
+    """Yield a function that returns the paused groups, or None if the database does not tell them."""
+
+    async def ask() -> Mapping[str, Paused] | None:
+        try:
+            return await store.read({group.name for spec in specs for group in spec.groups})
+        except (NotPermitted, ConfigurationError, StoreUnavailable):  # the rest of the status needs no such table
+            return None
+
+    async with open_pauses(settings) as store:
+        yield ask
+
+
 def sum_of(tenants: ByTenant) -> OutboxStatus:
     """Return the status of all outboxes that answered, as if they were one.  Kept rows are left out."""
     known = [one for one in tenants.values() if isinstance(one, OutboxStatus)]
@@ -138,6 +159,7 @@ async def asking_all(
 
     async def ask() -> Status:
         found = await _of_several(backend, specs) if isinstance(backend, Brokers) else _of(specs, await ask_broker())
+        found = replace(found, paused=await ask_pauses() if ask_pauses else {})
         if ask_tenants is None:
             return replace(found, outbox=ask_outbox and await ask_outbox())
         by_tenant = await ask_tenants()
@@ -145,7 +167,13 @@ async def asking_all(
 
     outbox = asking_outbox(settings) if settings.database is not None and tenants is None else nullcontext()
     outboxes = nullcontext() if tenants is None else asking_tenants(settings, tenants)
-    async with asking_broker(backend, specs) as ask_broker, outbox as ask_outbox, outboxes as ask_tenants:
+    pauses = nullcontext() if settings.database is None else _asking_pauses(settings, specs)
+    async with (
+        asking_broker(backend, specs) as ask_broker,
+        outbox as ask_outbox,
+        outboxes as ask_tenants,
+        pauses as ask_pauses,
+    ):
         yield ask
 
 

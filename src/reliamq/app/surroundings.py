@@ -20,6 +20,8 @@ __all__ = ["Surroundings"]
 class Surroundings:
     """Holds the settings, the backend and the clock of an application.  None: the usual one, made at its first use."""
 
+    hears_pauses = True
+
     def __init__(
         self, settings: Settings | None = None, backend: Backend | None = None, clock: Clock | None = None
     ) -> None:

@@ -14,6 +14,7 @@ import anyio
 from reliamq.app.brokers import backend_of
 from reliamq.app.foreign import is_joined, joining
 from reliamq.app.guards import OwnStores, open_guards
+from reliamq.app.pausing import hearing_pauses
 from reliamq.app.rates import open_timetable
 from reliamq.app.registry import GroupKey, Registry
 from reliamq.app.scheduling import keeping_schedules
@@ -24,6 +25,7 @@ from reliamq.consuming import GroupMember, Pipeline
 from reliamq.consuming.observing import Observer
 from reliamq.consuming.pacer import Timetable
 from reliamq.consuming.suspects import Suspects
+from reliamq.consuming.switch import Switch
 from reliamq.parts.clock import Clock
 from reliamq.parts.closing import running_beside
 from reliamq.settings import Settings
@@ -41,7 +43,7 @@ logger = logging.getLogger("reliamq")
 
 @dataclass
 class Worker:
-    """Handles messages until ``stop`` is set."""
+    """Handles messages until ``stop`` is set.  hears_pauses: whether it asks the database for paused groups."""
 
     settings: Settings
     backend: Backend
@@ -49,9 +51,11 @@ class Worker:
     stores: OwnStores
     stop: anyio.Event
     clock: Clock
+    hears_pauses: bool = True
     _suspects: Suspects = field(default_factory=Suspects)
     _sites: Sites | None = None
     _timetable: Timetable | None = None
+    _switches: Mapping[str, Switch] = field(default_factory=dict)
 
     async def run(self, vitals: Vitals) -> None:
         """Open what the handlers need, and run all members; see :meth:`reliamq.Reliamq.run_worker`."""
@@ -71,6 +75,7 @@ class Worker:
             self._timetable = await stack.enter_async_context(timetable)
             dead_letters = await stack.enter_async_context(once_open(backend, backend.dead_letters, stop=self.stop))
             await stack.enter_async_context(keeping_schedules(self.registry, self.settings, self._sites, self.clock))
+            self._switches = await self._follow_pauses(stack)
             members = [
                 self._member(backend, source[0], key, pulses[source], guards, providers, dead_letters)
                 for source, key in sources.items()
@@ -90,6 +95,13 @@ class Worker:
         with otel.quiet():
             await stack.enter_async_context(running_beside(sites.keep_current()))
         return sites
+
+    async def _follow_pauses(self, stack: AsyncExitStack) -> Mapping[str, Switch]:
+        """Return a switch for each group, which says until ``stack`` closes whether the group is paused."""
+        switches = {group: Switch() for _, group in self.registry.handlers}
+        if self.hears_pauses and self.settings.database is not None:
+            await stack.enter_async_context(hearing_pauses(self.settings, switches))
+        return switches
 
     def _sources_of(self, topic: str) -> Sequence[str]:
         """Return the topics on the broker from which the messages of a topic come."""
@@ -147,4 +159,5 @@ class Worker:
             settings=self.settings.worker,
             suspects=self._suspects,
             observer=observer,
+            switch=self._switches[group],
         )

@@ -17,6 +17,8 @@ COMMANDS = {
     "relay": ("reliamq.cli.relay:relay", "Send what the outbox holds, until a signal."),
     "publish": ("reliamq.cli.publish:publish", "Publish the lines of a file."),
     "status": ("reliamq.cli.status:status", "Show what waits in each group and in the outbox."),
+    "pause": ("reliamq.cli.pause:pause", "Let all workers of a group take no more messages."),
+    "resume": ("reliamq.cli.pause:resume", "Let a paused group go on."),
     "health": ("reliamq.cli.health:health", "Say whether a worker or relay lives, for a probe."),
     "audit": ("reliamq.cli.audit:audit", "Read the live settings and say what loses messages."),
     "dead-letters": ("reliamq.cli.dead_letters:commands", "Messages that were given up: show, replay, drop them."),

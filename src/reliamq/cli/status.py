@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
@@ -14,7 +14,7 @@ import anyio
 import typer
 from pydantic import TypeAdapter
 
-from reliamq.app import Reliamq, Status
+from reliamq.app import Paused, Reliamq, Status
 from reliamq.app.status import asking_all
 from reliamq.app.tenants.listing import in_one_line
 from reliamq.cli.application import load_shared_app
@@ -115,7 +115,12 @@ def _for_json(found: Status) -> dict[str, object]:
         "outbox": found.outbox and _rows_for_json(found.outbox),
         **({} if found.tenants is None else {"tenants": tenants}),
         **({"away": {name: in_one_line(error) for name, error in found.away.items()}} if found.away else {}),
+        **({} if found.paused == {} else {"paused": found.paused and _pauses_for_json(found.paused)}),
     }
+
+
+def _pauses_for_json(paused: Mapping[str, Paused]) -> dict[str, object]:
+    return {group: {"since": one.since.isoformat(timespec="seconds"), "by": one.by} for group, one in paused.items()}
 
 
 def _rows_for_json(rows: OutboxStatus | Exception) -> dict[str, object]:
@@ -142,6 +147,7 @@ def _lines(found: Status) -> Iterator[str]:
         yield f"broker {name}: its groups are left out: {in_one_line(error)}"
     for topic, group in found.undeclared:
         yield f"{topic}/{group}: not declared on the broker; the first start of the application does that"
+    yield from _pauses(found.paused)
     if found.outbox is not None:
         yield from ("", f"outbox: {_outbox(found.outbox)}")
     for name, rows in (found.tenants or {}).items():
@@ -149,6 +155,13 @@ def _lines(found: Status) -> Iterator[str]:
             yield f"tenant {name}: not counted: {in_one_line(rows)}"
         elif rows.waiting or rows.parked:
             yield f"tenant {name}: {_outbox(rows)}"
+
+
+def _pauses(paused: Mapping[str, Paused] | None) -> Iterator[str]:
+    if paused is None:
+        yield "groups may be paused: the database does not tell"
+    for group, one in (paused or {}).items():
+        yield f"group {group}: paused by {one.by} since {one.since:%Y-%m-%d %H:%M:%S} UTC"
 
 
 def _row(one: GroupStatus) -> tuple[str, ...]:

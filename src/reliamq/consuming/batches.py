@@ -67,6 +67,11 @@ class BatchLanes(Lanes):
         if self._is_gathering:  # it may have the key of a message in the batch, and then no lane was woken
             self._wake_all()
 
+    def halt(self) -> None:
+        """See :meth:`Lanes.halt`.  A batch that is being gathered is released too."""
+        super().halt()
+        self._wake_all()
+
     async def work(self) -> None:
         """Run one lane until :meth:`close`."""
         waker, task = asyncio.Event(), cast("asyncio.Task[None]", asyncio.current_task())
@@ -77,19 +82,19 @@ class BatchLanes(Lanes):
             batch = None
             if (prepared := _prepared(self._pipeline, held)) is not None:
                 batch = await self._gather(_Gathered(self._pipeline, held, prepared), waker, task)
-            if batch is not None and (len(batch.held) > 1 or self._closed):
+            if batch is not None and (len(batch.held) > 1 or self._halted):
                 await self._handle_batch(batch, TimeLimit(task))
             else:
                 await self._handle(held, TimeLimit(task), time.monotonic())
             self._wake_all()  # the next messages of its keys may run now, or join a batch
 
     async def _gather(self, batch: _Gathered, waker: asyncio.Event, task: asyncio.Task[None]) -> _Gathered:
-        """Add waiting messages to a batch until it is not open, no more can come, or the member stops."""
+        """Add waiting messages to a batch until it is not open, no more can come, or the lanes halt."""
         seconds = batch.prepared[0].batch.within.total_seconds()
         timer, self._is_gathering = asyncio.get_running_loop().call_later(seconds, self._end_waiting, batch), True
         try:
             self._backlog.offer(batch.admit, batch.keys, time.monotonic())
-            while batch.is_open and not self._closed and min(self._holdings.room) > 0:
+            while batch.is_open and not self._halted and min(self._holdings.room) > 0:
                 await self._rest(waker, task)
                 self._backlog.offer(batch.admit, batch.keys, time.monotonic())
         except asyncio.CancelledError:
@@ -109,18 +114,18 @@ class BatchLanes(Lanes):
         is_done, began = False, time.monotonic()
         handling.set(None)  # a line in the log belongs to no single message
         try:
-            is_done = not self._closed and await self._attempts.run_batch(batch.held, batch.prepared, limit)
+            is_done = not self._halted and await self._attempts.run_batch(batch.held, batch.prepared, limit)
         finally:
             self._finish(batch, is_done=is_done)
         for held in batch.held if is_done and self._observer.counts else ():
             self._observer.count(held.delivery.message, limit, Ack(held.delivery), began)
 
     def _finish(self, batch: _Gathered, *, is_done: bool) -> None:
-        """Acknowledge the messages of a batch, or let them run singly, or release them if the member stops (C8)."""
+        """Acknowledge the messages of a batch, or let them run singly, or release them if the lanes halt (C8)."""
         if is_done:
             for held in batch.held:
                 self._settler.add(Ack(held.delivery))
-        elif self._closed or is_stopped():
+        elif self._halted or is_stopped():
             self._release([*batch.held, *(held for key in batch.keys for held in self._backlog.take_back(key))])
         else:
             self._backlog.put_back(batch.held)

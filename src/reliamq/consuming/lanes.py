@@ -28,6 +28,7 @@ class Lanes:
         self._backlog = Backlog()
         self._resting: list[asyncio.Event] = []
         self._closed = False
+        self._halted = False  # no lane begins another message, because the group is paused or the member stops
 
     @property
     def idle(self) -> bool:
@@ -36,11 +37,12 @@ class Lanes:
 
     def expect(self) -> None:
         """Stop refusing keys whose messages went back to the broker, because the next ``receive`` may bring them."""
+        self._halted = False
         self._backlog.expect()
 
     def add(self, held: Held) -> None:
         """Give a delivery to a lane, or back to the broker if an earlier message of its key went back."""
-        if self._backlog.refuses(held):
+        if self._halted or self._backlog.refuses(held):
             self._release([held])
         elif self._backlog.add(held) and self._resting:
             self._resting.pop().set()
@@ -51,10 +53,15 @@ class Lanes:
         self._release(waiting)
         return bool(waiting)
 
+    def halt(self) -> None:
+        """Release the deliveries that no lane has taken, and all that still come, until :meth:`expect`."""
+        self._halted = True
+        self._release(self._backlog.clear())
+
     def close(self) -> None:
         """Give back to the broker what no lane has taken, and let each lane end after its current message."""
         self._closed = True
-        self._release(self._backlog.clear())
+        self.halt()
         for waker in self._resting:
             waker.set()
 

@@ -3,6 +3,9 @@
     subscription → Receiver → Lanes → Attempts → Pipeline → Settler → subscription
 
 Handlers run in tasks of the member, because a broker's client cancels its own tasks when a connection drops.
+
+While its group is paused, a member releases its deliveries and asks for no more.  A backend then takes it out of the
+group, as it does with every idle member.  So it holds nothing that a broker's timeout or delivery limit could count.
 """
 
 from __future__ import annotations
@@ -23,6 +26,7 @@ from reliamq.consuming.observing import Observer
 from reliamq.consuming.pipeline import Pipeline
 from reliamq.consuming.settlement import Settler
 from reliamq.consuming.suspects import Suspects
+from reliamq.consuming.switch import Switch
 from reliamq.parts.pause import until_reached
 from reliamq.settings import WorkerSettings
 from reliamq.spi import DeadLetters, Subscription, TellsJoined
@@ -38,7 +42,7 @@ FEW_SECONDS = 0.1
 
 
 class GroupMember:
-    """Consumes one topic as one member of a group."""
+    """Consumes one topic as one member of a group.  switch: says whether the group is paused; None: it never is."""
 
     def __init__(
         self,
@@ -50,10 +54,11 @@ class GroupMember:
         settings: WorkerSettings,
         suspects: Suspects,
         observer: Observer,
+        switch: Switch | None = None,
     ) -> None:
         self._opening, self._dead_letters, self._pipeline = subscription, dead_letters, pipeline
         self._concurrency, self._settings, self._suspects = concurrency, settings, suspects
-        self._observer, self._label = observer, observer.pulse.label
+        self._observer, self._label, self._switch = observer, observer.pulse.label, switch or Switch()
 
     async def run(self, stop: anyio.Event) -> None:
         """Consume until ``stop`` is set.  Let handlers finish within ``stop_deadline``, and release the rest (C8)."""
@@ -66,7 +71,7 @@ class GroupMember:
                 for work in (settler.run, holdings.renew_leases, holdings.watch_attempts):
                     tasks.start_soon(work)
                 tasks.start_soon(self._report, subscription, holdings)
-                receiver = Receiver(subscription, holdings, settler, lanes, self._observer.pulse)
+                receiver = Receiver(subscription, holdings, settler, lanes, self._observer.pulse, self._switch)
                 await self._consume(receiver, lanes, stop)
                 patient_for = max(LEAST_SETTLING_SECONDS, self._settings.stop_deadline.total_seconds())
                 with anyio.move_on_after(patient_for) as patience:
@@ -85,11 +90,12 @@ class GroupMember:
         pulse, member = self._observer.pulse, subscription if isinstance(subscription, TellsJoined) else None
         try:
             while True:
-                pulse.trouble = None if member is None or member.joined else "it is not in its group"
+                is_missing = member is not None and not member.joined and not self._switch.is_paused
+                pulse.trouble = "it is not in its group" if is_missing else None
                 if holdings:
                     pulse.has_work()
                 await anyio.sleep(BEAT_SECONDS)
-                if self._pipeline.is_paused:
+                if self._switch.is_paused or self._pipeline.is_paused:
                     self._observer.paused(BEAT_SECONDS)
                 self._observer.flush()
         finally:
@@ -101,6 +107,7 @@ class GroupMember:
                 working.start_soon(lanes.work)
             async with anyio.create_task_group() as receiving:
                 receiving.start_soon(receiver.run)
+                receiving.start_soon(self._halt_in_pauses, lanes)
                 await stop.wait()
                 receiving.cancel_scope.cancel()
             lanes.close()
@@ -110,21 +117,36 @@ class GroupMember:
         if working.cancel_scope.cancel_called:
             logger.warning("%s: some handlers did not finish in time; their messages are released", self._label)
 
+    async def _halt_in_pauses(self, lanes: Lanes) -> None:
+        """Until cancelled, halt the lanes whenever a pause begins, even while the receiver waits for the broker."""
+        while True:
+            await self._switch.wait_until(is_paused=True)
+            lanes.halt()
+            await self._switch.wait_until(is_paused=False)
+
 
 class Receiver:
     """Receives messages and hands them to the lanes, but never more than the member may hold (C10)."""
 
     def __init__(
-        self, subscription: Subscription, holdings: Holdings, settler: Settler, lanes: Lanes, pulse: Pulse
+        self,
+        subscription: Subscription,
+        holdings: Holdings,
+        settler: Settler,
+        lanes: Lanes,
+        pulse: Pulse,
+        switch: Switch,
     ) -> None:
         self._subscription, self._holdings, self._settler, self._lanes = subscription, holdings, settler, lanes
-        self._pulse = pulse
+        self._pulse, self._switch = pulse, switch
         self._released_at = self._asked_for_few_at = -inf
 
     async def run(self) -> None:
         """Receive messages until cancelled."""
         while True:
-            if self._settler.returning:
+            if self._switch.is_paused:
+                await self._switch.wait_until(is_paused=False)
+            elif self._settler.returning:
                 # Before the broker has these messages again it could deliver later ones of their keys.
                 await self._holdings.wait_for_room()
             elif self._is_worth_asking():

@@ -100,7 +100,7 @@ class Observer:
             tally.count(names.FAILURES, (*self._labels, (names.TYPE, name), (names.ERROR, kind)))
 
     def paused(self, seconds: float) -> None:
-        """Note that a handler of the group has paused for so long because of an outage."""
+        """Note that the group was paused for so long, or that one of its handlers paused because of an outage."""
         tally.count(names.PAUSED, self._labels, seconds)
 
     def lost_leases(self, number: int) -> None:
