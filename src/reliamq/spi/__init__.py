@@ -81,6 +81,7 @@ from reliamq.spi.outcomes import (
     Retry as Retry,
     Settlement as Settlement,
 )
+from reliamq.spi.paging import PagedDeadLetters as PagedDeadLetters
 from reliamq.spi.status import (
     GroupStatus as GroupStatus,
     MemberStatus as MemberStatus,
