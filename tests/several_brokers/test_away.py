@@ -101,6 +101,18 @@ async def test_a_broker_that_comes_late_and_is_not_durable_gets_no_message_and_g
     assert [one.unfinished for one in (await shop.app.status()).groups or () if one.topic == "far"] == [1]
 
 
+async def test_it_is_an_error_when_a_broker_that_lacked_replicas_gets_a_fault_that_people_must_mend(
+    tmp_path: Path, far: Far, caplog: pytest.LogCaptureFixture
+) -> None:
+    def levels() -> list[str]:
+        return [one.levelname for one in caplog.records if "'legacy' cannot be used" in one.getMessage()]
+
+    async with Shop(tmp_path, far.url, far_durability=None).app:
+        await eventually(lambda: levels() == ["WARNING"])
+        far.server("CONFIG SET", "appendonly", "no")
+        await eventually(lambda: levels() == ["WARNING", "ERROR"])
+
+
 async def test_status_audit_and_gauges_tell_of_the_others_and_name_the_one_that_is_away(
     tmp_path: Path, far: Far
 ) -> None:

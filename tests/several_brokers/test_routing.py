@@ -11,6 +11,8 @@ from reliamq import ConfigurationError, DurabilityError, Reliamq, Topic, Unrouta
 from reliamq.backends import open_backend
 from reliamq.settings import Settings, load_settings
 from reliamq.spi import Durability
+from reliamq.telemetry import names
+from reliamq.telemetry.tally import tally
 from tests.brokers.application import Order, eventually
 from tests.several_brokers.conftest import Far, Shop, order, serving
 
@@ -41,6 +43,29 @@ async def test_messages_and_dead_letters_are_on_the_broker_of_their_topic(tmp_pa
     assert shop.handled == {"near": [0, 2, 3], "far": [1, 2, 3]}
     assert await groups_on(f"embedded:///{tmp_path}/near.db") == ["near"]
     assert await groups_on(f"embedded:///{tmp_path}/far.db") == ["far"]
+
+
+async def test_the_metrics_of_worker_and_relay_name_the_backend_of_each_topic(
+    tmp_path: Path, far: Far, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def systems(metric: names.Metric) -> set[tuple[str, str]]:
+        counted = [dict(labels) for (name, labels), values in tally.read().items() if name == metric.name and values[0]]
+        return {(one[names.TOPIC], one[names.SYSTEM]) for one in counted}
+
+    monkeypatch.setattr(tally, "wanted", True)
+    monkeypatch.setattr(tally, "_numbers", {})
+    shop = Shop(tmp_path, far.url)
+    async with serving(shop.app):
+        await shop.add(range(1), "near", "far")
+        await eventually(lambda: shop.handled == {"near": [0], "far": [0]})
+
+    assert systems(names.SENT) == systems(names.CONSUMED) == {("near", "embedded"), ("far", "redis")}
+
+
+async def test_an_application_without_topics_does_not_claim_that_there_are_no_dead_letters() -> None:
+    async with Reliamq(Settings(brokers={"a": "memory://a"})).dead_letters() as desk:
+        with pytest.raises(ConfigurationError, match="several brokers and no topics"):
+            await desk.list()
 
 
 async def test_the_row_of_an_unknown_topic_waits_and_goes_to_no_broker(
@@ -128,6 +153,8 @@ def test_brokers_come_from_the_environment_and_the_file_and_show_no_secret(
         ({"default": "memory://"}, "stands for the setting 'broker'"),
         ({"Old-One": "memory://"}, "has 'Old-One' as a name"),
         ({"redis://ada:hunter2@host": "memory://"}, "has a URL as a name"),
+        ({"redis://ada:hunter2@host": "legacy"}, "has a URL as a name"),
+        ({"ada:hunter2@host": "memory://"}, "has a URL as a name"),
         ({"a": "embedded:///shop.db"}, "the same file"),
         ("redis://ada:hunter2@host", "'brokers' in code is a section"),
     ],

@@ -6,14 +6,14 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any
 
 import anyio
 import httpx
 import litestar
 import pytest
 import uvicorn
-from fastapi import BackgroundTasks, FastAPI
+from fastapi import BackgroundTasks, FastAPI, Security
 from litestar.di import NamedDependency, Provide
 from litestar.exceptions import NotAuthorizedException
 from sqlalchemy import func, insert, select, text
@@ -167,6 +167,21 @@ async def test_what_would_lose_a_message_is_an_error(app: Reliamq) -> None:
     async with run(app):
         await fails("/both", ConfigurationError, "two transactions")
         await fails("/late", InvalidRequestError, "permanently closed")
+
+
+async def test_a_dependency_with_security_scopes_is_in_the_transaction_of_its_request(app: Reliamq) -> None:
+    """FastAPI before 0.123 would open a second transaction."""
+    shop = make_shop("fastapi", app)
+
+    async def user(session: Session) -> object:
+        return session
+
+    @shop.api.get("/")
+    async def page(session: Session, of_user: Annotated[object, Security(user, scopes=["orders"])]) -> bool:
+        return session is of_user
+
+    async with run(app), shop.client() as client:
+        assert (await client.get("/")).json() is True
 
 
 async def test_a_dependency_of_litestar_that_refuses_the_request_leaves_no_transaction_open(app: Reliamq) -> None:

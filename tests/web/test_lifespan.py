@@ -14,6 +14,7 @@ from fastapi import FastAPI
 
 from reliamq import ConfigurationError, Reliamq
 from reliamq.fastapi import attach
+from reliamq.outbox import SqlOutboxStore
 from reliamq.testing import run
 from tests.app.conftest import eventually, working
 from tests.web.shops import ORDERS, Placed, Shop, make_shop
@@ -56,14 +57,16 @@ async def test_worker_and_relay_run_inside_the_users_lifespan_and_stop_cleanly(f
     assert (events, app.is_open) == (WHOLE, False)
 
 
-async def test_a_worker_apart_runs_the_lifespan_itself_for_its_state(framework: str, app: Reliamq) -> None:
+async def test_a_worker_apart_runs_the_lifespan_itself_for_its_state(
+    framework: str, app: Reliamq, caplog: pytest.LogCaptureFixture
+) -> None:
     events: list[str] = []
     shop = noting(framework, app, events, worker="apart")
     async with working(app):
         await shop.topic.publish(Placed(number=1))
         await eventually(lambda: len(events) > 1)
 
-    assert events == WHOLE
+    assert (events, "open already" in caplog.text) == (WHOLE, False)
 
 
 async def test_a_worker_apart_runs_no_lifespan_that_no_handler_needs(app: Reliamq) -> None:
@@ -109,6 +112,30 @@ async def test_a_worker_that_dies_is_logged_is_not_ready_and_starts_again(
         events.append("mended")
         await client.post("/publish/1")
         await eventually(lambda: "billed" in events and not app.health().not_ready)
+
+
+async def test_a_relay_that_dies_is_logged_is_not_ready_and_sends_what_waits_when_it_starts_again(
+    app: Reliamq, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    events: list[str] = []
+    async with noting("fastapi", app, events, worker="here").served() as client:
+        with monkeypatch.context() as broken:
+            broken.setattr(SqlOutboxStore, "claim", lambda *arguments, **options: 1 / 0)
+            await eventually(lambda: "the relay has died" in caplog.text)
+            assert "ZeroDivisionError" in caplog.text
+            assert any(why.startswith("the relay") for why in app.health().not_ready)
+            assert (await client.post("/async/1/well")).status_code == 200
+        await eventually(lambda: "billed" in events and app.health().ready)
+
+    assert events == WHOLE
+
+
+async def test_a_lifespan_that_starts_nothing_because_the_application_is_open_warns(
+    framework: str, app: Reliamq, caplog: pytest.LogCaptureFixture
+) -> None:
+    shop = noting(framework, app, [], worker="here")
+    async with app, shop.served():
+        assert [one.levelname for one in caplog.records if "open already" in one.getMessage()] == ["WARNING"]
 
 
 async def test_a_worker_without_handlers_is_refused_at_the_start(app: Reliamq) -> None:

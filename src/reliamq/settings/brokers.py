@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from typing import Annotated
 
 from pydantic import AfterValidator
@@ -23,12 +24,13 @@ def _as_url(value: str) -> str:
 BrokerUrl = Annotated[str, AfterValidator(_as_url)]
 
 
-def check_broker_names(brokers: dict[str, str]) -> dict[str, str]:
+def check_broker_names(brokers: object) -> object:
     """Return the setting as it is.  Raises ValueError for a name that no broker may have."""
-    for name in brokers:
+    # This comes before the check of the URLs, whose error would show a name that holds a password
+    for name in map(str, brokers if isinstance(brokers, Mapping) else ()):
         if name == DEFAULT_BROKER:
             raise ValueError(f"has the name '{name}', which stands for the setting 'broker'; set that instead")
         if not _NAME.fullmatch(name):
-            shown = "a URL" if "://" in name else repr(name)
+            shown = "a URL" if ":" in name or "@" in name else repr(name)
             raise ValueError(f"has {shown} as a name; use small letters, digits and single underscores, as in eu_west")
     return brokers

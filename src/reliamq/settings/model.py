@@ -2,19 +2,31 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import warnings
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
+from ipaddress import ip_network
 from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
 from urllib.parse import unquote
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationInfo, field_validator, model_validator
+from pydantic import (
+    BaseModel,
+    BeforeValidator,
+    ConfigDict,
+    Field,
+    SecretStr,
+    ValidationInfo,
+    field_validator,
+    model_validator,
+)
 from pydantic_settings import (
     BaseSettings,
     DotEnvSettingsSource,
     EnvSettingsSource,
+    NoDecode,
     PydanticBaseSettingsSource,
     SettingsConfigDict,
 )
@@ -28,7 +40,7 @@ from reliamq.settings.tables import DEFAULT_PREFIX, PREFIX_FORM, SCHEMA_FORM, is
 from reliamq.spi import CLAIM_BYTES, ConfigurationError, Durability
 
 __all__ = ["DEFAULT_TABLES", "OutboxSettings", "PublisherSettings", "RelaySettings", "Settings", "TableSettings"]
-__all__ += ["WorkerSettings", "load_settings"]
+__all__ += ["UiSettings", "WorkerSettings", "load_settings"]
 
 # A longer time is a mistake, such as a number of milliseconds
 DAY, YEARS = timedelta(days=1), timedelta(days=3650)
@@ -36,6 +48,7 @@ SHORTEST_LEASE = timedelta(milliseconds=100)
 SHORTEST_RELAY_LEASE = timedelta(milliseconds=500)  # a relay does not send rows when claiming them took half the lease
 _IN_MEMORY = re.compile(r"sqlite(\+\w+)?://(/(:memory:)?)?(\?.*)?")
 MOST = 1_000_000
+SHORTEST_SECRET = 12
 MOST_BYTES = 1 << 40
 
 
@@ -111,6 +124,53 @@ class OutboxSettings(_Section):
     keep: Duration = Field(default=timedelta(0), ge=timedelta(0), le=YEARS)
 
 
+class UiSettings(_Section):
+    """Says who may use the operators' page.  An operator may replay, drop and pause; a reader may only look.
+
+    password, reader_password: for people, who sign in with any name.  token, reader_token: for programs, as ``Bearer``.
+        Each has at least 12 characters; empty: there is no such login.
+    user_header: the header in which a proxy in front names its user.  proxies: the networks from which that counts.
+    operators: the users in that header who are operators; ``*``: all.  The others are readers.
+    read_only: nobody may change anything.
+    """
+
+    password: SecretStr = SecretStr("")
+    reader_password: SecretStr = SecretStr("")
+    token: SecretStr = SecretStr("")
+    reader_token: SecretStr = SecretStr("")
+    user_header: str = Field(default="", pattern=r"^[A-Za-z0-9_-]*$")
+    proxies: Annotated[tuple[str, ...], NoDecode] = ("127.0.0.1", "::1")
+    operators: Annotated[tuple[str, ...], NoDecode] = ()
+    read_only: bool = False
+
+    @property
+    def has_login(self) -> bool:
+        """Whether there is any way to sign in."""
+        return any((self.password, self.reader_password, self.token, self.reader_token, self.user_header))
+
+    @field_validator("password", "reader_password", "token", "reader_token")
+    @classmethod
+    def _cannot_be_guessed(cls, value: SecretStr) -> SecretStr:
+        secret = value.get_secret_value().strip()  # a secret that is mounted as a file ends with a line break
+        if value and len(secret) < SHORTEST_SECRET:
+            raise ValueError(f"must have at least {SHORTEST_SECRET} characters, because nothing slows down guessing")
+        return SecretStr(secret)
+
+    @field_validator("proxies", "operators", mode="before")
+    @classmethod
+    def _from_one_variable(cls, value: object) -> object:
+        if not isinstance(value, str):
+            return value
+        return json.loads(value) if value.startswith("[") else [one.strip() for one in value.split(",") if one.strip()]
+
+    @field_validator("proxies")
+    @classmethod
+    def _are_networks(cls, value: tuple[str, ...]) -> tuple[str, ...]:
+        for network in value:
+            ip_network(network, strict=False)
+        return value
+
+
 with warnings.catch_warnings():
     warnings.filterwarnings("ignore", 'Field name "schema"')  # it hides a deprecated method of pydantic
 
@@ -174,7 +234,7 @@ class Settings(BaseSettings):
     )
 
     broker: str | None = Field(default=None, repr=False)
-    brokers: Annotated[dict[str, BrokerUrl], AfterValidator(check_broker_names)] = Field(default={}, repr=False)
+    brokers: Annotated[dict[str, BrokerUrl], BeforeValidator(check_broker_names)] = Field(default={}, repr=False)
     database: str | None = Field(default=None, repr=False)
     leases: str | None = Field(default=None, repr=False)
     durability: Durability | None = None
@@ -186,6 +246,7 @@ class Settings(BaseSettings):
     outbox: OutboxSettings = OutboxSettings()
     relay: RelaySettings = RelaySettings()
     tables: TableSettings = DEFAULT_TABLES
+    ui: UiSettings = UiSettings()
     backends: dict[str, dict[str, Any]] = Field(default_factory=dict, repr=False)
 
     if not TYPE_CHECKING:  # as above

@@ -34,7 +34,10 @@ NOBODY_RUNS = (
     'the application has handlers, but this process does not run them; say worker="here", or say worker="apart" and '
     "start 'reliamq run'"
 )
-OPEN_ALREADY = "the application is open already, so the lifespan of the web application starts no worker and no relay"
+OPEN_ALREADY = (
+    "the application is open already, so the lifespan of the web application starts no worker and no relay; outside "
+    "of a test, let only the lifespan open it, and call reliamq.sync.close() after an earlier reliamq.sync.publish"
+)
 
 
 class Serving:
@@ -45,22 +48,23 @@ class Serving:
         need(worker in ("here", "apart", None), "worker", '"here" or "apart"', worker)
         need(relay in ("here", "apart"), "relay", '"here" or "apart"', relay)
         self._app, self._worker, self._relay = app, worker, relay
-        self.has_opened = False
+        self._has_opened = self._serves_worker = False
 
     @asynccontextmanager
     async def opened(self) -> AsyncIterator[None]:
-        """Keep the application open during the block.  If somebody else has opened it, such as a test, do nothing."""
+        """Keep the application open during the block.  If somebody else has opened it, such as a test, only warn."""
         if self._app.is_open:
-            logger.info(OPEN_ALREADY)
+            if not self._serves_worker:  # a worker apart runs the whole lifespan of Litestar, to get its state
+                logger.warning(OPEN_ALREADY)
             yield
             return
         self._check_worker()
         async with self._app:
-            self.has_opened = True
+            self._has_opened = True
             try:
                 yield
             finally:
-                self.has_opened = False
+                self._has_opened = False
 
     @asynccontextmanager
     async def working(self) -> AsyncIterator[None]:
@@ -70,9 +74,9 @@ class Serving:
         """
         app = self._app
         async with AsyncExitStack() as stack:
-            if self.has_opened and self._relay == "here" and (app.settings.database or app.tenants):
+            if self._has_opened and self._relay == "here" and (app.settings.database or app.tenants):
                 await stack.enter_async_context(_running("relay", app.run_relay))
-            if self.has_opened and self._worker == "here":
+            if self._has_opened and self._worker == "here":
                 await stack.enter_async_context(_running("worker", app.run_worker))
             yield
 
@@ -83,6 +87,7 @@ class Serving:
         """
 
         def if_wanted() -> Any:
+            self._serves_worker = True
             is_wanted = any(wanted is kind for handler in self._app.handlers for _, wanted in handler.provided)
             return state() if is_wanted else kind()
 

@@ -10,11 +10,15 @@ from dataclasses import dataclass
 
 from reliamq.app.brokers.late import Late, closing_all
 from reliamq.app.brokers.routes import Routes
-from reliamq.spi import BrokerUnavailable, DeadLetterRecord, DeadLetters, Outcome
+from reliamq.spi import BrokerUnavailable, ConfigurationError, DeadLetterRecord, DeadLetters, Outcome
 
 __all__ = ["open_dead_letters"]
 
 logger = logging.getLogger("reliamq.app")
+NO_TOPICS = (
+    "the application has several brokers and no topics, so it does not know where to look for dead letters; "
+    "use an application that has the topics"
+)
 
 
 @asynccontextmanager
@@ -45,6 +49,8 @@ class _DeadLetters:
         self, *, topic: str | None = None, group: str | None = None, message_id: str | None = None, limit: int = 100
     ) -> Sequence[DeadLetterRecord]:
         """Return the oldest dead letters.  A broker that is away is left out with a warning, unless all are away."""
+        if not self.routes.topics:
+            raise ConfigurationError(NO_TOPICS)
         # Each topic is asked for by name, because only its own broker can replay or remove its dead letters
         topics = {name: self.routes.of(name).name for name in (self.routes.topics if topic is None else [topic])}
         brokers = dict.fromkeys(topics.values())
@@ -54,11 +60,8 @@ class _DeadLetters:
         for name, broker in topics.items():
             try:
                 if broker not in away:
-                    found += (
-                        await self.stores[broker]
-                        .now()
-                        .find(topic=name, group=group, message_id=message_id, limit=limit)
-                    )
+                    store = self.stores[broker].now()
+                    found += await store.find(topic=name, group=group, message_id=message_id, limit=limit)
             except BrokerUnavailable as error:
                 away[broker] = error
         _tell(away, of_all=len(away) == len(brokers))

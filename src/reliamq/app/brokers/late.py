@@ -77,16 +77,19 @@ class Late(Generic[T]):
             await self._closing.wait()
 
     async def _open(self, stack: AsyncExitStack) -> bool:
-        before = self.fault
+        before = self._kind_of_fault()
         try:
             self.part, self.fault = await stack.enter_async_context(self._opening()), None
             self.opened.set()
         except Exception as error:  # whatever is wrong with this broker, the others go on
             self.fault = error
         self._tried.set()
-        if type(self.fault) is not type(before):
+        if self._kind_of_fault() != before:
             self._log()
         return self.fault is None
+
+    def _kind_of_fault(self) -> tuple[type, bool]:
+        return type(self.fault), self.lasting_fault() is None
 
     def _log(self) -> None:
         if self.fault is None:
