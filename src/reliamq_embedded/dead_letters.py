@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from typing import Any
 
 from reliamq.parts.dead_letters import facts_of, record_of
+from reliamq.parts.paging import PAGE, remove_pages, unheard
 from reliamq.spi import Confirmation, DeadLetterRecord, Outcome, Rejection, RejectionReason
 from reliamq_embedded.database import Database
 from reliamq_embedded.errors import StoreFailure
@@ -30,10 +31,11 @@ ON CONFLICT (topic, group_name, id) DO UPDATE SET
 
 # A row for each, because all together may be longer than a text of SQLite can be
 FIND = f"""
-SELECT json_array(topic, group_name, json_object('handler', handler, 'reason', reason,
+SELECT number, json_array(topic, group_name, json_object('handler', handler, 'reason', reason,
   'traceback', traceback, 'attempts', attempts, 'died-at', died_at, 'position', position), {MESSAGE_JSON})
 FROM dead_letter m
 WHERE (:topic IS NULL OR topic = :topic) AND (:group IS NULL OR group_name = :group) AND (:id IS NULL OR id = :id)
+  AND number > :after
 ORDER BY number LIMIT :limit"""
 
 REMOVE = """
@@ -71,19 +73,33 @@ class EmbeddedDeadLetters:
         self, *, topic: str | None = None, group: str | None = None, message_id: str | None = None, limit: int = 100
     ) -> Sequence[DeadLetterRecord]:
         """Return the dead letters that match, oldest first; see :meth:`reliamq.spi.DeadLetters.find`."""
-        values = {"topic": topic, "group": group, "id": message_id, "limit": max(0, limit)}
-        found = await self._database.read(lambda connection: connection.execute(FIND, values).fetchall())
-        return [
-            record_of(message_of(its_topic, columns), its_group, facts)
-            for its_topic, its_group, facts, *columns in (json.loads(row) for (row,) in found)
-        ]
+        return list((await self._read(topic=topic, group=group, id=message_id, after=0, limit=max(0, limit))).values())
 
-    async def remove(self, records: Sequence[DeadLetterRecord]) -> int:
-        """Remove these dead letters; see :meth:`reliamq.spi.DeadLetters.remove`."""
-        if not records:
-            return 0
+    async def scan(
+        self, *, topic: str | None = None, group: str | None = None
+    ) -> AsyncGenerator[Sequence[DeadLetterRecord], None]:
+        """Yield the dead letters that match; see :meth:`reliamq.spi.PagedDeadLetters.scan`."""
+        after = 0  # a dead letter that is replaced keeps its number
+        while page := await self._read(topic=topic, group=group, id=None, after=after, limit=PAGE):
+            yield list(page.values())
+            after = max(page)
+
+    async def _read(self, **values: object) -> dict[int, DeadLetterRecord]:
+        """Return dead letters by their numbers.  values: for the SQL ``FIND``."""
+        found = await self._database.read(lambda connection: connection.execute(FIND, values).fetchall())
+        return {number: _record(*json.loads(row)) for number, row in found}
+
+    async def remove(self, records: Sequence[DeadLetterRecord], *, progress: Callable[[int], None] = unheard) -> int:
+        """Remove these dead letters; see :meth:`reliamq.spi.PagedDeadLetters.remove`."""
+        return await remove_pages(records, self._remove, progress, PAGE)
+
+    async def _remove(self, records: Sequence[DeadLetterRecord]) -> int:
         names = json.dumps([(one.message.topic, one.group, one.message.id, one.died_at.isoformat()) for one in records])
         return await self._database.write(lambda connection: connection.execute(REMOVE, (names,)).rowcount)
+
+
+def _record(topic: str, group: str, facts: dict[str, str], *columns: Any) -> DeadLetterRecord:
+    return record_of(message_of(topic, columns), group, facts)
 
 
 def _columns(record: DeadLetterRecord) -> tuple[Any, ...]:

@@ -2,8 +2,7 @@
 
 import json
 import time
-from base64 import b64decode
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncGenerator, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
 
@@ -12,10 +11,11 @@ from reliamq.spi import Foreign
 from reliamq_nats import audit
 from reliamq_nats.connection import NO_MESSAGE, NO_STREAM, Connection, Request
 from reliamq_nats.foreign import NatsStream
+from reliamq_nats.notes import NOTE, NOTES, get_all, note_in, scan
 from reliamq_nats.records import Reader, headers_of, position_in
 from reliamq_nats.settings import NatsSettings
 
-NOTES, NOTE, TOPIC = "reliamq-notes", "reliamq.note.", "reliamq-topic-"
+TOPIC = "reliamq-topic-"
 _subject_of = "reliamq.topic.{}.{}".format  # of a topic and a share
 EXISTS, CHANGED = 10058, (10071, 10164, 10043, 10057)
 
@@ -87,9 +87,15 @@ class NatsLog:
         get = partial(self._nats.call, f"STREAM.MSG.GET.{NOTES}", NO_STREAM, NO_MESSAGE, next_by_subj=NOTE + pattern)
         found, revision = dict[str, Note](), 0
         while len(found) < limit and (reply := await get(seq=revision + 1)):
-            place, revision = reply["message"]["subject"].removeprefix(NOTE), reply["message"]["seq"]
-            found[place] = Note(place, b64decode(reply["message"]["data"]), revision)
+            note, revision = note_in(reply), reply["message"]["seq"]
+            found[note.place] = note
         return list(found.values())
+
+    def scan_notes(self, pattern: str) -> AsyncGenerator[Sequence[Note], None]:
+        return scan(self._nats, pattern)
+
+    async def notes_at(self, places: Sequence[str]) -> Sequence[Note]:
+        return [note for note in await get_all(self._nats, [{"last_by_subj": NOTE + one} for one in places]) if note]
 
     async def count(self, pattern: str) -> int:
         return (await self._first(NOTES, NOTE + pattern, 0))[0]

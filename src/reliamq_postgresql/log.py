@@ -2,7 +2,7 @@
 
 import json
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncGenerator, Mapping, Sequence
 
 import asyncpg
 from pydantic_core import from_json
@@ -70,8 +70,20 @@ class PostgresqlLog:
             ((removed,),) = await self._pool.run(statements.TRIM, topic, share, last, TRIM_AT_ONCE)
 
     async def notes(self, pattern: str, limit: int) -> Sequence[Note]:
+        return await self._notes(statements.NOTES, *_matching(pattern), limit)
+
+    async def scan_notes(self, pattern: str) -> AsyncGenerator[Sequence[Note], None]:
+        after = ""
+        while page := await self._notes(statements.NOTES_AFTER, *_matching(pattern), after):
+            yield page
+            after = page[-1].place
+
+    async def notes_at(self, places: Sequence[str]) -> Sequence[Note]:
+        return await self._notes(statements.NOTES_AT, places)
+
+    async def _notes(self, statement: str, *arguments: object) -> Sequence[Note]:
         try:
-            return [Note(*row) for row in await self._pool.run(statements.NOTES, *_matching(pattern), limit)]
+            return [Note(*row) for row in await self._pool.run(statement, *arguments)]
         except BrokerUnavailable as error:
             if isinstance(error.__cause__, asyncpg.UndefinedTableError):
                 return ()

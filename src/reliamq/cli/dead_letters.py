@@ -7,6 +7,7 @@ groups, unless the user names another topic or group.
 from __future__ import annotations
 
 import json
+import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Annotated, Any
@@ -29,6 +30,7 @@ TopicName = Annotated[str | None, typer.Option("--topic", help="Only of this top
 GroupName = Annotated[str | None, typer.Option("--group", help="Only of this group.")]
 Everything = Annotated[bool, typer.Option("--all", help="All of the application that match --topic and --group.")]
 MOST = 1_000_000
+TELL_SECONDS = 2.0
 
 
 @commands.command("list")
@@ -68,7 +70,7 @@ def replay(
         if everything and records:
             ask(f"Deliver {len(records)} messages again?", yes, only_people=True)
         async with application, application.dead_letters() as desk:
-            return await desk.replay(records)
+            return await desk.replay(records, progress=_telling(len(records)))
 
     typer.echo(f"{run_async(work)} replayed")
 
@@ -91,9 +93,22 @@ def drop(
         if records:
             ask(f"Remove {len(records)} dead letters for good?", yes, only_people=True)
         async with application.dead_letters() as desk:
-            return await desk.drop(records)
+            return await desk.drop(records, progress=_telling(len(records)))
 
     typer.echo(f"{run_async(work)} dropped")
+
+
+def _telling(total: int) -> Callable[[int], None]:
+    """Return a function that says every few seconds how many of ``total`` dead letters are done."""
+    told_at = time.monotonic()
+
+    def tell(done: int) -> None:
+        nonlocal told_at
+        if time.monotonic() - told_at >= TELL_SECONDS:
+            told_at = time.monotonic()
+            say(f"{done} of {total}")
+
+    return tell
 
 
 async def _find(
@@ -132,12 +147,23 @@ async def _list(
     desk: DeadLetterDesk, topic: str | None, group: str | None, limit: int, is_own: Callable[[DeadLetterRecord], bool]
 ) -> Sequence[DeadLetterRecord]:
     """Return the oldest dead letters, accepted by ``is_own`` or not, until ``limit`` are accepted or none is left."""
+    if limit == MOST:
+        return await _all(desk, topic, group)
     asked = limit
     while True:
         records = await desk.list(topic=topic, group=group, limit=asked)
         if len(records) < asked or sum(map(is_own, records)) >= limit:
             return records
         asked *= 10
+
+
+async def _all(desk: DeadLetterDesk, topic: str | None, group: str | None) -> Sequence[DeadLetterRecord]:
+    """Return the last death of each message in each group, oldest first.  For very many, a scan is quickest."""
+    found = [one async for page in desk.scan(topic=topic, group=group) for one in page]
+    found.sort(key=lambda one: one.died_at)
+    # Other programs may give several messages the same id
+    last = {(x.message.topic, x.group, x.message.id, x.message.source, x.message.time): x for x in found}
+    return sorted(last.values(), key=lambda one: one.died_at)
 
 
 def _check_names(app: Reliamq, topic: str | None, group: str | None) -> None:

@@ -4,8 +4,8 @@ An author writes the nine calls of :class:`Log` and a table of audit rules.  :cl
 """
 
 from reliamq.logkit.backend import JoiningLogBackend, LogBackend
-from reliamq.logkit.contract import ERA, Extent, ForeignStream, Log, Note, Record, Refused
+from reliamq.logkit.contract import ERA, Extent, ForeignStream, Log, Note, PagedNotes, Record, Refused
 from reliamq.logkit.settings import LogSettings
 
 __all__ = ["Extent", "Log", "LogBackend", "LogSettings", "Note", "Record", "Refused"]
-__all__ += ["ERA", "ForeignStream", "JoiningLogBackend"]
+__all__ += ["ERA", "ForeignStream", "JoiningLogBackend", "PagedNotes"]

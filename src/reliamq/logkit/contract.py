@@ -1,7 +1,7 @@
-"""The contract for a broker that keeps logs: nine calls, their values, and optional calls for foreign topics."""
+"""The contract for a broker that keeps logs: nine calls, their values, and some optional calls."""
 
-from collections.abc import Mapping, Sequence
-from typing import Protocol
+from collections.abc import AsyncGenerator, Mapping, Sequence
+from typing import Protocol, runtime_checkable
 
 from reliamq.spi import Finding, Message, RejectionReason
 from reliamq.spi.values import value
@@ -126,6 +126,20 @@ class Log(Protocol):
 
     async def aclose(self) -> None:
         """Close the connections.  No other call is running any more."""
+
+
+@runtime_checkable
+class PagedNotes(Protocol):
+    """Two more calls that a :class:`Log` may have, which make it quick with very many dead letters."""
+
+    def scan_notes(self, pattern: str) -> AsyncGenerator[Sequence[Note], None]:
+        """Yield the notes that match a pattern, as in :meth:`Log.notes`, but in any order and in pages of up to 500.
+
+        No place may be left out that has a note all the time, whatever others write.  A place may come twice.
+        """
+
+    async def notes_at(self, places: Sequence[str]) -> Sequence[Note]:
+        """Return the notes at up to 500 places, in any order.  They must include every confirmed write."""
 
 
 class ForeignStream(Protocol):

@@ -2,11 +2,15 @@
 
 import asyncio
 import time
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import aclosing
+from datetime import datetime
+from functools import partial
 
 from reliamq.logkit.codec import message_of, pack, place_of, record_in, record_of, values_in
-from reliamq.logkit.contract import Log, Note
+from reliamq.logkit.contract import Log, Note, PagedNotes
 from reliamq.parts import dead_letters
+from reliamq.parts.paging import PAGE, pages_by_limit, remove_pages, unheard
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Confirmation, DeadLetterRecord, InDoubt, Outcome
 
 LONGEST = 2_000
@@ -14,7 +18,7 @@ LONGEST = 2_000
 
 
 class LogDeadLetters:
-    """See :class:`reliamq.spi.DeadLetters`."""
+    """See :class:`reliamq.spi.DeadLetters` and :class:`reliamq.spi.PagedDeadLetters`."""
 
     def __init__(self, log: Log) -> None:
         self._log = log
@@ -35,9 +39,31 @@ class LogDeadLetters:
     ) -> Sequence[DeadLetterRecord]:
         return [_read(note) for note in await self._log.notes(place_of("dead", topic, group, message_id), limit)]
 
-    async def remove(self, records: Sequence[DeadLetterRecord]) -> int:
-        found = [(one, note) for one in records for note in await self._log.notes(_place(one), 1)]
-        same = {note.place: note.revision for one, note in found if _read(note).died_at == one.died_at}
+    async def scan(
+        self, *, topic: str | None = None, group: str | None = None
+    ) -> AsyncGenerator[Sequence[DeadLetterRecord], None]:
+        async with aclosing(self._scan_notes(place_of("dead", topic, group, None))) as pages:
+            async for notes in pages:
+                if notes:
+                    yield [_read(note) for note in notes]
+
+    def _scan_notes(self, pattern: str) -> AsyncGenerator[Sequence[Note], None]:
+        if isinstance(self._log, PagedNotes):
+            return self._log.scan_notes(pattern)
+        return pages_by_limit(partial(self._log.notes, pattern), lambda note: (note.place, note.revision))
+
+    async def _notes_at(self, places: Sequence[str]) -> Sequence[Note]:
+        if isinstance(self._log, PagedNotes):
+            return await self._log.notes_at(places)
+        return [note for place in places for note in await self._log.notes(place, 1)]
+
+    async def remove(self, records: Sequence[DeadLetterRecord], *, progress: Callable[[int], None] = unheard) -> int:
+        return await remove_pages(records, self._remove, progress, PAGE)
+
+    async def _remove(self, records: Sequence[DeadLetterRecord]) -> int:
+        asked = dict.fromkeys((_place(one), one.died_at) for one in records)
+        notes = await self._notes_at(list(dict.fromkeys(place for place, _ in asked)))
+        same = {note.place: note.revision for note in notes if (note.place, _died_at(note)) in asked}
         removed = await self._log.write([Note(place, b"", revision) for place, revision in same.items()])
         return len(removed) - removed.count(None)
 
@@ -49,6 +75,10 @@ def _place(dead: DeadLetterRecord) -> str:
 def _content(dead: DeadLetterRecord) -> bytes:
     facts = {"topic": dead.message.topic, "group": dead.group, **dead_letters.facts_of(dead, longest=LONGEST)}
     return pack(facts, record_of(dead.message, 0))
+
+
+def _died_at(note: Note) -> datetime:
+    return datetime.fromisoformat(values_in(note)["died-at"])
 
 
 def _read(note: Note) -> DeadLetterRecord:

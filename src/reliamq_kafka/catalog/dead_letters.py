@@ -7,16 +7,18 @@ from __future__ import annotations
 
 import json
 import logging
-from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator, Sequence
+from contextlib import aclosing, asynccontextmanager, contextmanager
 from typing import NamedTuple
 
 from pydantic import TypeAdapter
 
 from reliamq.parts.dead_letters import encode_each, facts_of, record_of
+from reliamq.parts.paging import pages_of, unheard
 from reliamq.spi import DeadLetterRecord, Outcome
 from reliamq_kafka.catalog.own_topics import DEAD_LETTERS_TOPIC, LARGEST_RECORD
-from reliamq_kafka.catalog.tables import Row, Table, TableWriter, open_writer
+from reliamq_kafka.catalog.tables import ROWS_AT_ONCE, Row, Table, TableWriter, open_writer
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin, open_admin
 from reliamq_kafka.wire.records import OURS, Headers, headers_of, message_of
@@ -70,44 +72,71 @@ class KafkaDeadLetters:
         self, *, topic: str | None = None, group: str | None = None, message_id: str | None = None, limit: int = 100
     ) -> Sequence[DeadLetterRecord]:
         """Return the dead letters that match, in the order of storing; see :meth:`reliamq.spi.DeadLetters.find`."""
-        # First only the keys are read, then the messages that match: memory never holds all messages
-        last = {
-            name.identity: offset
-            for name, offset in await self._offsets()
-            if (topic in (None, name.topic)) and (group in (None, name.group)) and message_id in (None, name.message_id)
-        }
-        wanted = set(last.values()) if limit > 0 else set()
-        found: list[DeadLetterRecord] = []
+        oldest = deque[Row](maxlen=max(0, limit))
+        async with aclosing(self._latest(topic, group, message_id)) as pages:
+            async for rows in pages:
+                oldest.extendleft(rows)
+        return _records(oldest)
 
-        def take(row: Row) -> None:
-            if row.offset in wanted and len(found) < limit:
-                with _leaving_foreign_rows_alone(row.offset):
-                    found.append(_record(row))
+    async def scan(
+        self, *, topic: str | None = None, group: str | None = None
+    ) -> AsyncGenerator[Sequence[DeadLetterRecord], None]:
+        """Yield the dead letters that match, newest first; see :meth:`reliamq.spi.PagedDeadLetters.scan`."""
+        async with aclosing(self._latest(topic, group, None)) as pages:
+            async for rows in pages:
+                for page in filter(None, map(_records, pages_of(rows))):
+                    yield page
 
-        if wanted:
-            await self._table.read(take)
-        return found
+    async def _latest(
+        self, topic: str | None, group: str | None, message_id: str | None
+    ) -> AsyncGenerator[Sequence[Row], None]:
+        """Yield the row of the last death of each message that matches, the last stored first."""
+        seen = set[tuple[str, str, str]]()
+        async with aclosing(self._table.newest_first()) as pages:
+            async for rows in pages:
+                page = []
+                for name, row in _named(rows):
+                    is_of_group = topic in (None, name.topic) and group in (None, name.group)
+                    if is_of_group and message_id in (None, name.message_id) and name.identity not in seen:
+                        seen.add(name.identity)
+                        page.append(row)
+                yield page
 
-    async def remove(self, records: Sequence[DeadLetterRecord]) -> int:
-        """Remove dead letters; see :meth:`reliamq.spi.DeadLetters.remove`."""
-        if not records:
-            return 0
+    async def remove(self, records: Sequence[DeadLetterRecord], *, progress: Callable[[int], None] = unheard) -> int:
+        """Remove dead letters; see :meth:`reliamq.spi.PagedDeadLetters.remove`."""
+        deaths, removed = await self._deaths() if records else {}, 0
+        for page in pages_of(records, ROWS_AT_ONCE):
+            asked = [name for name in dict.fromkeys(map(Name.of, page)) if deaths.get(name.identity, [])[:1] == [name]]
+            # The last death goes last: if this stops halfway, no earlier one counts again
+            await self._writer.remove([one.key for name in asked for one in reversed(deaths.pop(name.identity))])
+            removed += len(asked)
+            progress(len(page))
+        return removed
+
+    async def _deaths(self) -> dict[tuple[str, str, str], list[Name]]:
+        """Return the names of the rows of each message and group, the last stored first."""
         deaths: dict[tuple[str, str, str], list[Name]] = {}
-        for name, _ in await self._offsets():
-            deaths.setdefault(name.identity, []).append(name)
-        asked = {Name.of(record) for record in records}
-        doomed = [names for names in deaths.values() if names[-1] in asked]
-        # The last death goes last: if this stops halfway, no earlier one counts again
-        await self._writer.remove([name.key for names in doomed for name in names])
-        return len(doomed)
+        async with aclosing(self._table.newest_first()) as pages:
+            async for rows in pages:
+                for name, _ in _named(rows):
+                    deaths.setdefault(name.identity, []).append(name)
+        return deaths
 
-    async def _offsets(self) -> Sequence[tuple[Name, int]]:
-        """Return the name and the offset of each dead letter's row, in the order of storing."""
-        names: list[tuple[Name, int]] = []
-        for row in await self._table.rows(with_values=False):
-            with _leaving_foreign_rows_alone(row.offset):
-                names.append((Name(*NAME.validate_json(row.key)), row.offset))
-        return names
+
+def _named(rows: Iterable[Row]) -> Sequence[tuple[Name, Row]]:
+    named = []
+    for row in rows:
+        with _leaving_foreign_rows_alone(row.offset):
+            named.append((Name(*NAME.validate_json(row.key)), row))
+    return named
+
+
+def _records(rows: Iterable[Row]) -> Sequence[DeadLetterRecord]:
+    records = []
+    for row in rows:
+        with _leaving_foreign_rows_alone(row.offset):
+            records.append(_record(row))
+    return records
 
 
 @contextmanager

@@ -7,9 +7,10 @@ table must be small, like the table of groups, or be read rarely, like the table
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
+from typing import Any
 
 from aiokafka import AIOKafkaConsumer, ConsumerRecord, TopicPartition
 from aiokafka.errors import KafkaTimeoutError
@@ -27,6 +28,8 @@ __all__ = ["Row", "Table", "TableWriter", "open_writer"]
 
 POLL_MILLISECONDS = 500
 ROWS_AT_ONCE = 5000
+STRETCH, LONGEST_STRETCH = 1000, 32_000
+"""How many offsets are read at a time when reading backwards: as a rule, and where compaction has left few records."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,17 +83,46 @@ class Table:
 
         Raises BrokerUnavailable, also if reading makes no progress for a while.
         """
+        async with self._reading() as (consumer, first, end):
+            await self._read_between(consumer, first, end, take)
+
+    async def newest_first(self) -> AsyncGenerator[Sequence[Row], None]:
+        """Yield the rows in pages, the last stored first.  Memory holds one page, and the keys.  Raises as ``read``."""
+        # Backwards, the first record of a key decides.  So a row is known to exist before the whole log is read
+        seen, length = set[bytes](), STRETCH
+        # A fetch at the end of the log waits for news, and the next fetch waits for that one
+        async with self._reading(fetch_max_wait_ms=10) as (consumer, first, end):
+            while end > first:
+                start, records = max(first, end - length), list[Row]()
+                await self._read_between(consumer, start, end, records.append)
+                last = {row.key: row for row in records if row.key not in seen}
+                seen.update(last)
+                yield [row for row in reversed(records) if last.get(row.key) is row and row.value is not None]
+                end, length = start, min(2 * length, LONGEST_STRETCH) if 2 * len(records) < STRETCH else STRETCH
+
+    @asynccontextmanager
+    async def _reading(self, **options: object) -> AsyncIterator[tuple[Any, int, int]]:
+        """Open a consumer of the log, and yield it with the offsets at which the log begins and ends."""
         async with bounded(self._settings, f"looking for {self.name}"):
-            if await self._admin.partitions(self.name, patience=HEARD_SECONDS) is None:
-                return  # the table was never created, so it has no rows
-        async with open_consumer(self._settings) as consumer:
-            part = TopicPartition(self.name, 0)
-            consumer.assign([part])
+            partitions = await self._admin.partitions(self.name, patience=HEARD_SECONDS)
+        if partitions is None:  # the table was never created, so it has no rows
+            yield None, 0, 0
+            return
+        async with open_consumer(self._settings, None, **options) as consumer:
+            consumer.assign([TopicPartition(self.name, 0)])
             async with bounded(self._settings, f"reading {self.name}"):
-                position, end = await _bounds(consumer, self.name)
+                first, end = await _bounds(consumer, self.name)
+            yield consumer, first, end
+
+    async def _read_between(
+        self, consumer: AIOKafkaConsumer, position: int, end: int, take: Callable[[Row], None]
+    ) -> None:
+        """Call ``take`` with each record from the offset ``position`` on, and before the offset ``end``."""
+        part = TopicPartition(self.name, 0)
+        if position < end:
             consumer.seek(part, position)
-            while position < end:  # the end is always reached: Kafka keeps the last record of a compacted topic
-                position = await self._read_on(consumer, part, position, end, take)
+        while position < end:  # the end is always reached: Kafka keeps the last record of a compacted topic
+            position = await self._read_on(consumer, part, position, end, take)
 
     async def _read_on(
         self, consumer: AIOKafkaConsumer, part: TopicPartition, position: int, end: int, take: Callable[[Row], None]
@@ -102,7 +134,8 @@ class Table:
         start, records = position, list[ConsumerRecord]()
         async with bounded(self._settings, f"reading {self.name}"):
             while not records and position == start:
-                records = (await consumer.getmany(part, timeout_ms=POLL_MILLISECONDS)).get(part, [])
+                fetched = await consumer.getmany(part, timeout_ms=POLL_MILLISECONDS, max_records=end - start)
+                records = fetched.get(part, [])
                 position = int(await consumer.position(part))
         for record in records:
             if record.offset < end and record.key is not None:

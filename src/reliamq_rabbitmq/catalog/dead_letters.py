@@ -9,13 +9,15 @@ import asyncio
 import logging
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Sequence
+from contextlib import aclosing, asynccontextmanager
+from datetime import datetime
 from typing import NamedTuple
 
 from aiormq.connection import Connection
 
 from reliamq.parts.dead_letters import encode_each, facts_of, record_of
+from reliamq.parts.paging import pages_of, unheard
 from reliamq.spi import Confirmation, DeadLetterRecord, InDoubt, Outcome, Rejection, RejectionReason, rfc3339
 from reliamq_rabbitmq.catalog.names import DEAD_LETTERS
 from reliamq_rabbitmq.catalog.topology import open_topology
@@ -23,8 +25,8 @@ from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Fate, Received
 from reliamq_rabbitmq.wire.connection import answered, reaching, short_channel
 from reliamq_rabbitmq.wire.frames import Outgoing, media_type
-from reliamq_rabbitmq.wire.journal import Journal, open_journal
 from reliamq_rabbitmq.wire.link import Link, open_link
+from reliamq_rabbitmq.wire.long_journal import LongJournal, open_long_journal
 from reliamq_rabbitmq.wire.records import OURS, headers_of, message_of, own_headers
 
 __all__ = ["RabbitmqDeadLetters", "count_by_group", "headers_of_dead", "open_dead_letters"]
@@ -32,7 +34,7 @@ __all__ = ["RabbitmqDeadLetters", "count_by_group", "headers_of_dead", "open_dea
 logger = logging.getLogger("reliamq.rabbitmq")
 SHARE = 10
 """The reason and the traceback may each take a tenth of the room for headers, which AMQP has in one frame."""
-LOOK_SECONDS = 600.0
+REMOVED_AT_ONCE = 2000
 
 
 class _Name(NamedTuple):
@@ -49,7 +51,11 @@ class _Name(NamedTuple):
     @property
     def identity(self) -> _Name:
         """The name without ``died_at``, which is the same for all dead letters of one message in one group."""
-        return self._replace(died_at="")
+        return _Name(*self[:-1], "")
+
+    def matches(self, topic: str | None, group: str | None, message_id: str | None = None) -> bool:
+        """Return whether each argument that is not None is that of this dead letter."""
+        return topic in (None, self.topic) and group in (None, self.group) and message_id in (None, self.message_id)
 
 
 class RabbitmqDeadLetters:
@@ -77,67 +83,92 @@ class RabbitmqDeadLetters:
     async def find(
         self, *, topic: str | None = None, group: str | None = None, message_id: str | None = None, limit: int = 100
     ) -> Sequence[DeadLetterRecord]:
-        """Return matching dead letters, the first stored first; see :meth:`reliamq.spi.DeadLetters.find`."""
-        found: dict[_Name, _Name] = {}
+        """Return matching dead letters, oldest first; see :meth:`reliamq.spi.DeadLetters.find`."""
+        newest, bodies = dict[_Name, _Name](), dict[_Name, Received]()
 
         def note(name: _Name, received: Received) -> None:
-            if topic in (None, name.topic) and group in (None, name.group) and message_id in (None, name.message_id):
-                found.pop(name.identity, None)  # only the newest counts
-                found[name.identity] = name
+            if name.matches(topic, group, message_id):
+                newest[name.identity] = max(name, newest.get(name.identity, name), key=_died)
+                if len(bodies) < limit or name in bodies:
+                    bodies[name] = received
 
-        async with self._reading(note):
-            pass
-        return await self._read(list(found.values())[: max(0, limit)])
-
-    async def _read(self, names: Sequence[_Name]) -> Sequence[DeadLetterRecord]:
-        """Return the dead letters with these names, in the same order."""
-        wanted, bodies = set(names), dict[_Name, Received]()
-
-        def take(name: _Name, received: Received) -> None:
-            if name in wanted:
-                bodies[name] = received
-
-        if names:  # the queue is read again, so that only these are in memory
-            async with self._reading(take):
-                pass
+        await self._read(note)
+        names = sorted(newest.values(), key=_died)[: max(0, limit)]
+        if missing := set(names) - bodies.keys():  # the oldest were not the first, and memory must not hold all
+            await self._read(lambda name, received: bodies.update({name: received} if name in missing else {}))
         return [_record(bodies[name]) for name in names if name in bodies]
 
-    async def remove(self, records: Sequence[DeadLetterRecord]) -> int:
-        """Remove dead letters; see :meth:`reliamq.spi.DeadLetters.remove`."""
+    async def scan(
+        self, *, topic: str | None = None, group: str | None = None
+    ) -> AsyncGenerator[Sequence[DeadLetterRecord], None]:
+        """Yield the dead letters that match; see :meth:`reliamq.spi.PagedDeadLetters.scan`."""
+        async with self._reading() as journal, aclosing(_named(journal)) as pages:
+            async for page in pages:
+                if records := [_record(received) for name, received in page if name.matches(topic, group)]:
+                    yield records
+
+    async def remove(self, records: Sequence[DeadLetterRecord], *, progress: Callable[[int], None] = unheard) -> int:
+        """Remove dead letters; see :meth:`reliamq.spi.PagedDeadLetters.remove`."""
         if not records:
             return 0
-        deaths: dict[_Name, list[tuple[_Name, int]]] = {}
-
-        def take(name: _Name, received: Received) -> None:
-            deaths.setdefault(name.identity, []).append((name, received.tag))
-
-        asked = {_name_of(record) for record in records}
-        async with self._reading(take) as journal:
-            doomed = [names for names in deaths.values() if names[-1][0] in asked]
-            # Each last death goes last: if this stops halfway, no former death comes to light again
-            await journal.remove([tag for names in doomed for _, tag in names])
+        deaths, removed = dict[_Name, list[tuple[_Name, int]]](), 0
+        async with self._reading() as journal:
+            await _take_all(journal, lambda name, one: deaths.setdefault(name.identity, []).append((name, one.tag)))
+            for page in pages_of(records, REMOVED_AT_ONCE):
+                doomed = [tags for record in page if (tags := _pop_if_last(deaths, _name_of(record)))]
+                await journal.remove([tag for tags in doomed for tag in tags])
+                await answered(journal.flush(), self._settings.request_timeout_seconds)
+                removed += len(doomed)
+                progress(len(page))
             await answered(journal.settle(), self._settings.request_timeout_seconds)
-        return len(doomed)
+        return removed
+
+    async def _read(self, take: Callable[[_Name, Received], None]) -> None:
+        async with self._reading() as journal:
+            await _take_all(journal, take)
 
     @asynccontextmanager
-    async def _reading(self, take: Callable[[_Name, Received], None]) -> AsyncIterator[Journal]:
-        """Call ``take`` with each dead letter, and let nobody else read them until the ``with`` block ends."""
-        foreign: list[Received] = []
-
-        def came(received: Received) -> None:
-            name = _name_in(received)
-            if name is None:
-                foreign.append(received)
-            else:
-                take(name, received)
-
+    async def _reading(self) -> AsyncIterator[LongJournal]:
+        """Join the readers of the dead letters.  Once reading has begun, others wait until the ``with`` block ends."""
         channel = await self._link.get(time.monotonic() + self._settings.request_timeout_seconds)
         with reaching(self._settings, f"reading {DEAD_LETTERS}"):
-            async with open_journal(channel.connection, self._settings, DEAD_LETTERS, came) as journal:
-                await answered(journal.read_all(), LOOK_SECONDS)
-                if foreign:
-                    logger.error("%s holds %d messages that reliamq did not write", DEAD_LETTERS, len(foreign))
+            async with open_long_journal(channel.connection, self._settings, DEAD_LETTERS) as journal:
                 yield journal
+
+
+async def _named(journal: LongJournal) -> AsyncGenerator[Sequence[tuple[_Name, Received]], None]:
+    """Yield all dead letters with their names, page by page."""
+    foreign = 0
+    async with aclosing(journal.pages()) as pages:
+        async for page in pages:
+            named = [(name, received) for received in page if (name := _name_in(received))]
+            foreign += len(page) - len(named)
+            yield named
+    if foreign:
+        logger.error("%s holds %d messages that reliamq did not write", DEAD_LETTERS, foreign)
+    if journal.is_full:
+        logger.warning("%s may hold more, but before RabbitMQ 4.0 only 65,535 can be read at a time", DEAD_LETTERS)
+
+
+async def _take_all(journal: LongJournal, take: Callable[[_Name, Received], None]) -> None:
+    async with aclosing(_named(journal)) as pages:
+        async for page in pages:
+            for name, received in page:
+                take(name, received)
+
+
+def _pop_if_last(deaths: dict[_Name, list[tuple[_Name, int]]], name: _Name) -> Sequence[int]:
+    """If ``name`` is the last death of its message, forget all deaths of the message and return their tags."""
+    # The last death goes last: if the removal stops halfway, no former death comes to light again
+    in_order = sorted(deaths.get(name.identity, ()), key=lambda one: _died(one[0]))
+    if not in_order or in_order[-1][0] != name:
+        return ()
+    del deaths[name.identity]
+    return [tag for _, tag in in_order]
+
+
+def _died(name: _Name) -> float:
+    return datetime.fromisoformat(name.died_at).timestamp()
 
 
 async def count_by_group(connection: Connection, settings: RabbitmqSettings, number: int) -> Counter[tuple[str, str]]:

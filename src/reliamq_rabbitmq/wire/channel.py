@@ -300,6 +300,16 @@ class Channel(ClientChannel):
         tag = f"reliamq-{self.number}"
         await self.rpc(commands.Basic.Consume(queue=queue, no_ack=prefetch is None, consumer_tag=tag))
 
+    async def consume_more(self, queue: str, turn: int) -> None:
+        """Replace the queue's single active consumer, to receive ``prefetch`` more while all deliveries stay held.
+
+        turn: 1 for the first call on this channel, and so on.  Needs RabbitMQ 4.0, where the priority lets the new
+        consumer pass other readers that wait.  They would get only the rest of the queue.
+        """
+        old, new = (f"reliamq-{self.number}" + (f"-{each:06}" if each else "") for each in (turn - 1, turn))
+        await self.rpc(commands.Basic.Consume(queue=queue, consumer_tag=new, arguments={"x-priority": 1}))
+        await self.rpc(commands.Basic.Cancel(consumer_tag=old))
+
     def hand_on_no_more(self) -> None:
         """Ignore further deliveries."""
         self._deliver = None  # the broker delivers their messages again after the channel is closed

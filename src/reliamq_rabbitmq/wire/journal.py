@@ -70,7 +70,7 @@ class Journal:
 
     async def _knock_until_heard(self) -> None:
         self._knock, self._heard, knocked_at = str(uuid.uuid4()), False, float("-inf")
-        while not self._heard and self._held < MOST_RECORDS:  # with so many, no more come until some are removed
+        while not self._heard and await self._has_room():
             if self.lost.is_set():
                 raise self.failure()
             if time.monotonic() - knocked_at > self._knock_seconds:
@@ -79,6 +79,14 @@ class Journal:
                 await self.write([(header, b"")], deadline=knocked_at + KNOCK_SECONDS)
             else:
                 await self._wait(self._knock_seconds)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether this reader holds so many records that no more come until some are removed."""
+        return self._held >= MOST_RECORDS
+
+    async def _has_room(self) -> bool:
+        return not self.is_full
 
     async def read_until_quiet(self, seconds: float) -> None:
         """Read records until none has come for ``seconds``.  Call :meth:`read_all` before you remove any of them."""

@@ -9,20 +9,21 @@ from __future__ import annotations
 import asyncio
 import json
 import time
-from collections.abc import AsyncIterator, Collection, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Sequence
+from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from reliamq.parts.dead_letters import encode_each, facts_of, record_of
+from reliamq.parts.paging import pages_of, remove_pages, unheard
 from reliamq.spi import BrokerUnavailable, Confirmation, DeadLetterRecord, Durability, InDoubt, Message, Outcome
 from reliamq_redis.catalog.names import DEAD, foreign_facts
 from reliamq_redis.catalog.topics import KnownTopics
 from reliamq_redis.scripts import script
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.errors import FAILURES, not_sent, refused, said
-from reliamq_redis.wire.pipe import ANSWER_SECONDS, Pipes, Unfinished, in_words, open_pipes
+from reliamq_redis.wire.pipe import ANSWER_SECONDS, Pipe, Pipes, Unfinished, in_words, open_pipes
 from reliamq_redis.wire.records import fields_of, message_of, own_fields
 from reliamq_redis.wire.servers import unavailable
 
@@ -117,39 +118,92 @@ class RedisDeadLetters:
     ) -> Sequence[DeadLetterRecord]:
         """Find dead letters, oldest first; see :meth:`reliamq.spi.DeadLetters.find`.  Raises BrokerUnavailable."""
         found: list[DeadLetterRecord] = []
-        start = 0
-        try:
-            while len(found) < limit:
-                page: Any = await self._servers.call(ORDER, "ZRANGE", ORDER, start, start + PAGE - 1)
-                for text in page:
-                    name = _Name(*json.loads(text))
-                    is_of_group = topic in (None, name.topic) and group in (None, name.group)
-                    if is_of_group and message_id in (None, name.message_id) and len(found) < limit:
-                        found += await self._read(name)
-                if len(page) < PAGE:
+        async with aclosing(self._names(topic, group, message_id)) as pages:
+            async for names in pages:
+                while names and (room := limit - len(found)) > 0:  # somebody may have removed some of them
+                    found += await self._read(names[:room])
+                    names = names[room:]
+                if len(found) >= limit:
                     break
-                start += PAGE
-        except FAILURES as error:
-            raise unavailable(self._settings, "reading dead letters", error) from error
         return found
 
-    async def _read(self, name: _Name) -> Sequence[DeadLetterRecord]:
-        """Return a list with the dead letter of this name, which is empty if somebody has removed it."""
-        key = name.keys[1]
-        fields: Any = await self._servers.call(key, "HGETALL", key)
-        flat = [part for pair in fields.items() for part in pair] if isinstance(fields, dict) else fields
-        return [record_of(message_of(name.topic, flat), name.group, own_fields(flat))] if flat else []
+    async def scan(
+        self, *, topic: str | None = None, group: str | None = None
+    ) -> AsyncGenerator[Sequence[DeadLetterRecord], None]:
+        """Yield the dead letters that match; see :meth:`reliamq.spi.PagedDeadLetters.scan`."""
+        async with aclosing(self._names(topic, group, None)) as pages:
+            async for names in pages:
+                if names and (page := await self._read(names)):
+                    yield page
 
-    async def remove(self, records: Sequence[DeadLetterRecord]) -> int:
-        """Remove these dead letters; see :meth:`reliamq.spi.DeadLetters.remove`.  Raises BrokerUnavailable."""
-        removed = 0
+    async def _names(
+        self, topic: str | None, group: str | None, message_id: str | None
+    ) -> AsyncGenerator[Sequence[_Name], None]:
+        """Yield the names that match, oldest first, in pages that may be empty."""
+        after = "-inf"  # a time and not a rank, because ranks shift when others remove dead letters
+        while True:
+            texts, after = await self._next_names(after)
+            if not texts:
+                return
+            for page in pages_of(texts, PAGE):
+                names = [_Name(*json.loads(text)) for text in page]
+                names = [one for one in names if topic in (None, one.topic) and group in (None, one.group)]
+                yield [one for one in names if message_id in (None, one.message_id)]
+
+    async def _next_names(self, after: str) -> tuple[Sequence[bytes], str]:
+        """Return the names of the next dead letters, and the bound at which to go on.  after: a bound of scores."""
+        ahead = await self._range(after, "+inf", "LIMIT", PAGE - 1, 1, "WITHSCORES")
+        # A page ends with a time, so that it has all dead letters of that microsecond
+        last = str(int(float(_flat(ahead)[1]))) if ahead else "+inf"
+        return await self._range(after, last), f"({last}"
+
+    async def _range(self, first: str, last: str, *options: object) -> Any:
+        async with self._pipe("reading dead letters") as pipe:
+            return _accepted(await pipe.ask_all([("ZRANGE", ORDER, first, last, "BYSCORE", *options)]))[0]
+
+    async def _read(self, names: Sequence[_Name]) -> Sequence[DeadLetterRecord]:
+        """Return the dead letters with these names, except any that somebody has removed."""
+        async with self._pipe("reading dead letters") as pipe:
+            hashes = map(_flat, _accepted(await pipe.ask_all([("HGETALL", name.keys[1]) for name in names])))
+        return [
+            record_of(message_of(name.topic, fields), name.group, own_fields(fields))
+            for name, fields in zip(names, hashes, strict=True)
+            if fields
+        ]
+
+    async def remove(self, records: Sequence[DeadLetterRecord], *, progress: Callable[[int], None] = unheard) -> int:
+        """Remove these dead letters; see :meth:`reliamq.spi.PagedDeadLetters.remove`.  Raises BrokerUnavailable."""
+        return await remove_pages(records, self._remove, progress, PAGE)
+
+    async def _remove(self, records: Sequence[DeadLetterRecord]) -> int:
+        deaths = [(_name_of(one), _microseconds(one.died_at)) for one in records]
+        async with self._pipe("removing dead letters") as pipe:
+            return sum(_accepted(await pipe.run(UNBURY, [(name.keys, (str(name), at)) for name, at in deaths])))
+
+    @asynccontextmanager
+    async def _pipe(self, what: str) -> AsyncIterator[Pipe]:
+        """Lend a connection to the server of the dead letters.  what: the task, for the text of BrokerUnavailable."""
         try:
-            for record in records:
-                name = _name_of(record)
-                removed += await self._servers.run(UNBURY, name.keys, [str(name), _microseconds(record.died_at)])
-        except FAILURES as error:
-            raise unavailable(self._settings, "removing dead letters", error) from error
-        return removed
+            async with self._pipes.to(await self._servers.holder(ORDER), None) as pipe:
+                yield pipe
+        except (*FAILURES, Unfinished) as error:
+            self._servers.forget()
+            raise unavailable(self._settings, what, error) from error
+
+
+def _accepted(answers: list[Any]) -> list[Any]:
+    """Return a server's answers, or raise the first that is an error."""
+    for answer in answers:
+        if isinstance(answer, Exception):
+            raise answer
+    return answers
+
+
+def _flat(pairs: Any) -> Any:
+    """Return pairs as one list, as version 2 of Redis's protocol has them.  Version 3 has a map, or a list of pairs."""
+    if isinstance(pairs, dict):
+        return [part for pair in pairs.items() for part in pair]
+    return [part for pair in pairs for part in pair] if pairs and isinstance(pairs[0], list) else pairs
 
 
 def _name_of(record: DeadLetterRecord) -> _Name:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
+from contextlib import aclosing, asynccontextmanager
 from dataclasses import dataclass
 
 from reliamq.app.brokers.late import Late, closing_all
 from reliamq.app.brokers.routes import Routes
+from reliamq.parts.paging import remove_from, scan_of, unheard
 from reliamq.spi import BrokerUnavailable, ConfigurationError, DeadLetterRecord, DeadLetters, Outcome
 
 __all__ = ["open_dead_letters"]
@@ -42,8 +43,27 @@ class _DeadLetters:
             outcomes[name] = iter(await (await self._store(name)).add(own, deadline=deadline))
         return [next(outcomes[self.routes.of(one.message.topic).name]) for one in records]
 
-    async def remove(self, records: Sequence[DeadLetterRecord]) -> int:
-        return sum([await (await self._store(name)).remove(own) for name, own in self._by_broker(records).items()])
+    async def remove(self, records: Sequence[DeadLetterRecord], *, progress: Callable[[int], None] = unheard) -> int:
+        by_broker = self._by_broker(records).items()
+        return sum([await remove_from(await self._store(name), own, progress) for name, own in by_broker])
+
+    async def scan(
+        self, *, topic: str | None = None, group: str | None = None
+    ) -> AsyncGenerator[Sequence[DeadLetterRecord], None]:
+        """Scan one broker after another.  A broker that is away is left out with a warning, unless all are away."""
+        topics, away = self._brokers_of(topic), dict[str, BrokerUnavailable]()
+        brokers = dict.fromkeys(topics.values())
+        for broker in brokers:
+            self.stores[broker].begin()
+        for broker in brokers:
+            try:
+                async with aclosing(scan_of(await self._store(broker), topic, group)) as pages:
+                    async for page in pages:
+                        if own := [one for one in page if topics.get(one.message.topic) == broker]:
+                            yield own
+            except BrokerUnavailable as error:
+                away[broker] = error
+        _tell(away, of_all=len(away) == len(brokers))
 
     async def find(
         self, *, topic: str | None = None, group: str | None = None, message_id: str | None = None, limit: int = 100
@@ -51,8 +71,7 @@ class _DeadLetters:
         """Return the oldest dead letters.  A broker that is away is left out with a warning, unless all are away."""
         if not self.routes.topics:
             raise ConfigurationError(NO_TOPICS)
-        # Each topic is asked for by name, because only its own broker can replay or remove its dead letters
-        topics = {name: self.routes.of(name).name for name in (self.routes.topics if topic is None else [topic])}
+        topics = self._brokers_of(topic)
         brokers = dict.fromkeys(topics.values())
         await asyncio.gather(*(self.stores[name].try_once() for name in brokers))
         found: list[DeadLetterRecord] = []
@@ -66,6 +85,10 @@ class _DeadLetters:
                 away[broker] = error
         _tell(away, of_all=len(away) == len(brokers))
         return sorted(found, key=lambda one: one.died_at)[:limit]
+
+    def _brokers_of(self, topic: str | None) -> Mapping[str, str]:
+        """Return the broker of a topic, or of each topic.  Only that broker can replay or remove its dead letters."""
+        return {name: self.routes.of(name).name for name in (self.routes.topics if topic is None else [topic])}
 
     async def _store(self, broker: str) -> DeadLetters:
         await self.stores[broker].try_once()

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import time
+from contextlib import aclosing
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
-from reliamq.spi import Ack, Confirmation, DeadLetterRecord, Message
+import anyio
+import pytest
+
+from reliamq.spi import Ack, Confirmation, DeadLetterRecord, DeadLetters, Message, PagedDeadLetters
 from reliamq.testing.harness import PATIENCE, Stage, bodies, for_group, promise
 
 
@@ -91,6 +95,72 @@ async def test_one_that_died_again_since_it_was_found_is_not_removed(stage: Stag
         (left,) = await dead_letters.find(topic=stage.topic)
         assert left.reason == "again"
         assert await dead_letters.remove([left]) == 1
+
+
+def _paged(dead_letters: DeadLetters) -> PagedDeadLetters:
+    if not isinstance(dead_letters, PagedDeadLetters):
+        pytest.skip("the backend has no capability 'PagedDeadLetters'")
+    return dead_letters
+
+
+async def _scanned(paged: PagedDeadLetters, topic: str, group: str | None = None) -> list[DeadLetterRecord]:
+    pages = [page async for page in paged.scan(topic=topic, group=group)]
+    assert all(0 < len(page) <= 500 for page in pages)
+    return sorted((one for page in pages for one in page), key=lambda one: one.died_at)
+
+
+@promise("C5")
+async def test_a_scan_has_the_newest_dead_letters_of_its_group_and_none_that_was_removed(stage: Stage) -> None:
+    kept, removed, first = (record_of(stage.message()) for _ in range(3))
+    again = replace(first, reason="again", died_at=first.died_at + timedelta(seconds=1))
+
+    async with stage.backend.dead_letters() as dead_letters:
+        paged = _paged(dead_letters)
+        assert await _scanned(paged, stage.topic) == []
+        await bury(stage, kept, removed, first, record_of(kept.message, group="h"))
+        await bury(stage, again)
+        assert await paged.remove([removed, removed]) == 1
+
+        newest = {one.message.id: one for one in await _scanned(paged, stage.topic, "g")}
+        assert list(newest.values()) == list(await dead_letters.find(topic=stage.topic, group="g"))
+        assert {name: one.reason for name, one in newest.items()} == {
+            kept.message.id: kept.reason,
+            first.message.id: "again",
+        }
+
+
+@promise("C5")
+async def test_a_scan_misses_none_while_others_remove_and_all_are_removed_with_progress(stage: Stage) -> None:
+    now = datetime.now(UTC)  # many die in the same microsecond
+    records = [replace(record_of(stage.message()), died_at=now + timedelta(seconds=n // 300)) for n in range(700)]
+    seen, told = set[str](), list[int]()
+
+    async with stage.backend.dead_letters() as dead_letters, stage.make_backend().dead_letters() as other:
+        paged = _paged(dead_letters)
+        await bury(stage, *records)
+        async with anyio.create_task_group() as tasks, aclosing(paged.scan(topic=stage.topic)) as pages:
+            seen.update(one.message.id for one in await anext(pages))
+            tasks.start_soon(other.remove, records[:100])
+            await anyio.sleep(0.5)  # a broker may also let the removal wait until the scan has ended
+            seen.update([one.message.id async for page in pages for one in page])
+
+        assert seen >= {one.message.id for one in records[100:]}
+        assert (
+            await paged.remove([replace(one, reason="", traceback="") for one in records], progress=told.append) == 600
+        )
+        assert sum(told) == 700
+        assert await _scanned(paged, stage.topic) == []
+
+
+@promise("C5")
+async def test_a_scan_that_is_closed_early_leaves_all_to_the_next_reader(stage: Stage) -> None:
+    async with stage.backend.dead_letters() as dead_letters:
+        paged = _paged(dead_letters)
+        await bury(stage, record_of(stage.message()), record_of(stage.message()))
+        async with aclosing(paged.scan(topic=stage.topic)) as pages:
+            await anext(pages)
+
+        assert await paged.remove(await _scanned(paged, stage.topic)) == 2
 
 
 @promise("C5")
