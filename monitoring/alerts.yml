@@ -13,7 +13,7 @@ groups:
           summary: >-
             Group {{ $labels.messaging_consumer_group_name }} has not finished a message of
             {{ $labels.messaging_destination_name }} for {{ $value | humanizeDuration }}
-          description: A handler hangs or keeps failing, or workers are missing. See reliamq status and the workers' log.
+          description: A handler hangs or keeps failing, workers are missing, or the group is paused. See reliamq status and the workers' log.
 
       - alert: ReliamqOutboxNotSent
         expr: max(reliamq_outbox_oldest_age_seconds) > 60
