@@ -61,6 +61,10 @@ class RunningCommand:
     def kill(self) -> None:
         self._process.kill()
 
+    def poll(self) -> int | None:
+        with ASKING:
+            return self._process.exitcode
+
     def wait(self, timeout: float = 60) -> int:
         wait([self._process.sentinel], timeout)
         with ASKING:

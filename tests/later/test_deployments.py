@@ -78,8 +78,7 @@ async def test_a_user_without_the_new_tables_starts_and_relays_as_before(
     async with app, open_engine(limited) as own:
         await add(own, "one")
         assert ((await SqlOutboxStore(own).status()).waiting, await sent(own)) == (1, ["one"])
-        refusal = pytest.RaisesExc(ConfigurationError, match="reliamq_outbox_schedule")
-        with pytest.RaisesGroup(refusal, allow_unwrapped=True, flatten_subgroups=True):
+        with pytest.raises(ConfigurationError, match="reliamq_outbox_schedule"):
             await app.run_worker(anyio.Event())
 
 

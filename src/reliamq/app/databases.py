@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
     from reliamq.outbox import SqlOutboxStore
 
-__all__ = ["create_tables", "create_tables_in", "open_outbox", "outbox_in"]
+__all__ = ["create_tables", "create_tables_in", "open_database", "open_outbox", "outbox_in"]
 
 
 async def create_tables(settings: Settings, tenants: Tenants | None, tenant: str | None) -> None:
@@ -46,19 +46,26 @@ async def create_tables_in(engine: AsyncEngine, settings: Settings) -> None:
 @asynccontextmanager
 async def open_outbox(settings: Settings, tenants: Tenants | None, tenant: str | None) -> AsyncIterator[SqlOutboxStore]:
     """See :meth:`reliamq.Reliamq.outbox_store`."""
+    async with open_database(settings, tenants, tenant) as engine:
+        yield outbox_in(engine, settings, has_tenants=tenants is not None)
+
+
+@asynccontextmanager
+async def open_database(settings: Settings, tenants: Tenants | None, tenant: str | None) -> AsyncIterator[AsyncEngine]:
+    """Open the database that has the outbox of an application, or that of one of its tenants."""
     from reliamq.app.tenants.sites import open_sites
     from reliamq.database import open_engine
 
     if tenants is None:
         _refuse_tenant(tenant)
         async with open_engine(database_of(settings, "the outbox")) as engine:
-            yield outbox_in(engine, settings)
+            yield engine
         return
     if tenant is None:
         raise ConfigurationError("each tenant has an outbox of its own; name one with tenant=…, or --tenant")
     async with open_sites(tenants, settings) as sites:
         await sites.refresh()
-        yield outbox_in(await sites.named(tenant).engine(), settings, has_tenants=True)
+        yield await sites.named(tenant).engine()
 
 
 def outbox_in(engine: AsyncEngine, settings: Settings, *, has_tenants: bool = False) -> SqlOutboxStore:

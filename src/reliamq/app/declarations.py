@@ -99,6 +99,7 @@ class Declarations(ABC):
         foreign: CloudEvents | Plain | None = None,
         unknown: Unknown = "wait",
         broker: str | None = None,
+        sensitive: bool = False,
     ) -> Topic[Any]:
         """Make a topic of this application.  The parameters are those of :class:`reliamq.topics.Topic`."""
         topic = Topic(
@@ -113,6 +114,7 @@ class Declarations(ABC):
             foreign=foreign,
             unknown=unknown,
             broker=broker,
+            sensitive=sensitive,
         )
         self.include(topic)
         return topic

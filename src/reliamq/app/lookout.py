@@ -23,7 +23,7 @@ from reliamq.telemetry import names
 from reliamq.telemetry.health import Pulse
 from reliamq.telemetry.tally import Labels, tally
 
-__all__ = ["look_out"]
+__all__ = ["OUTBOX_FACTOR", "TENANTS_FACTOR", "each_broker", "keep_asking", "look_out"]
 
 logger = logging.getLogger("reliamq.status")
 T = TypeVar("T")
@@ -48,29 +48,29 @@ async def look_out(
     """Keep the gauges up to date until cancelled, and log errors.  Note in ``pulse`` whether the broker answers."""
     try:
         async with anyio.create_task_group() as tasks:
-            each = _each_broker(backend, specs)
+            each = each_broker(backend, specs)
             answers = _Answers(each, pulse)
             for name, (one, own) in each.items():
                 whom = "the broker" if name is None else f"broker '{name}'"
-                tasks.start_soon(_keep_asking, whom, partial(asking_broker, one, own), partial(answers.take, name), 0)
+                tasks.start_soon(keep_asking, whom, partial(asking_broker, one, own), partial(answers.take, name), 0)
             if tenants is not None and tally.wanted:
                 counting_all = partial(asking_tenants, settings, tenants)
-                tasks.start_soon(_keep_asking, "the list of tenants", counting_all, _take_tenants, TENANTS_FACTOR)
+                tasks.start_soon(keep_asking, "the list of tenants", counting_all, _take_tenants, TENANTS_FACTOR)
             elif settings.database is not None and tally.wanted:
                 counting = partial(asking_outbox, settings)
-                tasks.start_soon(_keep_asking, "the outbox", counting, _take_outbox, OUTBOX_FACTOR)
+                tasks.start_soon(keep_asking, "the outbox", counting, _take_outbox, OUTBOX_FACTOR)
     finally:
         tally.replace((*OF_BROKER, *OF_OUTBOX), ())
 
 
-def _each_broker(backend: Backend, specs: Sequence[TopicSpec]) -> Mapping[Name, tuple[Backend, Sequence[TopicSpec]]]:
+def each_broker(backend: Backend, specs: Sequence[TopicSpec]) -> Mapping[Name, tuple[Backend, Sequence[TopicSpec]]]:
     """Return the backend and the topics of each broker."""
     if not isinstance(backend, Brokers):
         return {None: (backend, specs)}
     return {one.name: (one.backend, backend.routes.specs_of(one, specs)) for one in backend.routes.in_use()}
 
 
-async def _keep_asking(
+async def keep_asking(
     whom: str,
     connect: Callable[[], AbstractAsyncContextManager[Callable[[], Awaitable[T]]]],
     take: Callable[[T | Exception], None],

@@ -67,6 +67,9 @@ class Worker:
             providers = await stack.enter_async_context(self.registry.open_providers())  # this may block for a while
             await stack.enter_async_context(vitals.running(list(pulses.values()), self.stop))
             self._sites = await self._follow_tenants(stack)
+            with otel.quiet():  # before the guards, whose task group would wrap a ConfigurationError
+                scheduling = keeping_schedules(self.registry, self.settings, self._sites, self.clock)
+                await stack.enter_async_context(scheduling)
             guarding = partial(open_guards, self.settings, self.registry.all_handlers(), self.stores, self._sites)
             guards = await stack.enter_async_context(once_open(backend, guarding, stop=self.stop))
             # Open the guards first, because SQLAlchemy's instrumentation skips engines that are made inside ``quiet``
@@ -74,7 +77,6 @@ class Worker:
             timetable = open_timetable(self.settings, self.registry.all_handlers(), self.clock)
             self._timetable = await stack.enter_async_context(timetable)
             dead_letters = await stack.enter_async_context(once_open(backend, backend.dead_letters, stop=self.stop))
-            await stack.enter_async_context(keeping_schedules(self.registry, self.settings, self._sites, self.clock))
             self._switches = await self._follow_pauses(stack)
             members = [
                 self._member(backend, source[0], key, pulses[source], guards, providers, dead_letters)

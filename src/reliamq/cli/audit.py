@@ -12,16 +12,12 @@ from typing import Annotated
 import typer
 
 from reliamq.app import Reliamq
-from reliamq.app.brokers import each_backend
-from reliamq.app.tenants.listing import list_tenants
-from reliamq.audit import audit_database, audit_durability
+from reliamq.app.auditing import audit_all, audit_databases
 from reliamq.cli.application import load_app
 from reliamq.cli.serving import run_async
 from reliamq.cli.terminal import plain, refuse
-from reliamq.database import open_engine
-from reliamq.parts.rules import Audit
-from reliamq.settings import TableSettings, load_settings, masked
-from reliamq.spi import Durability, Finding, ReliamqError, Severity
+from reliamq.settings import load_settings
+from reliamq.spi import Finding, Severity
 
 __all__ = ["audit"]
 
@@ -64,28 +60,4 @@ async def _findings(loaded: Reliamq | None, broker: str | None, database: str | 
     if broker is not None:  # this broker alone, without those in the setting ``brokers``
         app.settings = app.settings.model_copy(update={"brokers": {}})
     database_alone = loaded is None and not app.settings.broker_urls and database is not None
-    findings: list[Finding] = []
-    if not database_alone:
-        findings += [
-            one for each in each_backend(app.backend) for one in audit_durability(each, app.settings.durability)
-        ]
-        findings += await app.audit()
-    if app.settings.database is not None:
-        async with open_engine(app.settings.database) as engine:
-            findings += await audit_database(engine, tables=app.settings.tables)
-    if app.tenants is not None:
-        tenants = await list_tenants(app.tenants, app.settings)
-        for url in dict.fromkeys(one.database for one in tenants.values() if one.database != app.settings.database):
-            findings += () if url is None else await _of_tenants_database(url, app.settings.tables)
-    return findings
-
-
-async def _of_tenants_database(url: str, tables: TableSettings) -> Sequence[Finding]:
-    """Audit the database of a tenant.  If it cannot be opened, that is a finding, so that the others are audited."""
-    try:
-        async with open_engine(url) as engine:
-            return await audit_database(engine, tables=tables)
-    except ReliamqError as error:
-        unopened = Audit(Durability.REPLICATED)
-        unopened.unseen(f"database {masked(url)}", "durability", str(error), "Audit it again when it can be opened.")
-        return unopened.findings
+    return await (audit_databases(app) if database_alone else audit_all(app))

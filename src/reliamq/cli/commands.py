@@ -23,6 +23,7 @@ COMMANDS = {
     "audit": ("reliamq.cli.audit:audit", "Read the live settings and say what loses messages."),
     "dead-letters": ("reliamq.cli.dead_letters:commands", "Messages that were given up: show, replay, drop them."),
     "outbox": ("reliamq.cli.outbox:commands", "The outbox table: what waits, what is parked, sending again."),
+    "ui": ("reliamq.cli.ui:ui", "Serve the operators' page."),
     "adopt": ("reliamq.cli.adopt:adopt", "Let reliamq trim a topic that existed before it."),
     "asyncapi": ("reliamq.cli.asyncapi:asyncapi", "Describe topics and messages, or say what breaks consumers."),
     "backends": ("reliamq.cli.backends:backends", "List the installed backends."),

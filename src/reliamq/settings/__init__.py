@@ -13,6 +13,7 @@ from reliamq.settings.model import (
     RelaySettings as RelaySettings,
     Settings as Settings,
     TableSettings as TableSettings,
+    UiSettings as UiSettings,
     WorkerSettings as WorkerSettings,
     load_settings as load_settings,
 )

@@ -71,6 +71,7 @@ class Topic(Generic[M]):
         messages of its key, for a version that knows the type, and is a dead letter after ``worker.unknown_patience``.
         ``"give way"``: the same, but its key goes on.  ``"pass"``: it is passed over for good.
     broker: the name of the topic's broker in the setting ``brokers``; None: the one in the setting ``broker``.
+    sensitive: whether the operators' page hides the bodies of its messages, until an operator asks for one.
     Raises ConfigurationError that names the wrong parameter.
     """
 
@@ -106,6 +107,7 @@ class Topic(Generic[M]):
         foreign: CloudEvents | Plain | None = None,
         unknown: Unknown = "wait",
         broker: str | None = None,
+        sensitive: bool = False,
     ) -> None:
         check_name("topic name", name)
         if broker is not None:
@@ -119,7 +121,8 @@ class Topic(Generic[M]):
         self.retention, self.max_message_bytes = retention, max_message_bytes
         self._check_limits()
         need(unknown in get_args(Unknown), f"topic '{name}': unknown", f"one of {get_args(Unknown)}", unknown)
-        self.foreign, self.unknown = foreign, unknown
+        need(isinstance(sensitive, bool), f"topic '{name}': sensitive", "True or False", sensitive)
+        self.foreign, self.unknown, self.sensitive = foreign, unknown, sensitive
         self.reader = Reader(name, models, foreign, key)
         self._by_model, self._by_name = self.reader.by_model, self.reader.by_type
         self._plain = foreign if isinstance(foreign, Plain) else None

@@ -36,6 +36,7 @@ class TopicOptions(TypedDict, total=False):
     foreign: CloudEvents | Plain | None
     unknown: Unknown
     broker: str | None
+    sensitive: bool
 
 
 class WithSource(TopicOptions, total=False):
