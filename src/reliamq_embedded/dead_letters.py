@@ -82,6 +82,8 @@ class EmbeddedDeadLetters:
         after = 0  # a dead letter that is replaced keeps its number
         while page := await self._read(topic=topic, group=group, id=None, after=after, limit=PAGE):
             yield list(page.values())
+            if len(page) < PAGE:  # otherwise the scan would follow new dead letters for ever
+                return
             after = max(page)
 
     async def _read(self, **values: object) -> dict[int, DeadLetterRecord]:

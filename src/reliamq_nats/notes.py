@@ -12,6 +12,8 @@ NOTES, NOTE = "reliamq-notes", "reliamq.note."
 AT_ONCE = 32
 """How many notes are asked for together.  A server drops a client for which 64 MiB wait, and a note may have 1 MiB."""
 PAGE = 250
+ROUNDS = 4
+"""A replaced note moves to the end.  So a scan also reads what was written meanwhile, but not for ever."""
 
 
 def note_in(reply: Mapping[str, Any]) -> Note:
@@ -33,8 +35,10 @@ async def get_all(nats: Connection, requests: Sequence[Mapping[str, object]]) ->
 async def scan(nats: Connection, pattern: str) -> AsyncGenerator[Sequence[Note], None]:
     """Yield the notes that match.  A request finds only the next note, so several stretches are read side by side."""
     start, page = 0, list[Note]()
-    # A note that is replaced moves to the end.  So the scan goes on until no note has come behind the last stretch
-    while (first := (await get_all(nats, [_next(pattern, start + 1)]))[0]) is not None:
+    for _ in range(ROUNDS):
+        (first,) = await get_all(nats, [_next(pattern, start + 1)])
+        if first is None:
+            break
         start = (await nats.call(f"STREAM.INFO.{NOTES}"))["state"]["last_seq"]
         stretches = [range(first.revision or 0, start + 1)]
         while stretches:

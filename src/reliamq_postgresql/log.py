@@ -8,6 +8,7 @@ import asyncpg
 from pydantic_core import from_json
 
 from reliamq.logkit import Extent, Note, Record, Refused
+from reliamq.parts.paging import PAGE
 from reliamq.spi import BrokerUnavailable, RejectionReason
 from reliamq_postgresql import audit, statements
 from reliamq_postgresql.news import News
@@ -74,8 +75,10 @@ class PostgresqlLog:
 
     async def scan_notes(self, pattern: str) -> AsyncGenerator[Sequence[Note], None]:
         after = ""
-        while page := await self._notes(statements.NOTES_AFTER, *_matching(pattern), after):
+        while page := await self._notes(statements.NOTES_AFTER, *_matching(pattern), after, PAGE):
             yield page
+            if len(page) < PAGE:  # otherwise the scan would follow new notes for ever
+                return
             after = page[-1].place
 
     async def notes_at(self, places: Sequence[str]) -> Sequence[Note]:

@@ -49,7 +49,7 @@ WITH removed AS (
 
 MATCHING = "FROM reliamq_note WHERE place BETWEEN $1 AND $2 AND place LIKE $3"
 NOTES = f"SELECT place, content, revision {MATCHING} ORDER BY revision LIMIT $4"
-NOTES_AFTER = f"SELECT place, content, revision {MATCHING} AND place > $4 ORDER BY place LIMIT 500"
+NOTES_AFTER = f"SELECT place, content, revision {MATCHING} AND place > $4 ORDER BY place LIMIT $5"
 NOTES_AT = "SELECT place, content, revision FROM reliamq_note WHERE place = ANY ($1::text[])"
 COUNT = f"SELECT count(*) {MATCHING}"
 

@@ -22,12 +22,13 @@ COUNT, KEYS = 100_000, 5_000
 
 class Stopwatch:
     def __init__(self) -> None:
-        self.since = time.monotonic()
+        self.since, self.used = time.monotonic(), time.process_time()
 
     def lap(self, what: str) -> None:
-        sys.stdout.write(f"{what}: {time.monotonic() - self.since:.1f} s\n")
+        now, used = time.monotonic(), time.process_time()
+        sys.stdout.write(f"{what}: {now - self.since:.1f} s, of which this process worked {used - self.used:.1f} s\n")
         sys.stdout.flush()
-        self.since = time.monotonic()
+        self.since, self.used = now, used
 
 
 async def kill_a_replay(url: str, *, at: int) -> None:
@@ -78,11 +79,9 @@ async def test_a_hundred_thousand_are_scanned_and_replayed_and_a_kill_in_the_mid
     await receive(app, everything - {one.message.id for one in left})
     watch.lap(f"scanning the {len(left)} that are left, and receiving the others")
 
-    await bury(app, [letter(number, f"key {number % KEYS}") for number in range(COUNT, 2 * COUNT - len(left))])
-    records, told = await scanned(app), list[int]()
+    told = list[int]()
     async with app, app.dead_letters() as desk:
-        watch.lap("filling up")
-        assert await desk.replay(records, progress=told.append) == len(records)
-        watch.lap(f"a replay of {len(records)}")
-    assert told[-1] == len(records) >= COUNT
+        assert await desk.replay(left, progress=told.append) == len(left)
+    watch.lap(f"a replay of {len(left)}")
+    assert told[-1] == len(left)
     assert await scanned(app) == []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Hashable, Iterator, Sequence
 from dataclasses import replace
 
@@ -17,7 +18,7 @@ logger = logging.getLogger("reliamq.consuming")
 AT_ONCE = 500
 """How many messages of a replay wait for their confirmations at the same time."""
 GATHER_SECONDS = 1.0
-"""How long a replay gathers confirmations between two removals."""
+"""How long a replay gathers confirmations between two removals, at least."""
 LAST_REMOVAL_SECONDS = 60.0
 """The time for the last removal of a replay that ends early.  A broker may read all its dead letters to remove one."""
 FOREIGN = "reliamq-foreign"
@@ -82,13 +83,15 @@ class _Replay:
         self._store, self._publish, self._progress = store, publish, progress
         self._confirmed: list[DeadLetterRecord] = []  # and not removed yet
         self._failure: Exception | None = None
+        self._may_send, self._gather_seconds = asyncio.Event(), GATHER_SECONDS
+        self._may_send.set()
 
     async def run(self, records: Sequence[DeadLetterRecord]) -> None:
         chains = _by_key(records)
         senders = {asyncio.create_task(self._send(chains)) for _ in records[:AT_ONCE]}
         try:
             while senders:
-                _, senders = await asyncio.wait(senders, timeout=GATHER_SECONDS)
+                _, senders = await asyncio.wait(senders, timeout=self._gather_seconds)
                 await self._remove_confirmed()
         except BaseException:
             await to_its_end(self._end_early(senders))
@@ -100,6 +103,7 @@ class _Replay:
         """Send the messages of one key after another, until none is left or any sender has failed."""
         try:
             for record in (one for chain in chains for one in chain):
+                await self._may_send.wait()
                 if self._failure is not None:
                     return
                 await self._publish(_to_replay(record))
@@ -109,9 +113,18 @@ class _Replay:
             self._failure = self._failure or error
 
     async def _remove_confirmed(self) -> None:
-        if records := self._confirmed.copy():
-            await remove_from(self._store, records)
+        records, began = self._confirmed.copy(), time.monotonic()
+
+        def removing(count: int) -> None:
+            if self._may_send.is_set():
+                # A broker that reads all dead letters before it removes the first is asked less often
+                self._gather_seconds = max(GATHER_SECONDS, time.monotonic() - began)
+                self._may_send.clear()  # otherwise a slow removal would fall further and further behind
+
+        if records:
+            await remove_from(self._store, records, removing)
             del self._confirmed[: len(records)]
+            self._may_send.set()
 
     async def _end_early(self, senders: set[asyncio.Task[None]]) -> None:
         await end_tasks(senders)

@@ -141,10 +141,8 @@ class RedisDeadLetters:
     ) -> AsyncGenerator[Sequence[_Name], None]:
         """Yield the names that match, oldest first, in pages that may be empty."""
         after = "-inf"  # a time and not a rank, because ranks shift when others remove dead letters
-        while True:
+        while after != "(+inf":
             texts, after = await self._next_names(after)
-            if not texts:
-                return
             for page in pages_of(texts, PAGE):
                 names = [_Name(*json.loads(text)) for text in page]
                 names = [one for one in names if topic in (None, one.topic) and group in (None, one.group)]
