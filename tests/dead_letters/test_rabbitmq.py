@@ -33,3 +33,13 @@ async def test_readers_that_wait_get_all_portions_and_the_oldest_stay_first_afte
         assert [one.message.id for one in await desk.list(limit=3)] == ["0", "1", "2"]
         assert await desk.drop((await scanned(app))[::2]) == 150
     assert [int(one.message.id) for one in await scanned(app)] == [*range(1, 300, 2)]
+
+
+async def test_removing_a_few_behind_many_others_leaves_the_others(app: Reliamq) -> None:
+    records = [letter(number) for number in range(700)]
+    await bury(app, records)
+
+    async with app.dead_letters() as desk:
+        assert await desk.drop(records[600::2]) == 50
+
+    assert [int(one.message.id) for one in await scanned(app)] == [*range(600), *range(601, 700, 2)]

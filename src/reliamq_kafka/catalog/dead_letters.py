@@ -72,11 +72,11 @@ class KafkaDeadLetters:
         self, *, topic: str | None = None, group: str | None = None, message_id: str | None = None, limit: int = 100
     ) -> Sequence[DeadLetterRecord]:
         """Return the dead letters that match, in the order of storing; see :meth:`reliamq.spi.DeadLetters.find`."""
-        oldest = deque[Row](maxlen=max(0, limit))
+        oldest = deque[DeadLetterRecord](maxlen=max(0, limit))
         async with aclosing(self._latest(topic, group, message_id)) as pages:
             async for rows in pages:
-                oldest.extendleft(rows)
-        return _records(oldest)
+                oldest.extendleft(_records(rows))
+        return list(oldest)
 
     async def scan(
         self, *, topic: str | None = None, group: str | None = None

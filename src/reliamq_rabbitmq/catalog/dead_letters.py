@@ -34,7 +34,7 @@ __all__ = ["RabbitmqDeadLetters", "count_by_group", "headers_of_dead", "open_dea
 logger = logging.getLogger("reliamq.rabbitmq")
 SHARE = 10
 """The reason and the traceback may each take a tenth of the room for headers, which AMQP has in one frame."""
-REMOVED_AT_ONCE = 2000
+SETTLE_SECONDS = 120.0
 
 
 class _Name(NamedTuple):
@@ -111,17 +111,17 @@ class RabbitmqDeadLetters:
         """Remove dead letters; see :meth:`reliamq.spi.PagedDeadLetters.remove`."""
         if not records:
             return 0
-        deaths, removed = dict[_Name, list[tuple[_Name, int]]](), 0
+        deaths = dict[_Name, list[tuple[_Name, int]]]()
         async with self._reading() as journal:
             await _take_all(journal, lambda name, one: deaths.setdefault(name.identity, []).append((name, one.tag)))
-            for page in pages_of(records, REMOVED_AT_ONCE):
-                doomed = [tags for record in page if (tags := _pop_if_last(deaths, _name_of(record)))]
-                await journal.remove([tag for tags in doomed for tag in tags])
-                await answered(journal.flush(), self._settings.request_timeout_seconds)
-                removed += len(doomed)
+            doomed = await _choose(deaths, records)
+            staying = sorted(tag for each in deaths.values() for _, tag in each)
+            for page in pages_of(doomed):
+                await journal.remove_among([tag for tags in page for tag in tags], staying)
                 progress(len(page))
-            await answered(journal.settle(), self._settings.request_timeout_seconds)
-        return removed
+            await answered(journal.settle(), SETTLE_SECONDS)
+        progress(len(records) - len(doomed))
+        return len(doomed)
 
     async def _read(self, take: Callable[[_Name, Received], None]) -> None:
         async with self._reading() as journal:
@@ -155,6 +155,17 @@ async def _take_all(journal: LongJournal, take: Callable[[_Name, Received], None
         async for page in pages:
             for name, received in page:
                 take(name, received)
+
+
+async def _choose(
+    deaths: dict[_Name, list[tuple[_Name, int]]], records: Sequence[DeadLetterRecord]
+) -> Sequence[Sequence[int]]:
+    """Take the messages to remove out of ``deaths``, and return the tags of each, in the order of the queue."""
+    doomed: list[Sequence[int]] = []
+    for page in pages_of(records):
+        doomed += filter(None, [_pop_if_last(deaths, _name_of(record)) for record in page])
+        await asyncio.sleep(0)
+    return sorted(doomed, key=min)
 
 
 def _pop_if_last(deaths: dict[_Name, list[tuple[_Name, int]]], name: _Name) -> Sequence[int]:

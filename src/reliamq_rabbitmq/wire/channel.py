@@ -349,6 +349,10 @@ class Channel(ClientChannel):
         """Give a delivery back, so that the broker delivers its message again at once.  tag: its number."""
         await self._put(_settle(self.number, NACK, tag, REQUEUE))
 
+    async def requeue_up_to(self, tag: int) -> None:
+        """Give back the delivery with this number, and all before it that are not acknowledged."""
+        await self._put(_settle(self.number, NACK, tag, REQUEUE | MULTIPLE))
+
     async def flush(self, prefetch: int) -> None:
         """Wait until the broker has read all that was sent on this channel.  prefetch: as given to :meth:`consume`."""
         await self.basic_qos(prefetch_count=prefetch)  # it changes nothing, and the broker answers in order

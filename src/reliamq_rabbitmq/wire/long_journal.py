@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator
+import time
+from bisect import bisect_left
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 
 from aiormq.connection import Connection
@@ -11,14 +13,17 @@ from aiormq.connection import Connection
 from reliamq.parts.closing import end_tasks, to_its_end
 from reliamq.parts.paging import PAGE
 from reliamq_rabbitmq.settings import RabbitmqSettings
-from reliamq_rabbitmq.wire.channel import Channel, Received
+from reliamq_rabbitmq.wire.channel import Channel, Fate, Received
 from reliamq_rabbitmq.wire.connection import answered, short_channel, version_of
-from reliamq_rabbitmq.wire.journal import Journal
+from reliamq_rabbitmq.wire.frames import header_table
+from reliamq_rabbitmq.wire.journal import KNOCK, KNOCKED_AT, Journal
 
 __all__ = ["LongJournal", "open_long_journal"]
 
 PORTION = 4000
 """How many records one consumer receives.  The broker reads them all from its disk before it sends the first."""
+MOST_PASSED = 500
+"""How many records that stay may be held in front of one that is removed."""
 GATHER_SECONDS = 0.1
 WAIT_SECONDS = 600.0
 """How long a reader waits for its turn, or for the next record."""
@@ -36,6 +41,7 @@ class LongJournal(Journal):
         super().__init__(channel, channel, queue, self._waiting.append, settings.ack_timeout_seconds)
         self._in_portions, self._seconds = version_of(channel.connection) >= (4, 0), settings.request_timeout_seconds
         self._turn, self._in_portion = 0, 0
+        self._released = 0  # how many of the records that stay were given back
         self._wanted = asyncio.Event()  # is clear while the caller works on a page
 
     async def open(self) -> None:
@@ -70,6 +76,30 @@ class LongJournal(Journal):
         if not self._waiting:
             await answered(reading, self._seconds)
         return bool(self._waiting)
+
+    async def remove_among(self, tags: Sequence[int], staying: Sequence[int]) -> None:
+        """Remove records, and give back the records in front of them.  staying: the tags of all others, ascending.
+
+        For each acknowledgement, the broker walks through all that the channel holds in front of it.  So the tags must
+        ascend too, from call to call.
+        """
+        passed = bisect_left(staying, min(tags, default=0))
+        if self._in_portions and passed - self._released > MOST_PASSED:
+            await self._channel.requeue_up_to(staying[passed - 1])
+            self._released = passed
+        await self.remove(tags)
+        await answered(self.flush(), self._seconds)
+
+    async def settle(self) -> None:
+        """Wait until the removed records are gone from the queue."""
+        if not self._released:
+            return await super().settle()
+        # A knock would come back only behind all that was given back.  So these two are left for the next reader
+        for _ in range(2):
+            forgotten = header_table([(KNOCK, "-"), (KNOCKED_AT, "0")])
+            if Fate.CONFIRMED not in await self.write([(forgotten, b"")], deadline=time.monotonic() + WAIT_SECONDS):
+                raise self.failure()
+        return None
 
     @property
     def is_full(self) -> bool:
