@@ -52,7 +52,9 @@ nav:
       - Processes: deploying.md
       - Kubernetes: kubernetes.md
   - Watch it run: watching.md
-  - Look at what failed: failures.md
+  - Look at what failed:
+      - The operators' page: page.md
+      - With commands: failures.md
   - Choose a broker:
       - Which one: brokers.md
       - Kafka: kafka.md

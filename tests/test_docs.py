@@ -52,7 +52,7 @@ from tests.test_readme import quickstart
 
 ROOT = Path(__file__).parent.parent
 DOCS = ROOT / "docs"
-LONGEST_PROSE, MOST_LINES = 100, 3100
+LONGEST_PROSE, MOST_LINES = 100, 3200
 UNTYPED_PAGES = ("backend-author.md", "django.md")
 BLOCK = re.compile(
     r'^(?P<indent> *)```(?P<language>\w+)(?: title="(?P<title>.+?)")?\n(?P<text>.*?)^ *```$', re.M | re.S

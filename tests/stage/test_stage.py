@@ -63,6 +63,7 @@ async def test_outbox_retries_delays_and_dead_letters_go_by_the_stages_clock_on_
         assert sorted(one.number for one in stage.published(shop.bookings)) == [1, 2, 3, 4]
         assert [one.delay for one in stage.retried] == [timedelta(minutes=1)] * 2
 
+        await stage.advance(seconds=0)
         await stage.advance(seconds=59)
         assert mailer.sent == [3]
         await stage.advance(seconds=1)

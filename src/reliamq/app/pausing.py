@@ -1,4 +1,4 @@
-"""Pauses and resumes groups, and lets workers hear of it.
+"""Pauses and resumes groups, and lets workers hear of it (C16).
 
 A pause is a row in the database, so it lasts through restarts.  Each worker reads the rows of its groups every second.
 """

@@ -23,7 +23,7 @@ from reliamq.ui.background import Background, in_words
 
 __all__ = ["Lookout", "Overview"]
 
-SAMPLE_SECONDS, HISTORY_SECONDS, AUDIT_SECONDS = 10, 3600, 300
+SAMPLE_SECONDS, AUDIT_SECONDS, MOST_SAMPLES = 10.0, 300.0, 360
 FIRST_SECONDS = 1.5
 """How long a request waits for answers that it has never had."""
 OUTBOX, PAUSES = "The outbox", "The list of paused groups"
@@ -74,7 +74,7 @@ class Lookout:
         self._sources = dict(self._all_sources())
         self._answers: dict[str, Any] = {}
         self._findings: Sequence[Finding] | Exception | None = None
-        self._history, self._has_all = deque[Sample](maxlen=HISTORY_SECONDS // SAMPLE_SECONDS), asyncio.Event()
+        self._history, self._has_all = deque[Sample](maxlen=MOST_SAMPLES), asyncio.Event()
         self._asking = background.start(self._ask_all())
         background.start(self._keep_sampling())
         background.start(self._keep_auditing())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
-from typing import Any, TypeVar
+from typing import Any, TypedDict, TypeVar, Unpack
 
 from pydantic import BaseModel
 
@@ -26,6 +26,13 @@ __all__ = ["Stage"]
 M = TypeVar("M", bound=BaseModel)
 MOST_STEPS = 1000
 SHOWN = 5
+
+
+class Length(TypedDict, total=False):
+    days: float
+    hours: float
+    minutes: float
+    seconds: float
 
 
 class Stage:
@@ -113,24 +120,21 @@ class Stage:
             "does a handler hang, or publish without end?  If it is only slow, raise stage.patience"
         )
 
-    async def advance(
-        self, by: timedelta | None = None, *, days: float = 0, hours: float = 0, minutes: float = 0, seconds: float = 0
-    ) -> None:
+    async def advance(self, by: timedelta | None = None, **length: Unpack[Length]) -> None:
         """Move the stage's clock forward, and handle each retry, delayed message and scheduled run at its time.
 
+        length: ``days``, ``hours``, ``minutes`` or ``seconds``, which are added to ``by``.
         Without a length it moves until no retry and no delayed message waits any more.  ``datetime.now()`` stays real.
         Raises what :meth:`settled` does, and TimeoutError if without a length there is no end, as during an outage.
         """
-        length = timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds)
         if by is not None:
             check_time("advance: by", by, may_be_zero=True)
-            length += by
-        check_time("advance: the length", length, may_be_zero=True)
+        check_time("advance: the length", whole := (by or timedelta(0)) + timedelta(**length), may_be_zero=True)
         await self.settled()
         if by is None and not length:
             await self._advance_to_the_end()
         else:
-            await self._advance_to(self._clock.now() + length.total_seconds())
+            await self._advance_to(self._clock.now() + whole.total_seconds())
 
     async def _advance_to(self, goal: float) -> None:
         while self._clock.now() < goal:
