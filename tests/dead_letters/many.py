@@ -61,7 +61,7 @@ async def replay_all(app: Reliamq) -> None:
 
     records = await scanned(app)
     async with app, app.dead_letters() as desk:
-        await desk.replay(records, progress=tell)
+        await desk.replay(records, together=True, progress=tell)
 
 
 if __name__ == "__main__":

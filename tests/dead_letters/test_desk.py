@@ -53,7 +53,9 @@ async def test_a_replay_sends_keys_side_by_side_and_each_key_in_order(app: Relia
         return await app.publish(message)
 
     async with app.backend.dead_letters() as store:
-        assert await DeadLetterDesk(store, publish).replay(await scanned(app), progress=told.append) == 30
+        assert (
+            await DeadLetterDesk(store, publish).replay(await scanned(app), together=True, progress=told.append) == 30
+        )
 
     assert [[one for one in sent if one % 3 == key] for key in range(3)] == [[*range(key, 30, 3)] for key in range(3)]
     assert told == [*range(1, 31)]
@@ -73,10 +75,25 @@ async def test_nothing_of_a_key_is_sent_behind_a_failure_and_only_the_confirmed_
 
     async with app.backend.dead_letters() as store:
         with pytest.raises(Unconfirmed):
-            await DeadLetterDesk(store, publish).replay(await scanned(app))
+            await DeadLetterDesk(store, publish).replay(await scanned(app), together=True)
 
     assert {one for one in confirmed if one % 2 == 0} == {0, 2, 4, 6, 8}
     assert await left_in(app) == set(range(40)) - confirmed
+
+
+async def test_without_together_a_failure_keeps_its_dead_letter_and_all_later_ones(app: Reliamq) -> None:
+    await bury(app, [letter(number, f"key {number % 2}") for number in range(20)])
+
+    async def publish(message: Message) -> Confirmation:
+        if message.id == "10":
+            raise Unconfirmed(message.topic, message.id, "no answer")
+        return await app.publish(message)
+
+    async with app.backend.dead_letters() as store:
+        with pytest.raises(Unconfirmed):
+            await DeadLetterDesk(store, publish).replay(await scanned(app))
+
+    assert await left_in(app) == set(range(10, 20))
 
 
 @pytest.mark.parametrize("by", ["task", "scope"])
@@ -93,7 +110,7 @@ async def test_a_cancelled_replay_removes_the_confirmed_and_leaves_the_rest(app:
     async def replay() -> None:
         async with app.backend.dead_letters() as store:
             with scope:
-                await DeadLetterDesk(store, publish).replay(await scanned(app))
+                await DeadLetterDesk(store, publish).replay(await scanned(app), together=True)
 
     task = asyncio.create_task(replay())
     await asyncio.wait({task})
@@ -110,6 +127,6 @@ async def test_an_error_of_the_progress_function_ends_the_replay(app: Reliamq) -
 
     async with app.dead_letters() as desk:
         with pytest.raises(LookupError):
-            await desk.replay(await scanned(app), progress=tell)
+            await desk.replay(await scanned(app), together=True, progress=tell)
 
     assert await left_in(app) == {1, 2, 3, 4}

@@ -81,7 +81,7 @@ async def test_a_hundred_thousand_are_scanned_and_replayed_and_a_kill_in_the_mid
 
     told = list[int]()
     async with app, app.dead_letters() as desk:
-        assert await desk.replay(left, progress=told.append) == len(left)
+        assert await desk.replay(left, together=True, progress=told.append) == len(left)
     watch.lap(f"a replay of {len(left)}")
     assert told[-1] == len(left)
     assert await scanned(app) == []

@@ -70,7 +70,7 @@ def replay(
         if everything and records:
             ask(f"Deliver {len(records)} messages again?", yes, only_people=True)
         async with application, application.dead_letters() as desk:
-            return await desk.replay(records, progress=_telling(len(records)))
+            return await desk.replay(records, together=everything, progress=_telling(len(records)))
 
     typer.echo(f"{run_async(work)} replayed")
 

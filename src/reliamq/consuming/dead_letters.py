@@ -55,17 +55,24 @@ class DeadLetterDesk:
         return await self._dead_letters.find(message_id=message_id)
 
     async def replay(
-        self, records: Sequence[DeadLetterRecord], *, progress: Callable[[int], None] | None = None
+        self,
+        records: Sequence[DeadLetterRecord],
+        *,
+        together: bool = False,
+        progress: Callable[[int], None] | None = None,
     ) -> int:
         """Deliver messages again, with the same ids, to the groups that gave them up.  Return how many.
 
-        Many messages are sent at once, but the messages of one key are sent one by one, in the order given.
+        together: whether many keys are sent at once, which is much faster.  Each key keeps the order given.
         A dead letter is removed after its replay is confirmed (C5).  progress: gets the number confirmed so far.
-        Raises Rejected or Unconfirmed if a message is not confirmed.  Its dead letter stays, and no more are sent.
+        Raises Rejected or Unconfirmed if a message is not confirmed.  No more are sent then.  Its dead letter stays,
+        and so do all later ones, or with ``together`` the later ones of its key.
         After an error or a cancellation, it takes up to a minute to remove the dead letters that are confirmed.  Some
         replayed ones may stay all the same.  Replaying them again is safe (I1).
         """
-        await _Replay(self._dead_letters, self._publish, _adding_up(progress)).run(records)
+        await _Replay(self._dead_letters, self._publish, _adding_up(progress)).run(
+            _by_key(records) if together else [records]
+        )
         return len(records)
 
     async def drop(self, records: Sequence[DeadLetterRecord], *, progress: Callable[[int], None] | None = None) -> int:
@@ -86,9 +93,10 @@ class _Replay:
         self._may_send, self._gather_seconds = asyncio.Event(), GATHER_SECONDS
         self._may_send.set()
 
-    async def run(self, records: Sequence[DeadLetterRecord]) -> None:
-        chains = _by_key(records)
-        senders = {asyncio.create_task(self._send(chains)) for _ in records[:AT_ONCE]}
+    async def run(self, chains: Sequence[Sequence[DeadLetterRecord]]) -> None:
+        """Send the messages of each chain one after another, and many chains at once."""
+        left = iter(chains)
+        senders = {asyncio.create_task(self._send(left)) for _ in chains[:AT_ONCE]}
         try:
             while senders:
                 _, senders = await asyncio.wait(senders, timeout=self._gather_seconds)
@@ -100,7 +108,7 @@ class _Replay:
             raise self._failure
 
     async def _send(self, chains: Iterator[Sequence[DeadLetterRecord]]) -> None:
-        """Send the messages of one key after another, until none is left or any sender has failed."""
+        """Send one chain after another, until none is left or any sender has failed."""
         try:
             for record in (one for chain in chains for one in chain):
                 await self._may_send.wait()
@@ -135,13 +143,13 @@ class _Replay:
             logger.warning("up to %d replayed messages are still dead letters: %r", len(self._confirmed), error)
 
 
-def _by_key(records: Sequence[DeadLetterRecord]) -> Iterator[Sequence[DeadLetterRecord]]:
+def _by_key(records: Sequence[DeadLetterRecord]) -> Sequence[Sequence[DeadLetterRecord]]:
     """Return the dead letters of each key, in their order.  A message without a key stands alone."""
     chains: dict[Hashable, list[DeadLetterRecord]] = {}
     for index, record in enumerate(records):
         message = record.message
         chains.setdefault(index if message.key is None else (message.topic, message.key), []).append(record)
-    return iter(chains.values())
+    return list(chains.values())
 
 
 def _adding_up(progress: Callable[[int], None] | None) -> Callable[[int], None]:
