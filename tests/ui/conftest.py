@@ -101,7 +101,8 @@ async def read(client: httpx.AsyncClient, path: str, **parameters: object) -> di
 async def start(client: httpx.AsyncClient, **order: object) -> dict:
     """Count, and start the job."""
     counted = (await client.post("/jobs", json=order)).raise_for_status().json()
-    return (await client.post("/jobs", json={**order, "until": counted["until"]})).raise_for_status().json()
+    order |= {"until": counted["until"], "count": counted["count"]}
+    return (await client.post("/jobs", json=order)).raise_for_status().json()
 
 
 async def ended(client: httpx.AsyncClient, job: dict, *, or_done: float = inf) -> dict:

@@ -73,7 +73,6 @@ async def test_an_operator_finds_why_500_died_and_replays_them_and_another_drops
                 await expect(tab.get_by_role("status")).to_have_text("done 500 of 500")
                 await eventually(lambda: len(billed(tmp_path)) == 501)
                 await tab.get_by_role("link", name="Overview").first.click()
-                await expect(tab.locator("[data-label=Waiting]")).to_have_text("0")
                 await expect(tab.locator("[data-label=Dead]")).to_have_text("4")
 
         async with tab_of(browser, ("bo", page.login[1])) as tab:
@@ -87,6 +86,8 @@ async def test_an_operator_finds_why_500_died_and_replays_them_and_another_drops
             await press(tab, "Drop selected…")
             await press(tab, "Drop 3")
             await expect(tab.get_by_role("status")).to_have_text("done 3 of 3")
+            await tab.get_by_role("link", name="Overview").first.click()  # the end of a job makes it ask at once
+            await expect(tab.locator("[data-label=Waiting]")).to_have_text("0")
 
     assert await shop.dead() == [kept]
     assert sorted(billed(tmp_path)) == [*range(500), 504]

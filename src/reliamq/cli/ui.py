@@ -18,6 +18,9 @@ from reliamq.spi import MissingExtra
 
 __all__ = ["ui"]
 
+STOP_SECONDS = 5
+"""How long a stop waits for open requests.  Jobs are cancelled only after that."""
+
 
 def ui(
     target: Target,
@@ -44,6 +47,7 @@ def ui(
         page = Page(app, _with_a_password(settings), open_on_loopback=not settings.has_login)
         # The proxy's own address decides whether its header counts, so that must not be replaced
         config = uvicorn.Config(page, log_config=None, access_log=False, proxy_headers=False, server_header=False)
+        config.timeout_graceful_shutdown = STOP_SECONDS
         server = uvicorn.Server(config)
         for number in (signal.SIGINT, signal.SIGTERM):  # after its clean stop, uvicorn sends the signal once more
             signal.signal(number, server.handle_exit)

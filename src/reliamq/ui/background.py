@@ -5,16 +5,21 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import logging
-from collections.abc import Coroutine
-from typing import Any
+from collections.abc import Awaitable, Coroutine
+from contextlib import suppress
+from typing import Any, TypeVar
+
+import anyio
 
 from reliamq.app.tenants.listing import in_one_line
-from reliamq.parts.closing import end_tasks
+from reliamq.parts.closing import end_tasks, to_its_end
 
-__all__ = ["Background", "in_words"]
+__all__ = ["Background", "in_time", "in_words", "unhurried"]
 
 logger = logging.getLogger("reliamq.ui")
 CLOSE_SECONDS = 20.0  # a cancelled replay still removes the dead letters that it has sent
+PATIENCE_SECONDS, GRACE_SECONDS = 60.0, 3.0
+T = TypeVar("T")
 
 
 class Background:
@@ -42,6 +47,25 @@ class Background:
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=CLOSE_SECONDS)
         await end_tasks(set(self._tasks))
+
+
+async def unhurried(work: Awaitable[T]) -> T:
+    """Await work on a database.  Cancelled: the work has three more seconds, and is only then cancelled itself."""
+    # If aiosqlite is cancelled while it connects or closes, it leaves a thread or a task for which nobody can wait
+    task = asyncio.ensure_future(work)
+    try:
+        return await asyncio.shield(task)
+    except asyncio.CancelledError:
+        with suppress(Exception):  # the caller gets its cancellation, and wants neither the answer nor the error
+            await to_its_end(asyncio.wait_for(task, GRACE_SECONDS))
+        raise
+
+
+async def in_time(work: Awaitable[T]) -> T:
+    """Do what :func:`unhurried` does, but raise TimeoutError after a minute, because a server may be silent."""
+    with anyio.move_on_after(PATIENCE_SECONDS):
+        return await unhurried(work)
+    raise TimeoutError(f"there was no answer in {PATIENCE_SECONDS:g} s")
 
 
 def in_words(error: BaseException) -> str:

@@ -22,16 +22,21 @@ class Paged(Filter):
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """How far the reading is.  Ask again until it is complete.  trouble: why it broke off, or empty."""
+    """How far the reading is.  Ask again until it is complete.  trouble: why it broke off, or empty.
+
+    is_cut: whether an outbox may have more parked rows than the first 10,000, which were read.
+    """
 
     began_at: datetime
     read: int
     is_complete: bool
     trouble: str
+    is_cut: bool
 
     @classmethod
     def of(cls, reading: Reading) -> Progress:
-        return cls(reading.began_at, reading.read, reading.has_ended.is_set() and not reading.trouble, reading.trouble)
+        is_complete = reading.has_ended.is_set() and not reading.trouble
+        return cls(reading.began_at, reading.read, is_complete, reading.trouble, reading.is_cut)
 
 
 @dataclass(frozen=True, slots=True)

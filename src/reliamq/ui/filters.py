@@ -75,11 +75,11 @@ class Filter(Question):
         )
 
 
-def has_text(failed: Failed, text: str, sensitive: Collection[str]) -> bool:
-    """Return whether a message has a text.  sensitive: the topics whose bodies a search must not give away."""
+def has_text(failed: Failed, text: str, plain: Collection[str]) -> bool:
+    """Return whether a message has a text.  plain: the topics whose bodies may be searched."""
     if not (wanted := text.strip().casefold()):
         return True
     record, message = failed.record, failed.record.message
-    body = b"" if message.topic in sensitive else message.body
+    body = message.body if message.topic in plain else b""
     places = message.id, key_text(message.key) or "", record.reason, record.traceback, body.decode(errors="replace")
     return any(wanted in place.casefold() for place in places)

@@ -19,9 +19,10 @@ from pydantic import AwareDatetime, Field, model_validator
 from starlette.exceptions import HTTPException
 
 from reliamq.app import Reliamq
+from reliamq.spi import ReliamqError
 from reliamq.ui.background import Background, in_words
 from reliamq.ui.filters import Failure, Filter, has_text
-from reliamq.ui.readings import Reading, sensitive_topics
+from reliamq.ui.readings import Reading, plain_topics
 from reliamq.ui.shelves import Failed, shelf_at
 from reliamq.ui.text import as_json
 
@@ -42,6 +43,7 @@ class Order(Filter):
     scope: Literal["all", "only"] = Field(description="All that match, or of these only those in 'only'.")
     only: list[str] = Field(default=[], max_length=1000, description="The refs of single failures.")
     until: AwareDatetime | None = Field(default=None, description="From the count.  Later failures are left alone.")
+    count: int | None = Field(default=None, ge=0, description="From the count.  If more match, the job does nothing.")
 
     @model_validator(mode="after")
     def _fits(self) -> Self:
@@ -58,7 +60,7 @@ class Order(Filter):
 
 @dataclass(frozen=True, slots=True)
 class Count:
-    """How many messages an order would change.  To start it, send it again with this ``until``."""
+    """How many messages an order would change.  To start it, send it again with this ``count`` and ``until``."""
 
     count: int
     until: datetime | None
@@ -70,6 +72,8 @@ def count_in(reading: Reading, order: Order) -> Count:
     if reading.trouble:
         raise HTTPException(503, f"The messages cannot be counted, so nothing was done: {reading.trouble}")
     covered = [one for one in reading.failures(order) if order.covers(one)]
+    if order.scope == "all":  # of what has failed since the reading began, it has seen only a part
+        covered = [one for one in covered if one.failed_at <= reading.began_at]
     latest = heapq.nlargest(5, covered, key=lambda one: one.failed_at)
     return Count(len(covered), latest[0].failed_at if latest else None, latest)
 
@@ -119,7 +123,7 @@ class Jobs:
     def cancel(self, id: str, by: str) -> Job:
         """Let a job end soon.  What it has done stays done, and the other messages stay where they are."""
         job = self.named(id)
-        if id in self._tasks and job.state != "cancelling":
+        if job.state in ("waiting", "finding", "running"):
             logger.warning("%s has cancelled job %s", as_json(by), id)
             job.state = "cancelling"
             self._tasks[id].cancel()
@@ -128,8 +132,9 @@ class Jobs:
     async def _run(self, job: Job, order: Order) -> None:
         try:
             async with self._turn:
-                while await self._round(job, order):
-                    pass
+                left = await self._round(job, order, None)
+                while left:
+                    left = await self._round(job, order, left)
             job.state = "done"
         except Exception as error:  # the job's page and the log show it
             job.state, job.trouble = "failed", in_words(error)
@@ -141,39 +146,43 @@ class Jobs:
         logger.warning("job %s of %s is %s after %d messages%s", job.id, as_json(job.by), job.state, job.done, why)
         self._changed()
 
-    async def _round(self, job: Job, order: Order) -> bool:
-        """Find the oldest messages of an order that fit into memory, and change them.  Return whether more are left."""
-        shelf, oldest, before = shelf_at(order.place, self._app), _Oldest(order, sensitive_topics(self._app)), job.done
+    async def _round(self, job: Job, order: Order, among: Collection[str] | None) -> Collection[str]:
+        """Find the oldest messages of an order that fit into memory, and change them.
+
+        among: what the round before has returned, which is the refs of all that it found; none if no more are left.
+        """
+        shelf, before = shelf_at(order.place, self._app), job.done
+        oldest = _Oldest(order, plain_topics(self._app), among)
         job.state = "finding"
         async with aclosing(shelf.scan()) as pages:
             async for page in pages:
                 for failed in page:
                     oldest.offer(failed)
                 job.total = max(job.total, before + len(oldest.refs))
+        if among is None and order.count is not None and job.total > order.count:
+            raise ReliamqError(f"more messages match than the {order.count} counted, so nothing was done; count again")
         job.state, found = "running", oldest.in_order()
         if found:
             change = shelf.drop if order.action == "drop" else shelf.send_again
             await change(found, lambda done: setattr(job, "done", before + done))
         job.done = before + len(found)
-        return len(found) < len(oldest.refs)
+        return oldest.refs if len(found) < len(oldest.refs) else ()
 
 
 class _Oldest:
     """Keeps the oldest messages that an order covers, up to ``ROUND_BYTES``.  refs: those of all that it covers."""
 
-    def __init__(self, order: Order, sensitive: Collection[str]) -> None:
-        self._order, self._sensitive, self._bytes = order, sensitive, 0
+    def __init__(self, order: Order, plain: Collection[str], among: Collection[str] | None) -> None:
+        self._order, self._plain, self._among, self._bytes = order, plain, among, 0
         self._latest_first: list[tuple[float, str, Failed]] = []
         self._seen, self.refs = set[tuple[float, str]](), set[str]()
 
     def offer(self, failed: Failed) -> None:
         failure = Failure.of(failed)
         name = -failure.failed_at.timestamp(), failure.ref
-        if (
-            name in self._seen
-            or not self._order.covers(failure)
-            or not has_text(failed, self._order.q, self._sensitive)
-        ):
+        if name in self._seen or (self._among is not None and failure.ref not in self._among):
+            return
+        if not self._order.covers(failure) or not has_text(failed, self._order.q, self._plain):
             return
         self._seen.add(name)
         self.refs.add(failure.ref)

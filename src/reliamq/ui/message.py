@@ -19,9 +19,9 @@ from reliamq.outbox.finding import FoundRow, find_rows
 from reliamq.spi import DeadLetterRecord, Message
 from reliamq.telemetry.traceparent import trace_id_of
 from reliamq.ui.access import User
-from reliamq.ui.background import in_words
+from reliamq.ui.background import in_time, in_words
 from reliamq.ui.filters import Failure, Question
-from reliamq.ui.readings import sensitive_topics
+from reliamq.ui.readings import plain_topics
 from reliamq.ui.shelves import DeadLetterShelf, Failed, tenant_names
 from reliamq.ui.text import as_json, key_text, reference
 
@@ -101,14 +101,14 @@ async def whereabouts(app: Reliamq, which: WhichMessage, user: User) -> Whereabo
 
 async def _add(found: Whereabouts, place: str, look: Callable[[], Awaitable[list[Sighting]]]) -> None:
     try:
-        found.sightings.extend(await look())
+        found.sightings.extend(await in_time(look()))
     except Exception as error:  # the page shows it, beside what the other places know
         found.troubles.append(f"{place} cannot be read: {in_words(error)}")
 
 
 class _Search:
     def __init__(self, app: Reliamq, which: WhichMessage) -> None:
-        self._app, self._id, self._hidden = app, which.id, set() if which.reveal else sensitive_topics(app)
+        self._app, self._id, self._reveals, self._plain = app, which.id, which.reveal, plain_topics(app)
 
     async def dead_letters(self) -> list[Sighting]:
         async with self._app.dead_letters() as desk:
@@ -135,4 +135,4 @@ class _Search:
         return Sighting(row.state, row.at, ref, "", tenant, "", row.attempts, row.error, "", self._content(row.message))
 
     def _content(self, message: Message) -> Content:
-        return Content.of(message, hides=message.topic in self._hidden)
+        return Content.of(message, hides=not self._reveals and message.topic not in self._plain)

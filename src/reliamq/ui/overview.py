@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import partial
@@ -19,7 +19,7 @@ from reliamq.app.lookout import OUTBOX_FACTOR, TENANTS_FACTOR, each_broker, keep
 from reliamq.app.status import asking_broker, asking_outbox, asking_tenants, sum_of
 from reliamq.spi import Finding, GroupStatus, OutboxStatus, Severity
 from reliamq.telemetry import otel
-from reliamq.ui.background import Background, in_words
+from reliamq.ui.background import Background, in_words, unhurried
 
 __all__ = ["Lookout", "Overview"]
 
@@ -27,6 +27,7 @@ SAMPLE_SECONDS, AUDIT_SECONDS, MOST_SAMPLES = 10.0, 300.0, 360
 FIRST_SECONDS = 1.5
 """How long a request waits for answers that it has never had."""
 OUTBOX, PAUSES = "The outbox", "The list of paused groups"
+Asking = AbstractAsyncContextManager[Callable[[], Awaitable[Any]]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,11 +50,18 @@ class Sample:
     dead_letters: int | None
     outbox: int | None
 
+    @classmethod
+    def of(cls, rows: Sequence[GroupRow], outbox: OutboxStatus | None) -> Sample:
+        unfinished = _sum([row.status.unfinished if row.status else None for row in rows])
+        dead_letters = _sum([row.status.dead_letters if row.status else None for row in rows])
+        return cls(datetime.now(UTC), unfinished, dead_letters, outbox.waiting if outbox else None)
+
 
 @dataclass(frozen=True, slots=True)
 class Overview:
     """What waits now.
 
+    outbox: None unless every outbox has answered.
     troubles: a sentence for each source that does not answer.  findings: None until the audit has answered.
     history: what this process has seen itself, every ten seconds for up to an hour.
     """
@@ -62,6 +70,7 @@ class Overview:
     outbox: OutboxStatus | None
     troubles: list[str]
     findings: list[Finding] | None
+    now: Sample
     history: list[Sample]
     can_pause: bool
 
@@ -79,22 +88,23 @@ class Lookout:
         background.start(self._keep_sampling())
         background.start(self._keep_auditing())
 
-    def _all_sources(self) -> Mapping[str, tuple[Callable[[], Any], float]]:
+    def _all_sources(self) -> Mapping[str, tuple[Callable[[], Asking], float]]:
         """Return for each source what connects to it, and the factor of the pause after each answer."""
         app = self._app
-        sources: dict[str, tuple[Callable[[], Any], float]] = {
+        sources: dict[str, tuple[Callable[[], Asking], float]] = {
             "The broker" if name is None else f"Broker '{name}'": (partial(asking_broker, backend, specs), 0)
             for name, (backend, specs) in each_broker(app.backend, self._specs).items()
         }
         if app.tenants is not None:
-            sources[OUTBOX] = partial(asking_tenants, app.settings, app.tenants), TENANTS_FACTOR
+            sources[OUTBOX] = partial(_calmly, asking_tenants, app.settings, app.tenants), TENANTS_FACTOR
         elif app.settings.database is not None:
-            sources[OUTBOX] = partial(asking_outbox, app.settings), OUTBOX_FACTOR
-        return sources | {PAUSES: (partial(nullcontext, app.paused), 0)}
+            sources[OUTBOX] = partial(_calmly, asking_outbox, app.settings), OUTBOX_FACTOR
+        return sources | {PAUSES: (partial(_calmly, nullcontext, app.paused), 0)}
 
     def ask_again(self) -> None:
         """Ask at once, because something was changed.  The next request waits briefly for the new answers."""
-        if self._asking.cancel():  # otherwise the page is closing
+        if not self._asking.cancelling() and self._asking.cancel():  # otherwise the page is closing
+            self._answers.clear()
             self._asking = self._background.start(self._ask_all())
             self._has_all.clear()
 
@@ -115,21 +125,17 @@ class Lookout:
                 self._has_all.set()  # a slow source must not slow down every request
 
     async def _keep_sampling(self) -> None:
-        await self._has_all.wait()
         while True:
-            groups, outbox = self._told(), self._outbox()
-            is_whole = all(isinstance(self._answers.get(name), Sequence) for name in self._brokers)
-            unfinished = sum(one.unfinished for one in groups) if is_whole else None
-            dead = sum(one.dead_letters or 0 for one in groups) if is_whole else None
-            self._history.append(
-                Sample(datetime.now(UTC), unfinished, dead, None if outbox is None else outbox.waiting)
-            )
+            await self._has_all.wait()
+            self._history.append(Sample.of(self._rows(), self._outbox()))
             await asyncio.sleep(SAMPLE_SECONDS)
 
     async def _keep_auditing(self) -> None:
         while True:
             try:
-                self._findings = sorted(await audit_all(self._app), key=lambda one: list(Severity).index(one.severity))
+                async with asyncio.timeout(AUDIT_SECONDS):
+                    found = await unhurried(audit_all(self._app))
+                self._findings = sorted(found, key=lambda one: list(Severity).index(one.severity))
             except Exception as error:  # the page shows it
                 self._findings = error
             await asyncio.sleep(SAMPLE_SECONDS if isinstance(self._findings, Exception) else AUDIT_SECONDS)
@@ -138,14 +144,12 @@ class Lookout:
         await self._has_all.wait()
         findings = list(self._findings) if isinstance(self._findings, Sequence) else None
         can_pause = self._app.settings.database is not None
-        return Overview(self._rows(), self._outbox(), self._troubles(), findings, list(self._history), can_pause)
-
-    @property
-    def _brokers(self) -> list[str]:
-        return [name for name in self._sources if name not in (OUTBOX, PAUSES)]
+        rows, outbox = self._rows(), self._outbox()
+        now = Sample.of(rows, outbox)
+        return Overview(rows, outbox, self._troubles(), findings, now, list(self._history), can_pause)
 
     def _told(self) -> list[GroupStatus]:
-        answers = [self._answers.get(name) for name in self._brokers]
+        answers = [answer for name, answer in self._answers.items() if name not in (OUTBOX, PAUSES)]
         return [group for answer in answers if isinstance(answer, Sequence) for group in answer]
 
     def _rows(self) -> list[GroupRow]:
@@ -158,7 +162,9 @@ class Lookout:
 
     def _outbox(self) -> OutboxStatus | None:
         answer = self._answers.get(OUTBOX)
-        return sum_of(answer) if isinstance(answer, Mapping) else answer if isinstance(answer, OutboxStatus) else None
+        if isinstance(answer, Mapping) and all(isinstance(one, OutboxStatus) for one in answer.values()):
+            return sum_of(answer)
+        return answer if isinstance(answer, OutboxStatus) else None
 
     def _troubles(self) -> list[str]:
         answers = {**self._answers, "The audit": self._findings}
@@ -168,3 +174,14 @@ class Lookout:
             f"{name} cannot be read: {in_words(one)}" for name, one in answers.items() if isinstance(one, Exception)
         ]
         return [*failed, *(f"{name} has not answered yet." for name in self._sources if name not in answers)]
+
+
+@asynccontextmanager
+async def _calmly(asking: Callable[..., Asking], *arguments: object) -> AsyncIterator[Callable[[], Awaitable[Any]]]:
+    """Connect to a database so that a cancellation lets the current question end first."""
+    async with asking(*arguments) as ask:
+        yield lambda: unhurried(ask())
+
+
+def _sum(numbers: Sequence[int | None]) -> int | None:
+    return None if None in numbers else sum(filter(None, numbers))

@@ -16,7 +16,7 @@ from reliamq.ui.background import Background, in_words
 from reliamq.ui.filters import Failure, Filter, has_text
 from reliamq.ui.shelves import Place, shelf_at
 
-__all__ = ["Kind", "Reading", "Readings", "hour_of", "sensitive_topics"]
+__all__ = ["Kind", "Reading", "Readings", "hour_of", "plain_topics"]
 
 MOST_READINGS = 4
 FRESH_SECONDS, FRESH_FACTOR, KEPT_SECONDS = 2.0, 10, 300.0
@@ -50,7 +50,7 @@ class Reading:
 
     def __init__(self) -> None:
         self._kinds, self._by_ref = dict[str, Kind](), dict[str, Failure]()
-        self.began_at, self.read, self.trouble = datetime.now(UTC), 0, ""
+        self.began_at, self.read, self.trouble, self.is_cut = datetime.now(UTC), 0, "", False
         self.has_some, self.has_ended, self.fresh_until = asyncio.Event(), asyncio.Event(), inf
 
     def add(self, failure: Failure) -> None:
@@ -129,14 +129,15 @@ class Readings:
         del self._latest[name]
 
     async def _read(self, place: Place, text: str, reading: Reading) -> None:
-        sensitive = sensitive_topics(self._app)
-        async with aclosing(shelf_at(place, self._app).scan()) as pages:
+        shelf, plain = shelf_at(place, self._app), plain_topics(self._app)
+        async with aclosing(shelf.scan()) as pages:
             async for page in pages:
                 reading.read += len(page)
                 for failed in page:
-                    if has_text(failed, text, sensitive):
+                    if has_text(failed, text, plain):
                         reading.add(Failure.of(failed))
                 await asyncio.sleep(0)  # requests are answered in between
+        reading.is_cut = shelf.is_cut
 
 
 def _break_off(reading: Reading, began: float) -> None:
@@ -145,8 +146,9 @@ def _break_off(reading: Reading, began: float) -> None:
         reading.end(time.monotonic() - began)
 
 
-def sensitive_topics(app: Reliamq) -> set[str]:
-    return {name for name, topic in app.topics.items() if topic.sensitive}
+def plain_topics(app: Reliamq) -> set[str]:
+    """Return the topics whose bodies all may see.  A topic of another application in the outbox may be sensitive."""
+    return {name for name, topic in app.topics.items() if not topic.sensitive}
 
 
 def hour_of(moment: datetime) -> int:

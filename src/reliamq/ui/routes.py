@@ -74,9 +74,14 @@ class Answers:
 
     async def order(self, order: Order, user: User) -> Count | Job:
         """Count the messages to replay, requeue or drop; with ``until``, start a job that does it."""
-        if order.until is None:
-            return count_in(await self._readings.whole(order), order)
-        return self._jobs.start(order, user.name)
+        return await self._count(order) if order.until is None else self._jobs.start(order, user.name)
+
+    async def _count(self, order: Order) -> Count:
+        counted = count_in(await self._readings.whole(order), order)
+        if counted.count >= len(order.only):
+            return counted
+        self._readings.forget()  # a selected message may have failed after the reading
+        return count_in(await self._readings.whole(order), order)
 
     async def jobs(self, question: Question, user: User) -> JobList:
         """List the jobs."""

@@ -10,15 +10,16 @@ from typing import Literal, Protocol
 
 from reliamq.app import Reliamq
 from reliamq.app.tenants.listing import list_tenants
+from reliamq.parts.paging import pages_of
 from reliamq.spi import DeadLetterRecord, ParkedRow
+from reliamq.ui.background import in_time
 
-__all__ = ["MOST_PARKED", "DeadLetterShelf", "Failed", "ParkedShelf", "Place", "Shelf", "shelf_at", "tenant_names"]
+__all__ = ["DeadLetterShelf", "Failed", "ParkedShelf", "Place", "Shelf", "shelf_at", "tenant_names"]
 
 Place = Literal["dead-letters", "parked"]
 Progress = Callable[[int], None]
 MOST_PARKED = 10_000
 """Of each outbox only so many parked rows are read, the oldest first, because they come in one query."""
-TOGETHER = 500
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +31,9 @@ class Failed:
 
 
 class Shelf(Protocol):
-    """Holds failed messages."""
+    """Holds failed messages.  is_cut: whether a scan has stopped at a limit."""
+
+    is_cut: bool
 
     def scan(self) -> AsyncGenerator[Sequence[Failed], None]:
         """Yield all messages in pages, in any order.  A message that failed twice may come twice."""
@@ -52,6 +55,8 @@ def shelf_at(place: Place, app: Reliamq) -> Shelf:
 class DeadLetterShelf:
     """The dead letters of an application's topics and groups.  Other applications may use the same broker."""
 
+    is_cut = False
+
     def __init__(self, app: Reliamq) -> None:
         self._app = app
         self._own = {(spec.name, group.name) for spec in app.specs() for group in spec.groups}
@@ -68,7 +73,7 @@ class DeadLetterShelf:
         app = self._app
         # It is opened only for this, so that the page can be read while the broker is away or fails its audit
         async with nullcontext() if app.is_open else app, app.dead_letters() as desk:
-            await desk.replay([one.record for one in failed], progress=progress)
+            await desk.replay([one.record for one in failed], together=True, progress=progress)
 
     async def drop(self, failed: Sequence[Failed], progress: Progress) -> None:
         async with self._app.dead_letters() as desk:
@@ -79,13 +84,17 @@ class ParkedShelf:
     """The parked rows of an application's outbox, or of those of all its tenants."""
 
     def __init__(self, app: Reliamq) -> None:
-        self._app = app
+        self._app, self.is_cut = app, False
 
     async def scan(self) -> AsyncGenerator[Sequence[Failed], None]:
         for tenant in await tenant_names(self._app):
-            async with self._app.outbox_store(tenant=tenant) as store:
-                rows = await store.parked(limit=MOST_PARKED)
+            rows = await in_time(self._rows_of(tenant))
+            self.is_cut |= len(rows) == MOST_PARKED
             yield [Failed(_as_record(row), tenant) for row in rows]
+
+    async def _rows_of(self, tenant: str | None) -> Sequence[ParkedRow]:
+        async with self._app.outbox_store(tenant=tenant) as store:
+            return await store.parked(limit=MOST_PARKED)
 
     async def send_again(self, failed: Sequence[Failed], progress: Progress) -> None:
         await self._change(failed, progress, drops=False)
@@ -99,9 +108,9 @@ class ParkedShelf:
             ids[one.tenant, one.record.message.topic].append(one.record.message.id)
         for (tenant, topic), own in ids.items():
             async with self._app.outbox_store(tenant=tenant) as store:
-                for start in range(0, len(own), TOGETHER):
-                    await (store.purge if drops else store.requeue)(own[start : start + TOGETHER], topics=[topic])
-                    progress(done := done + len(own[start : start + TOGETHER]))
+                for part in pages_of(own):
+                    await in_time((store.purge if drops else store.requeue)(part, topics=[topic]))
+                    progress(done := done + len(part))
 
 
 async def tenant_names(app: Reliamq) -> Sequence[str | None]:
