@@ -78,6 +78,22 @@ async def test_a_broker_that_is_away_is_named_and_is_never_taken_for_an_empty_on
     assert not any("hunter2" in one.text for one in (overview, counting, failures, message))
 
 
+async def test_of_several_brokers_one_that_is_away_is_named_beside_the_dead_letters_of_the_others(shop: Shop) -> None:
+    await shop.bury([shop.letter(1)])
+    app = Reliamq(Settings(broker=shop.app.settings.broker, brokers={"legacy": f"redis://{NOWHERE}"}))
+    app.topic("orders", Order, groups=["billing"])
+    app.topic("old", Order, groups=["billing"], broker="legacy")
+    async with operating(app) as ada:
+        with anyio.fail_after(60):
+            while not (seen := await read(ada, "/failures"))["reading"]["away"]:
+                await anyio.sleep(0.05)
+        page = await ada.get("/failures", headers=HTML)
+        job = await ended(ada, await start(ada, action="replay", scope="all"))
+
+    assert (seen["count"], seen["reading"]["away"], job["state"]) == (1, ["Broker 'legacy'"], "done")
+    assert "its dead letters may be missing" in page.text
+
+
 async def test_failures_are_grouped_by_error_and_handler_without_those_of_other_applications(
     shop: Shop, ada: httpx.AsyncClient
 ) -> None:

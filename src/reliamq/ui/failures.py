@@ -25,6 +25,7 @@ class Progress:
     """How far the reading is.  Ask again until it is complete.  trouble: why it broke off, or empty.
 
     is_cut: whether an outbox may have more parked rows than the first 10,000, which were read.
+    away: those of several brokers that do not answer, so that their dead letters may be missing.
     """
 
     began_at: datetime
@@ -32,11 +33,12 @@ class Progress:
     is_complete: bool
     trouble: str
     is_cut: bool
+    away: list[str]
 
     @classmethod
-    def of(cls, reading: Reading) -> Progress:
+    def of(cls, reading: Reading, away: list[str]) -> Progress:
         is_complete = reading.has_ended.is_set() and not reading.trouble
-        return cls(reading.began_at, reading.read, is_complete, reading.trouble, reading.is_cut)
+        return cls(reading.began_at, reading.read, is_complete, reading.trouble, reading.is_cut, away)
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,15 +79,15 @@ class FailureList:
     reading: Progress
 
 
-def groups_in(reading: Reading, wanted: Filter) -> FailureGroups:
+def groups_in(reading: Reading, wanted: Filter, away: list[str]) -> FailureGroups:
     kinds = reading.kinds(wanted)
     largest = heapq.nlargest(MOST_GROUPS, kinds, key=lambda kind: len(kind.failures))
     count = sum(len(kind.failures) for kind in kinds)
-    return FailureGroups(count, len(kinds), [FailureGroup.of(kind) for kind in largest], Progress.of(reading))
+    return FailureGroups(count, len(kinds), [FailureGroup.of(kind) for kind in largest], Progress.of(reading, away))
 
 
-def list_in(reading: Reading, wanted: Paged) -> FailureList:
+def list_in(reading: Reading, wanted: Paged, away: list[str]) -> FailureList:
     every = sorted(reading.failures(wanted), key=lambda failure: failure.failed_at, reverse=True)
     pages = max(1, -(-len(every) // PAGE_SIZE))
     page = min(wanted.page, pages)
-    return FailureList(len(every), page, pages, every[(page - 1) * PAGE_SIZE :][:PAGE_SIZE], Progress.of(reading))
+    return FailureList(len(every), page, pages, every[(page - 1) * PAGE_SIZE :][:PAGE_SIZE], Progress.of(reading, away))

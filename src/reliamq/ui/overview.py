@@ -148,6 +148,11 @@ class Lookout:
         now = Sample.of(rows, outbox)
         return Overview(rows, outbox, self._troubles(), findings, now, list(self._history), can_pause)
 
+    def away(self) -> list[str]:
+        """Return those of several brokers that did not answer the last question."""
+        failed = [name for name, answer in self._answers.items() if isinstance(answer, Exception)]
+        return [name for name in failed if name not in (OUTBOX, PAUSES)] if self._app.settings.brokers else []
+
     def _told(self) -> list[GroupStatus]:
         answers = [answer for name, answer in self._answers.items() if name not in (OUTBOX, PAUSES)]
         return [group for answer in answers if isinstance(answer, Sequence) for group in answer]

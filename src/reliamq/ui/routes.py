@@ -62,11 +62,11 @@ class Answers:
 
     async def failures(self, wanted: Filter, user: User) -> FailureGroups:
         """Show the failures in groups by error and handler."""
-        return groups_in(await self._readings.so_far(wanted), wanted)
+        return groups_in(await self._readings.so_far(wanted), wanted, self._lookout.away())
 
     async def messages(self, wanted: Paged, user: User) -> FailureList:
         """List the failed messages that match."""
-        return list_in(await self._readings.so_far(wanted), wanted)
+        return list_in(await self._readings.so_far(wanted), wanted, self._lookout.away())
 
     async def message(self, which: WhichMessage, user: User) -> Whereabouts:
         """Show one message, and where it is."""
