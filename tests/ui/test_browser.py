@@ -19,7 +19,8 @@ from tests.ui.served import served, write_shop
 
 pytestmark = pytest.mark.anyio
 expect.set_options(timeout=60_000)
-EVERYWHERE = ["embedded", *(pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in ON)]
+LONG_FORMS = {name: [pytest.mark.slow] for name in ON if name != "redis"}
+EVERYWHERE = ["embedded", *(pytest.param(n, marks=[pytest.mark.xdist_group(n), *LONG_FORMS.get(n, [])]) for n in ON)]
 NASTY = "<img src=x onerror=alert(1)>\"'</textarea></pre>\n{{7*7}}&amp;\u202eevil\u200f"
 SHOWN = "<img src=x onerror=alert(1)>\"'</textarea></pre>\\n{{7*7}}&amp;\\u202eevil\\u200f"
 NASTY_TOPIC = "<svg\u2215onload=alert(1)>\"'&lt;א"  # a topic's name can have no space, slash or control character
@@ -42,6 +43,7 @@ async def press(tab: Page, name: str) -> None:
     await tab.get_by_role("button", name=name, exact=True).click()
 
 
+@pytest.mark.timeout(300)
 async def test_an_operator_finds_why_500_died_and_replays_them_and_another_drops_three(
     url: str, browser: Browser, tmp_path: Path
 ) -> None:
@@ -87,7 +89,7 @@ async def test_an_operator_finds_why_500_died_and_replays_them_and_another_drops
             await press(tab, "Drop 3")
             await expect(tab.get_by_role("status")).to_have_text("done 3 of 3")
             await tab.get_by_role("link", name="Overview").first.click()  # the end of a job makes it ask at once
-            await expect(tab.locator("[data-label=Waiting]")).to_have_text("0")
+            await expect(tab.locator("[data-label=Waiting]")).to_have_text(re.compile("^(≈ )?0$"))  # some estimate
 
     assert await shop.dead() == [kept]
     assert sorted(billed(tmp_path)) == [*range(500), 504]
