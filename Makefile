@@ -8,7 +8,7 @@ CODE := src tests benchmarks examples/bridge examples/django examples/fastapi do
 # Compiled code is kept whatever the machine has by itself: the tests start a thousand processes of half a second each.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo test checks lint types imports docs unit soak oldest servers servers-stop format bench bench-kafka bench-rabbitmq bench-redis bench-nats bench-postgresql clean
+.PHONY: demo test checks lint types imports docs browser unit soak oldest servers servers-stop format bench bench-kafka bench-rabbitmq bench-redis bench-nats bench-postgresql clean
 
 demo: $(VENV)/.installed
 	$(BIN)/reliamq prove
@@ -29,13 +29,17 @@ types: $(VENV)/.installed-dev
 imports: $(VENV)/.installed-dev
 	$(BIN)/lint-imports
 
+# Before the tests, because installing it may take longer than one of them may.
+browser: $(VENV)/.installed-dev
+	$(BIN)/python -c 'from tests.servers.installing import program; program("chromium", "chromium")'
+
 # In as many processes as tests/conftest.py says.
-unit: $(VENV)/.installed-dev
+unit: browser
 	$(BIN)/python -m tests.servers run $(BIN)/pytest -q -m "not slow" -n auto --dist loadgroup
 
 # Long forms: many seeds, a million messages, every kind of server, twenty times as many examples of what has state; one
 # table at the end.  By hand, before a release.
-soak: $(VENV)/.installed-dev
+soak: browser
 	RELIAMQ_TESTS_EFFORT=20 $(BIN)/python -m tests.servers run $(BIN)/pytest -v -m "slow or hypothesis" --timeout 7200
 
 # On the oldest versions of everything that pyproject.toml admits, what needs no broker.  By hand, before a release.
