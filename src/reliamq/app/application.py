@@ -35,7 +35,7 @@ from reliamq.app.lifespan import check_lifespan, lifespan_of
 from reliamq.app.locks import DEFAULT_LEASE, check_lock
 from reliamq.app.lookout import look_out
 from reliamq.app.pausing import Paused, Pauses
-from reliamq.app.sessions import Sessions
+from reliamq.app.sessions import Sessions, sessions_of
 from reliamq.app.shelter import check_shelter, required_on
 from reliamq.app.status import Status, asking_all
 from reliamq.app.surroundings import Surroundings
@@ -161,7 +161,7 @@ class Reliamq(Declarations):
 
     @property
     def is_open(self) -> bool:
-        """Whether the application is inside ``async with app``, and can publish."""
+        """True if the application is inside ``async with app``, and can publish."""
         return self._publisher is not None
 
     def _need_closed(self) -> None:
@@ -295,9 +295,7 @@ class Reliamq(Declarations):
         statement has failed and the block went on, and the errors of SQLAlchemy.
         Cancelled: the transaction is rolled back, unless its commit has begun.
         """
-        if self._sessions is None:
-            raise ConfigurationError("the application is not open; begin transactions inside 'async with app:'")
-        return self._sessions.transaction(tenant)
+        return sessions_of(self).transaction(tenant)
 
     def outbox_store(self, *, tenant: str | None = None) -> AbstractAsyncContextManager[OutboxStore]:
         """Open the outbox, to look at its rows, send them again or remove them.  tenant: whose outbox it is."""

@@ -15,6 +15,7 @@ from reliamq.app.leases import database_of
 from reliamq.app.tenants.listing import in_one_line
 from reliamq.consuming.switch import Paused, Switch
 from reliamq.parts.closing import running_beside
+from reliamq.parts.text import visible
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, NotPermitted
 from reliamq.spi.arguments import need
@@ -77,7 +78,7 @@ class Pauses:
                 f"the application has no group {group!r}; it has {', '.join(self._groups) or 'none'}"
             )
         need(isinstance(by, str) and bool(by.strip()), f"{action}: by", "the name of who does it, such as 'ada'", by)
-        return "".join(each if each.isprintable() else repr(each)[1:-1] for each in by)[:MAX_BY_CHARACTERS]
+        return visible(by)[:MAX_BY_CHARACTERS]
 
 
 @asynccontextmanager

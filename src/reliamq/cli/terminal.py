@@ -9,6 +9,7 @@ from typing import NoReturn
 
 import typer
 
+from reliamq.parts.text import visible
 from reliamq.spi import Message
 
 __all__ = ["REFUSED", "TRACEBACK", "ask", "check_choice", "plain", "print_records", "refuse", "say", "whole_message"]
@@ -47,7 +48,7 @@ def check_choice(ids: Sequence[str] | None, everything: bool) -> None:
 
 def plain(text: str) -> str:
     """Return a text with its control characters written out, so that they cannot steer the terminal."""
-    return "".join(each if each.isprintable() or each in "\n\t" else repr(each)[1:-1] for each in text)
+    return visible(text, keep="\n\t")
 
 
 def print_records(columns: Sequence[str], records: Sequence[Mapping[str, object]], as_json: bool = False) -> None:

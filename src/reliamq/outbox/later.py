@@ -31,7 +31,7 @@ from reliamq.outbox.waking import wake_relays
 from reliamq.settings import TableSettings
 from reliamq.spi import ConfigurationError, Message, NotPermitted
 
-__all__ = ["LaterRow", "LaterRows"]
+__all__ = ["MESSAGE", "LaterRow", "LaterRows"]
 
 logger = logging.getLogger("reliamq.outbox")
 BATCH = 250

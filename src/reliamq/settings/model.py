@@ -145,7 +145,7 @@ class UiSettings(_Section):
 
     @property
     def has_login(self) -> bool:
-        """Whether there is any way to sign in."""
+        """True if there is any way to sign in."""
         return any((self.password, self.reader_password, self.token, self.reader_token, self.user_header))
 
     @field_validator("password", "reader_password", "token", "reader_token")

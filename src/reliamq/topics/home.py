@@ -1,4 +1,4 @@
-"""What a topic knows of the application to which it belongs."""
+"""Tells a topic about the application to which it belongs."""
 
 from __future__ import annotations
 

@@ -9,10 +9,11 @@ from datetime import datetime
 
 from pydantic import BaseModel, ConfigDict, Field
 
+from reliamq.spi import Message
 from reliamq.ui.shelves import Failed, Place
 from reliamq.ui.text import key_text, reference
 
-__all__ = ["Failure", "Filter", "Question", "has_text"]
+__all__ = ["Failure", "Filter", "Question", "has_text", "ref_of"]
 
 LONGEST_ERROR, LONGEST_REASON = 100, 300
 
@@ -48,9 +49,14 @@ class Failure:
     def of(cls, failed: Failed) -> Failure:
         record, message, tenant = failed.record, failed.record.message, failed.tenant
         topic, group, handler, error = message.topic, record.group, record.handler, _error_in(record.reason)
-        ref, kind = reference(topic, group, tenant, message.id), reference(topic, group, handler, error)
+        ref, kind = ref_of(message, group, tenant), reference(topic, group, handler, error)
         names = message.id, key_text(message.key), topic, group, tenant, handler
         return cls(ref, kind, *names, error, record.reason[:LONGEST_REASON], record.attempts, record.died_at)
+
+
+def ref_of(message: Message, group: str, tenant: str | None) -> str:
+    """Return the name by which an order selects a failure.  group: empty for a row of the outbox."""
+    return reference(message.topic, group, tenant, message.id)
 
 
 def _error_in(reason: str) -> str:

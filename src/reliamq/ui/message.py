@@ -20,10 +20,10 @@ from reliamq.spi import DeadLetterRecord, Message
 from reliamq.telemetry.traceparent import trace_id_of
 from reliamq.ui.access import User
 from reliamq.ui.background import in_time, in_words
-from reliamq.ui.filters import Failure, Question
+from reliamq.ui.filters import Question, ref_of
 from reliamq.ui.readings import plain_topics
-from reliamq.ui.shelves import DeadLetterShelf, Failed, tenant_names
-from reliamq.ui.text import as_json, key_text, reference
+from reliamq.ui.shelves import DeadLetterShelf, tenant_names
+from reliamq.ui.text import as_json, key_text
 
 __all__ = ["Whereabouts", "WhichMessage", "whereabouts"]
 
@@ -126,12 +126,12 @@ class _Search:
             return [self._row(row, tenant) for row in await find_rows(engine, self._app.settings.tables, self._id)]
 
     def _dead(self, record: DeadLetterRecord) -> Sighting:
-        where = Failure.of(Failed(record)).ref, record.group, None, record.handler
+        where = ref_of(record.message, record.group, None), record.group, None, record.handler
         why = record.attempts, record.reason, record.traceback
         return Sighting("dead", record.died_at, *where, *why, self._content(record.message))
 
     def _row(self, row: FoundRow, tenant: str | None) -> Sighting:
-        ref = reference(row.message.topic, "", tenant, row.message.id)
+        ref = ref_of(row.message, "", tenant)
         return Sighting(row.state, row.at, ref, "", tenant, "", row.attempts, row.error, "", self._content(row.message))
 
     def _content(self, message: Message) -> Content:

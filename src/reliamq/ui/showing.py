@@ -11,8 +11,8 @@ from urllib.parse import urlencode
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup, escape
 
+from reliamq.parts.text import visible
 from reliamq.ui.bodies import hex_lines, tree_of
-from reliamq.ui.text import visible
 
 __all__ = ["Problem", "html_of"]
 

@@ -1,4 +1,4 @@
-"""Keeps what comes from messages as text: in pages, in JSON and in the log."""
+"""Keeps what comes from messages as text: in forms, in JSON and in the log."""
 
 from __future__ import annotations
 
@@ -8,16 +8,9 @@ from dataclasses import asdict, is_dataclass
 from datetime import datetime
 from typing import Any
 
-__all__ = ["as_json", "key_text", "reference", "visible"]
+__all__ = ["as_json", "key_text", "reference"]
 
 _NO_MARKUP = str.maketrans({"<": "\\u003c", ">": "\\u003e", "&": "\\u0026"})
-
-
-def visible(text: str, keep: str = "") -> str:
-    """Spell out the characters that cannot be seen, such as a newline or a right-to-left mark, except those to keep."""
-    if text.isprintable():
-        return text
-    return "".join(one if one.isprintable() or one in keep else ascii(one)[1:-1] for one in text)
 
 
 def as_json(value: object) -> str:

@@ -29,7 +29,7 @@ class Line:
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """One place at which a handler's process could die.
+    """Names one place at which a handler's process could die.
 
     handler: the handler's name.  step: what would have come next, such as "an await" or "a database statement".
     before: the line of that step; None at the handler's end.  after: the line of the step before; None at its start.

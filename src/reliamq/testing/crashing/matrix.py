@@ -100,7 +100,7 @@ def _seeing_statements() -> Iterator[None]:
 
 
 class _Performance:
-    """One run of a story.  cut: where a handler dies, once; None: nowhere."""
+    """Runs a story once.  cut: where a handler dies, once; None: nowhere."""
 
     def __init__(self, cut: Cut | None) -> None:
         self._cut, self._passed, self._turns = cut, dict[Cut, Sequence[Cut]](), Counter[object]()

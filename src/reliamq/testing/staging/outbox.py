@@ -13,8 +13,8 @@ from reliamq.app.registry import Registry
 from reliamq.app.scheduling import add_due_runs
 from reliamq.database import READING, open_sync_engine
 from reliamq.outbox import SqlOutboxStore
-from reliamq.outbox.claims.rows import COLUMNS, outbox_row
-from reliamq.outbox.later import LaterRows
+from reliamq.outbox.claims.rows import outbox_row
+from reliamq.outbox.later import MESSAGE, LaterRows
 from reliamq.outbox.table import outbox_tables
 from reliamq.parts.clock import Clock
 from reliamq.settings import Settings, TableSettings
@@ -33,8 +33,8 @@ class StagedOutbox:
 
     def __init__(self, engine: AsyncEngine, settings: Settings, publisher: Publisher, clock: Clock) -> None:
         self._engine, self._settings, self._publisher, self._clock = engine, settings, publisher, clock
-        self._store = _Store(engine, settings.tables, later := _Later(engine, settings.tables, clock))
-        self._later = later
+        self._later = _Later(engine, settings.tables, clock)
+        self._store = _Store(engine, settings.tables, self._later)
         self.next_run: float | None = None
 
     @property
@@ -67,7 +67,7 @@ class StagedOutbox:
         """Return the committed messages that are not sent yet, and then those for later.  This blocks briefly."""
         tables = outbox_tables(self._settings.tables)
         queries = [
-            select(table.c.position, literal(0), *[table.c[name] for name in COLUMNS[2:]]).order_by(table.c.position)
+            select(table.c.position, literal(0), *[table.c[name] for name in MESSAGE]).order_by(table.c.position)
             for table in (tables.message, tables.later)
         ]
         with open_sync_engine(str(self._settings.database)) as engine, engine.connect() as connection:

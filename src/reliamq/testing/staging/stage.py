@@ -1,4 +1,4 @@
-"""What a test does with its application: publish, let it finish, move the time, and look at what happened."""
+"""Lets a test drive its application: publish, let it finish, move the time, and look at what happened."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ class Stage:
 
     @property
     def deliver_twice(self) -> bool:
-        """Whether each message is delivered again after its handler has succeeded.  A test may set it."""
+        """True if each message is delivered again after its handler has succeeded.  A test may set it."""
         return self._surroundings.delivers_twice
 
     @deliver_twice.setter
