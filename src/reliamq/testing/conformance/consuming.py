@@ -74,10 +74,13 @@ async def test_a_stuck_key_with_a_deep_backlog_holds_up_no_other(stage: Stage) -
         await other.nothing_comes()
         await stage.publish(*[stage.message(b"free", key=b"free %d" % number) for number in range(20)])
         free: list[bytes] = []
+        stuck = [(owner, head)]  # the key's share may move to the member that has just joined, which is stuck then
 
         async def work(member: Member) -> None:
             while len(free) < 20:
                 came = await member.receive(50, wait=timedelta(seconds=0.1))
+                stuck.extend((member, one) for one in came if one.message.id == head.message.id)
+                came = [one for one in came if one.message.id != head.message.id]
                 free.extend(body for body in bodies(came) if body == b"free")
                 await member.settle(*[Ack(one) if one.message.body == b"free" else Release(one) for one in came])
 
@@ -86,7 +89,9 @@ async def test_a_stuck_key_with_a_deep_backlog_holds_up_no_other(stage: Stage) -
                 tasks.start_soon(work, owner)
                 tasks.start_soon(work, other)
 
-        assert not await owner.settle(Ack(head))
+        holder, last = stuck[-1]
+        is_moving = not holder.subscription.may_start(last)
+        assert not await holder.settle(Ack(last)) or is_moving
 
 
 @promise("C7")
