@@ -50,7 +50,7 @@ def relay(
         async with running_beside(app.watch()) if is_monitored else nullcontext():
             await serve(app, partial(_relay, app), what_passes)
 
-    run_async(serve_and_watch)
+    run_async(serve_and_watch, uvloop=app.settings.uvloop)
 
 
 def _health(app: Reliamq) -> Health:

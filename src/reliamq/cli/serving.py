@@ -15,6 +15,7 @@ import time
 import traceback
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
+from importlib.util import find_spec
 from typing import TypeVar
 
 import anyio
@@ -37,13 +38,16 @@ PAUSES = {"first": 1.0, "ceiling": 30.0}
 """Seconds between the attempts to start something."""
 
 
-def run_async(function: Callable[[], Awaitable[T]], *, unavailable: int = REFUSED) -> T:
+def run_async(function: Callable[[], Awaitable[T]], *, unavailable: int = REFUSED, uvloop: bool = False) -> T:
     """Run an async function and return its result.  If it fails with a known error, print that in one line and exit.
 
     unavailable: the exit code if a broker or database cannot be reached yet.  For other errors it is 2.
+    uvloop: whether to run the function on uvloop, if that is installed.
     """
+    if uvloop := uvloop and find_spec("uvloop") is not None:
+        logger.info("the event loop is uvloop; the setting uvloop = false turns it off")
     try:
-        return anyio.run(function)
+        return anyio.run(function, backend_options={"use_uvloop": uvloop})
     except asyncio.CancelledError:  # asyncio raises it for Ctrl-C if anyio cancelled the task in the same moment
         raise KeyboardInterrupt from None
     except Exception as error:

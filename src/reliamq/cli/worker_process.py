@@ -67,7 +67,7 @@ def main(
 
     try:
         with nullcontext() if reports is None else reporting_to(reports, app.health):
-            run_async(lambda: serve(app, work), unavailable=TRY_AGAIN)
+            run_async(lambda: serve(app, work), unavailable=TRY_AGAIN, uvloop=app.settings.uvloop)
     except typer.Exit as refused:
         ran_well = time.monotonic() - began > STEADY_SECONDS  # then the configuration was right when it started
         code = 1 if ran_well and refused.exit_code == REFUSED else refused.exit_code

@@ -216,6 +216,7 @@ class Settings(BaseSettings):
     start_deadline: how long a start waits for a networked broker that is away, or that is catching up.
     source: who publishes the messages, as their CloudEvents attribute ``source``.
     traces: whether the spans of relays and handlers ``link`` to the trace of their message, or ``continue`` it.
+    uvloop: whether the commands ``run`` and ``relay`` use uvloop as their event loop, if it is installed.
     backends: the settings of each backend, by the backend's name.  The backend checks them.
     Raises ConfigurationError that names each wrong setting, its source, and what it must be.
     """
@@ -241,6 +242,7 @@ class Settings(BaseSettings):
     start_deadline: Duration = Field(default=timedelta(seconds=30), ge=timedelta(0), le=DAY)
     source: str = "reliamq"
     traces: Literal["link", "continue"] = "link"
+    uvloop: bool = True
     worker: WorkerSettings = WorkerSettings()
     publisher: PublisherSettings = PublisherSettings()
     outbox: OutboxSettings = OutboxSettings()
