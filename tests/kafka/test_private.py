@@ -11,7 +11,7 @@ import pytest
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 from aiokafka.admin import AIOKafkaAdminClient
 from aiokafka.client import AIOKafkaClient
-from aiokafka.consumer.fetcher import Fetcher
+from aiokafka.consumer.fetcher import Fetcher, PartitionRecords
 from aiokafka.consumer.group_coordinator import GroupCoordinator
 from aiokafka.consumer.subscription_state import Assignment, SubscriptionState, TopicPartitionState
 from aiokafka.producer.message_accumulator import BatchBuilder
@@ -39,6 +39,7 @@ USED: dict[type, tuple[str, ...]] = {
         "request_rejoin",
     ),
     Fetcher: ("_proc_fetch_request", "_update_fetch_positions", "error_future"),
+    PartitionRecords: ("_consumer_record", "_value_deserializer"),
     SubscriptionState: ("subscription", "wait_for_assignment"),
     Assignment: ("all_consumed_offsets", "state_value"),
     TopicPartitionState: ("awaiting_reset", "has_valid_position", "position"),

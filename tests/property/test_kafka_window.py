@@ -11,7 +11,7 @@ from hypothesis import given, settings, strategies as st
 
 from reliamq.parts.attempts import Attempts
 from reliamq.parts.window import Entry
-from reliamq_kafka.consuming.window import PartitionWindow, Times
+from reliamq_kafka.consuming.window import PartitionWindow, Times, entry_of
 from reliamq_kafka.wire.progress import MAX_CHARACTERS, MAX_MARKS, Progress, decode, encode
 from reliamq_kafka.wire.records import Record
 from tests.effort import examples
@@ -133,7 +133,7 @@ class Partition(Share[Record]):
 
     def fetch(self, count: int) -> None:
         records = [known.message for offset, known in self.model.items() if offset >= self.window.position]
-        self.window.fetched(records[:count])
+        self.window.fetched(entry_of("t", record) for record in records[:count])
 
     def commit(self, *, closing: bool = False) -> None:
         progress = self.window.progress(self.times(), closing=closing)

@@ -11,7 +11,6 @@ import itertools
 import logging
 import time
 from abc import ABC, abstractmethod
-from collections import OrderedDict
 from collections.abc import AsyncIterator, Collection, Coroutine, Hashable, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime, timedelta
@@ -30,7 +29,7 @@ __all__ = ["PostponingSubscription", "Share", "ShareSubscription", "foreign_mess
 WATCH_SECONDS = 0.2
 LONG = timedelta(seconds=30)
 """A message that gives way for longer than this waits outside its share."""
-REMEMBERED = 10_000  # settled receipts, so that settling twice is not reported as too late
+REMEMBERED = 10_000  # settled receipts at least, so that settling twice is not reported as too late
 Receipt = tuple[int, int, int]
 """The share, the position in it, and the number of the delivery."""
 Content = TypeVar("Content")
@@ -70,7 +69,7 @@ class ShareSubscription(ABC, Generic[S, Content]):
         self._presence, self._shares, self._group, self._logger = presence, shares, group, logger
         self._hands = itertools.count(1)
         self._applied: dict[Receipt, S] = {}  # the window knows, and the broker does not yet
-        self._settled = OrderedDict[Receipt, None]()
+        self._settled, self._settled_earlier = set[Receipt](), set[Receipt]()
         self._first = 0
 
     # --- what the backend does -------------------------------------------------------------------------------------
@@ -133,7 +132,7 @@ class ShareSubscription(ABC, Generic[S, Content]):
         deliveries: list[Delivery] = []
         for share, window in shares[self._first :] + shares[: self._first]:
             window.take(room, now=now)
-            deliveries += [self._delivery(share, entry) for entry in room.taken[len(deliveries) :]]
+            deliveries += self._deliveries(share, room.taken[len(deliveries) :])
         return deliveries
 
     def _next_due(self) -> float:
@@ -141,18 +140,20 @@ class ShareSubscription(ABC, Generic[S, Content]):
         dues = [due for _, window in self._open() if (due := window.next_due()) is not None]
         return max(0.001, min(dues) - time.monotonic()) if dues else WATCH_SECONDS * 5
 
-    def _delivery(self, share: S, entry: Entry[Content]) -> Delivery:
-        message, position = self.message(share, entry)
-        receipt = (share.number, entry.position, entry.hand)
-        return Delivery(message, self._group, position, receipt, entry.failures, entry.crashes, entry.redelivered)
+    def _deliveries(self, share: S, entries: Iterable[Entry[Content]]) -> list[Delivery]:
+        deliveries, number, group = [], share.number, self._group
+        for entry in entries:
+            message, place = self.message(share, entry)
+            receipt = number, entry.position, entry.hand
+            deliveries.append(
+                Delivery(message, group, place, receipt, entry.failures, entry.crashes, entry.redelivered)
+            )
+        return deliveries
 
     # --- keeping ---------------------------------------------------------------------------------------------------
 
     def _held(self, delivery: Delivery) -> tuple[S, Window[Content], Entry[Content]] | None:
-        return self._find(receipt_of(delivery))
-
-    def _find(self, receipt: Receipt) -> tuple[S, Window[Content], Entry[Content]] | None:
-        number, position, hand = receipt
+        number, position, hand = receipt_of(delivery)
         share = self._shares.get(number)
         if share is None or (window := share.window) is None:
             return None
@@ -200,34 +201,45 @@ class ShareSubscription(ABC, Generic[S, Content]):
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Settlement]:
         """Store how deliveries ended.  Return the settlements that came after this member had lost the lease (C12)."""
-        late: list[Settlement] = []
-        applied: list[tuple[Settlement, Receipt, S]] = []
-        for one in settlements:
-            receipt = receipt_of(one.delivery)
-            held = self._find(receipt)
-            if held is not None:
-                self.apply(one, held[1], held[2])
-                self._applied[receipt] = held[0]
-            if receipt in self._applied:
-                applied.append((one, receipt, self._applied[receipt]))
-            elif receipt not in self._settled:
-                late.append(one)
-        shares = {share for _, _, share in applied}
+        receipts = [receipt_of(one.delivery) for one in settlements]
+        applied, late = self._apply_all(settlements, receipts)
+        shares = set(applied.values())
         for share in shares:
             share.settled.set()
             self._presence.changed.set()
         # If this is cancelled or fails, the core settles the same deliveries again, and they are stored then.
         with self._presence.telling():
             lost = await self.write(shares)
-        for one, receipt, share in applied:
+        for receipt in applied:
             self._applied.pop(receipt, None)
-            if share in lost:  # before the broker knew
-                late.append(one)
-            else:
-                self._settled[receipt] = None
-        while len(self._settled) > REMEMBERED:
-            self._settled.popitem(last=False)
-        return late
+        if lost:  # before the broker knew
+            late.update(receipt for receipt, share in applied.items() if share in lost)
+        self._remember(applied.keys() - late if late else applied)
+        return [one for one, receipt in zip(settlements, receipts, strict=True) if receipt in late] if late else []
+
+    def _apply_all(
+        self, settlements: Sequence[Settlement], receipts: Sequence[Receipt]
+    ) -> tuple[dict[Receipt, S], set[Receipt]]:
+        """Tell the windows how deliveries ended.  Return the receipts to store with their shares, and late receipts."""
+        shares, applied, late = self._shares, dict[Receipt, S](), set[Receipt]()
+        # One look at each window is enough, because :meth:`write` finds out whether the member still has the share
+        windows = {number: share.window for number, share in shares.items()}
+        for one, receipt in zip(settlements, receipts, strict=True):
+            number, position, hand = receipt
+            if (window := windows.get(number)) is not None and (entry := window.held(position, hand)) is not None:
+                self.apply(one, window, entry)
+                applied[receipt] = self._applied[receipt] = shares[number]
+            elif receipt in self._applied:
+                applied[receipt] = self._applied[receipt]
+            elif receipt not in self._settled and receipt not in self._settled_earlier:
+                late.add(receipt)
+        return applied, late
+
+    def _remember(self, receipts: Iterable[Receipt]) -> None:
+        """Remember settled receipts.  The oldest are forgotten together, which is cheaper than one after another."""
+        if len(self._settled) >= REMEMBERED:
+            self._settled_earlier, self._settled = self._settled, set()
+        self._settled.update(receipts)
 
     # --- leases ----------------------------------------------------------------------------------------------------
 

@@ -192,13 +192,21 @@ class Window(Generic[Content]):
             del self._holds[key]
 
     def _take_ready(self, room: Room[Content], now: float) -> None:
-        ready = self._ready
-        while ready and self._goes(ready[0], room) and self.may_be_new(ready[0]):
-            entry = ready.popleft()
+        # Every message passes here, so what :meth:`_goes` and :meth:`_hand` do is written out
+        ready, taken, handed, hands = self._ready, room.taken, self._handed, room.hands
+        while ready and self.may_go(entry := ready[0]):
+            if (taken and (len(taken) >= room.limit or entry.size > room.max_bytes)) or not self.may_be_new(entry):
+                return
+            ready.popleft()
             if entry.due > now or (self._holds and entry.key in self._holds):
                 self._put_back(entry)
-            else:
-                self._hand(entry, room)
+                continue
+            entry.hand, entry.until = next(hands), room.until
+            handed[entry.position] = entry
+            taken.append(entry)
+            room.max_bytes -= entry.size
+            self._kept -= 1
+            self._kept_bytes -= entry.size
 
     def _goes(self, entry: Entry[Content], room: Room[Content]) -> bool:
         return self.may_go(entry) and room.admits(entry)
@@ -279,8 +287,7 @@ class Window(Generic[Content]):
         self.version += 1
         entry.hand, entry.started = 0, False
         del self._handed[entry.position]
-        hold = self._holds.get(entry.key) if self._holds and entry.key is not None else None
-        if hold is not None:
+        if self._holds and entry.key is not None and (hold := self._holds.get(entry.key)) is not None:
             hold.out -= 1
 
     def _behind(self, entry: Entry[Content], *, started: bool = True) -> Sequence[Entry[Content]]:

@@ -10,14 +10,16 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from zlib import crc32
 
-from aiokafka import AIOKafkaConsumer, ConsumerRecord
+from aiokafka import AIOKafkaConsumer, TopicPartition
 
+from reliamq.parts.window import Entry
 from reliamq.spi import Foreign, Message
 from reliamq_kafka.consuming.membership import Membership
+from reliamq_kafka.consuming.window import Fetched
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin
 from reliamq_kafka.wire.private import note_resets
-from reliamq_kafka.wire.records import headers_of, message_of, readable, time_of
+from reliamq_kafka.wire.records import Record, headers_of, message_of, readable, time_of
 
 __all__ = ["ForeignMembership", "ForeignRecord"]
 
@@ -36,9 +38,9 @@ class ForeignRecord:
     message: Message
 
     @classmethod
-    def read(cls, record: ConsumerRecord, foreign: Foreign) -> ForeignRecord:
-        """Read a fetched record.  foreign: how its topic is read."""
-        message = foreign.read(_as_stored(record, plain=foreign.plain))
+    def read(cls, part: TopicPartition, record: Record, foreign: Foreign) -> ForeignRecord:
+        """Read a record that was fetched from a partition.  foreign: how its topic is read."""
+        message = foreign.read(_as_stored(part, record, plain=foreign.plain))
         return cls(record.offset, record.timestamp, message.key, message.body, record.headers, message)
 
     def as_own(self) -> ForeignRecord:
@@ -46,15 +48,15 @@ class ForeignRecord:
         return replace(self, headers=headers_of(self.message))
 
 
-def _as_stored(record: ConsumerRecord, *, plain: bool) -> Message:
+def _as_stored(part: TopicPartition, record: Record, *, plain: bool) -> Message:
     """Return the binary CloudEvent in a record, or else a message without a type.  plain: look for no event."""
     if not plain:
         with suppress(KeyError, ValueError):  # it may be a structured event; if not, its dead letter says what it lacks
-            return message_of(record.topic, record.key, record.value, record.headers)
+            return message_of(part.topic, record.key, record.value, record.headers)
     return Message(
-        record.topic,
+        part.topic,
         record.value or b"",
-        id=_id_of(record),
+        id=_id_of(part.partition, record),
         type="",
         source="kafka",
         time=time_of(record.timestamp or 0),
@@ -64,11 +66,11 @@ def _as_stored(record: ConsumerRecord, *, plain: bool) -> Message:
     )
 
 
-def _id_of(record: ConsumerRecord) -> str:
+def _id_of(partition: int, record: Record) -> str:
     """Return the id that names the place of a record.  Processed ids store it, so its form must never change."""
     # Offsets repeat in a topic that was made anew, and a producer may give all its records the same time
     checksum = crc32(record.value or b"", crc32(record.key or b""))
-    return f"{record.partition}/{record.offset}/{record.timestamp}/{checksum:08x}"
+    return f"{partition}/{record.offset}/{record.timestamp}/{checksum:08x}"
 
 
 class ForeignMembership(Membership):
@@ -82,8 +84,9 @@ class ForeignMembership(Membership):
         note_resets(consumer, self._note_reset)
         await super()._fetch_until_idle(consumer)
 
-    def _take_in(self, number: int, records: Sequence[ConsumerRecord]) -> None:
-        super()._take_in(number, [ForeignRecord.read(record, self._foreign) for record in records])
+    def _read(self, part: TopicPartition, record: Record) -> Entry[Fetched]:
+        read = ForeignRecord.read(part, record, self._foreign)
+        return Entry(read.offset, read.key, len(read.value) + len(read.key or b""), read)
 
     def _note_reset(self, number: int, start: int) -> None:
         """Log what the topic's retention has removed ahead of this member.  start: where the log begins now."""

@@ -15,23 +15,25 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 
 import aiokafka
-from aiokafka import AIOKafkaConsumer, ConsumerRecord, TopicPartition
+from aiokafka import AIOKafkaConsumer, TopicPartition
 from aiokafka.coordinator.assignors.sticky.sticky_assignor import StickyPartitionAssignor
 from aiokafka.errors import IllegalStateError, KafkaError
 
 from reliamq.parts.closing import close_in_time, to_its_end
 from reliamq.parts.pause import wait_for_event
 from reliamq.parts.presence import Presence
+from reliamq.parts.window import Entry
 from reliamq.spi import BrokerUnavailable
 from reliamq_kafka.catalog.groups import DeclaredGroup, Groups
 from reliamq_kafka.consuming.commits import Commits, NoLongerMember
-from reliamq_kafka.consuming.window import PartitionWindow, now
+from reliamq_kafka.consuming.window import Fetched, PartitionWindow, entry_of, now
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin, group_id
 from reliamq_kafka.wire.consumers import log_bounds, open_consumer
 from reliamq_kafka.wire.members import answered_in_time, fetch, fetch_only, join_group, leave, new_member
-from reliamq_kafka.wire.private import generation_of, known_positions, note_heartbeats
+from reliamq_kafka.wire.private import WholeRecords, generation_of, known_positions, note_heartbeats
 from reliamq_kafka.wire.progress import Progress, decode, reach
+from reliamq_kafka.wire.records import Record
 
 __all__ = ["Membership"]
 
@@ -125,7 +127,12 @@ class Membership(Presence):
         class Sticky(StickyPartitionAssignor):  # type: ignore[misc]  # the client has no types
             """Distributes the partitions so that each member keeps as many of its own as possible."""
 
-        return new_member(self._settings, self._group, Sticky, group_instance_id=self._settings.member_name)
+        name, read = self._settings.member_name, WholeRecords(self._read)
+        return new_member(self._settings, self._group, Sticky, group_instance_id=name, value_deserializer=read)
+
+    def _read(self, part: TopicPartition, record: Record) -> Entry[Fetched]:
+        """Return a record of a partition as its window takes it.  The client calls this while it unpacks records."""
+        return entry_of(self._topic, record)
 
     async def _fetch_until_idle(self, consumer: AIOKafkaConsumer) -> None:
         while not self.is_idle():
@@ -135,8 +142,8 @@ class Membership(Presence):
             fetch_only(consumer, self._topic, {number: one.wants_more() for number, one in self.windows.items()})
             # Only this task fetches, and it is not cancelled while the consumer is in use: see answered_in_time
             fetched = await fetch(consumer, self._settings, self._group, POLL_SECONDS, RECORDS_AT_ONCE)
-            for part, records in fetched.items():
-                self._take_in(part.partition, records)
+            for part, entries in fetched.items():
+                self._take_in(part.partition, entries)
             self._pass_over(consumer)
 
     def _pass_over(self, consumer: AIOKafkaConsumer) -> None:
@@ -153,13 +160,13 @@ class Membership(Presence):
             else:  # also if the next records were removed: the client then goes on at the start of the log
                 windows[part].pass_over(position)
 
-    def _take_in(self, number: int, records: Sequence[ConsumerRecord]) -> None:
+    def _take_in(self, number: int, entries: Sequence[Entry[Fetched]]) -> None:
         window = self.windows.get(number)
         if window is None or self.recalled:  # the partition may be another member's: these are fetched again
             return
-        if records and records[0].offset < window.position:
-            window = self._begin_anew(number, records[0].offset)
-        window.fetched(records)
+        if entries and entries[0].position < window.position:
+            window = self._begin_anew(number, entries[0].position)
+        window.fetched(entries)
         self.had_share = True
         self.changed.set()
 

@@ -36,12 +36,12 @@ from reliamq_kafka.catalog.permissions import Missing, lacking_to_use, not_permi
 from reliamq_kafka.consuming.commits import NoLongerMember
 from reliamq_kafka.consuming.foreign import ForeignMembership, ForeignRecord
 from reliamq_kafka.consuming.membership import Membership
-from reliamq_kafka.consuming.window import PartitionWindow
+from reliamq_kafka.consuming.window import Fetched, PartitionWindow
 from reliamq_kafka.delays.delays import Delays, Postponement, SharedDelays
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.storage.retention import trim_topic
 from reliamq_kafka.wire.admin import Admin, group_id, open_admin
-from reliamq_kafka.wire.records import Record, message_of, readable, time_of
+from reliamq_kafka.wire.records import message_of, readable, record_of, time_of
 
 __all__ = ["KafkaSubscription", "open_subscription"]
 
@@ -50,7 +50,7 @@ POSTPONE_SECONDS = 10.0
 FIRST_PARTITION = 0
 
 
-class KafkaSubscription(PostponingSubscription[PartitionWindow, Record]):
+class KafkaSubscription(PostponingSubscription[PartitionWindow, Fetched]):
     """Receives messages as one member of a Kafka group, and stores how their deliveries ended."""
 
     def __init__(self, membership: Membership, delays: Delays, topic: str, group: str, lease: timedelta) -> None:
@@ -58,9 +58,11 @@ class KafkaSubscription(PostponingSubscription[PartitionWindow, Record]):
         self._membership, self._delays, self._topic = membership, delays, topic
         self._blocked = asyncio.Event()
 
-    def message(self, share: PartitionWindow, entry: Entry[Record]) -> tuple[Message, str]:
+    def message(self, share: PartitionWindow, entry: Entry[Fetched]) -> tuple[Message, str]:
         """Return the message of a record, and the partition and offset of the record as text."""
         record, place = entry.content, f"{share.number}/{entry.position}"
+        if isinstance(record, Message):
+            return record, place
         try:
             return message_of(self._topic, record.key, record.value, record.headers), place
         except (KeyError, ValueError):  # what cannot be read is delivered as it is (C11)
@@ -114,7 +116,7 @@ class KafkaSubscription(PostponingSubscription[PartitionWindow, Record]):
         return [window for window, version in versions if window.written < version]
 
     async def postpone(
-        self, leaving: Mapping[Hashable, tuple[PartitionWindow, Record, Attempts, timedelta]]
+        self, leaving: Mapping[Hashable, tuple[PartitionWindow, Fetched, Attempts, timedelta]]
     ) -> Collection[object]:
         """Store messages that wait long for a retry in a topic of their own.  Return the receipts of those stored."""
         # So the committed offset can pass them (C6)
@@ -126,19 +128,20 @@ class KafkaSubscription(PostponingSubscription[PartitionWindow, Record]):
             return ()
         return {receipt for receipt, one in zip(leaving, outcomes, strict=True) if isinstance(one, Confirmation)}
 
-    def _postponement(self, record: Record, attempts: Attempts, delay: timedelta) -> Postponement:
+    def _postponement(self, fetched: Fetched, attempts: Attempts, delay: timedelta) -> Postponement:
+        record = record_of(fetched) if isinstance(fetched, Message) else fetched
         return Postponement(self._topic, self._group, record, attempts, delay)
 
 
 class ForeignSubscription(KafkaSubscription):
     """Receives messages from a topic of another program, and writes nothing to that topic (C13)."""
 
-    def message(self, share: PartitionWindow, entry: Entry[Record]) -> tuple[Message, str]:
+    def message(self, share: PartitionWindow, entry: Entry[Fetched]) -> tuple[Message, str]:
         """Return the message that was read when its record was fetched, and the partition and offset as text."""
         return cast(ForeignRecord, entry.content).message, f"{share.number}/{entry.position}"
 
-    def _postponement(self, record: Record, attempts: Attempts, delay: timedelta) -> Postponement:
-        own = cast(ForeignRecord, record).as_own()
+    def _postponement(self, fetched: Fetched, attempts: Attempts, delay: timedelta) -> Postponement:
+        own = cast(ForeignRecord, fetched).as_own()
         return Postponement(return_topic(self._topic), self._group, own, attempts, delay)
 
 

@@ -12,18 +12,21 @@ import time
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 
-from reliamq.parts.attempts import Attempts
+from reliamq.parts.attempts import NONE, Attempts
 from reliamq.parts.window import Entry, Room, Window
+from reliamq.spi import Message
 from reliamq_kafka.delays.delayed import attempts_of, may_return
 from reliamq_kafka.wire.progress import MAX_MARKS, Progress
-from reliamq_kafka.wire.records import Record
+from reliamq_kafka.wire.records import Record, usual_message
 
-__all__ = ["PartitionWindow", "Times", "now"]
+__all__ = ["Fetched", "PartitionWindow", "Times", "entry_of", "now"]
 
 STRIDE = 1_000
 """How far the committed limit is ahead of what is delivered, so that few deliveries wait for a commit."""
 ROOM_RECORDS, ROOM_BYTES = 4_000, 16 * 1024 * 1024
 """If more than this waits to be delivered, nothing more is fetched until half of it has gone (C10)."""
+Fetched = Message | Record
+"""What a window keeps of a record: only its message if reliamq wrote it in the usual way, or else the record."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +49,14 @@ def now() -> Times:
     return Times(time.monotonic(), time.time())
 
 
-class PartitionWindow(Window[Record]):
+def entry_of(topic: str, record: Record) -> Entry[Fetched]:
+    """Return a record of a topic as :meth:`PartitionWindow.fetched` takes it."""
+    if (message := usual_message(topic, record)) is not None:
+        return Entry(record.offset, message.key, message.size, message)
+    return Entry(record.offset, record.key, len(record.value or b"") + len(record.key or b""), record)
+
+
+class PartitionWindow(Window[Fetched]):
     """The records of one partition that a member has in memory, and the progress that it commits there."""
 
     retiring = False  # the group wants back all partitions at once, which the membership knows
@@ -65,7 +75,7 @@ class PartitionWindow(Window[Record]):
         }
         self._restored, self._restored_at = replace(restored, attempts=attempts), times
         self._unfinished = frozenset(restored.unfinished)
-        self._marked: dict[int, Entry[Record]] = {}  # the records with attempts, wherever they are
+        self._marked: dict[int, Entry[Fetched]] = {}  # the records with attempts, wherever they are
         # What the last take held back.  needs_limit: records that are not below the limit
         # is_crowded: new records, because their attempts might not fit into a commit
         self._full = self.needs_limit = self.is_crowded = False
@@ -85,17 +95,18 @@ class PartitionWindow(Window[Record]):
         self._full = self._kept > ROOM_RECORDS * part or self._kept_bytes > ROOM_BYTES * part
         return not self._full
 
-    def fetched(self, records: Iterable[Record]) -> None:
+    def fetched(self, entries: Iterable[Entry[Fetched]]) -> None:
         """Add fetched records, except those that the window had before and those that are finished."""
-        for record in records:
-            offset = record.offset
+        restored = self._restored
+        for entry in entries:
+            offset, content = entry.position, entry.content
             if offset < self.position:
                 continue
             self.position = offset + 1
-            if offset < self._restored.known and offset not in self._unfinished:
+            if offset < restored.known and offset not in self._unfinished:
                 continue
-            entry = Entry(offset, record.key, len(record.value or b"") + len(record.key or b""), record)
-            if offset >= self._restored.limit and offset not in self._restored.attempts and not may_return(record):
+            is_new = offset >= restored.limit and offset not in restored.attempts
+            if is_new and (isinstance(content, Message) or not may_return(content)):
                 self.add(entry)
             else:
                 self._restore(entry)
@@ -104,10 +115,12 @@ class PartitionWindow(Window[Record]):
         """Remember that no more records will come from below the offset ``position``."""
         self.position = max(self.position, position)
 
-    def _restore(self, entry: Entry[Record]) -> None:
+    def _restore(self, entry: Entry[Fetched]) -> None:
         """Add a record that may have been delivered before, with what is known of the attempts at it."""
         written = self._restored.attempts.get(entry.position)
-        known = written or attempts_of(entry.content.headers, self._group)
+        known = written or (
+            NONE if isinstance(entry.content, Message) else attempts_of(entry.content.headers, self._group)
+        )
         entry.failures, entry.crashes, entry.apart = known.failures, known.crashes + known.begun, known.gave_way
         entry.due = self._restored_at.read(known.due)
         waits = entry.due > self._restored_at.monotonic  # then nobody has had it since its retry
@@ -119,18 +132,18 @@ class PartitionWindow(Window[Record]):
 
     # --- delivering ------------------------------------------------------------------------------------------------
 
-    def take(self, room: Room[Record], *, now: float) -> Sequence[Entry[Record]]:
+    def take(self, room: Room[Fetched], *, now: float) -> Sequence[Entry[Fetched]]:
         self.needs_limit = self.is_crowded = False
         return super().take(room, now=now)
 
-    def may_go(self, entry: Entry[Record]) -> bool:
+    def may_go(self, entry: Entry[Fetched]) -> bool:
         """Return whether a record may be delivered before the next commit."""
         if entry.position >= self.limit:  # after a crash, only the records below the limit count as perhaps delivered
             self.needs_limit = True
             return False
         return True
 
-    def may_be_new(self, entry: Entry[Record]) -> bool:
+    def may_be_new(self, entry: Entry[Fetched]) -> bool:
         """Return whether a record may be delivered for the first time: as a rule, if its attempts fit into a commit."""
         fits = len(self._marked) + len(self._handed) < MAX_MARKS or entry.position in self._marked
         # If no other record is delivered or waits to be delivered again, it may in any case: the commit is then full of
@@ -138,14 +151,14 @@ class PartitionWindow(Window[Record]):
         self.is_crowded = not fits and bool(self._handed or self._holds or self._alone)
         return not self.is_crowded
 
-    def note(self, entry: Entry[Record]) -> None:
+    def note(self, entry: Entry[Fetched]) -> None:
         """Remember to commit what is known of the attempts at a record, if there were any."""
         if entry.failures or entry.crashes or entry.begun or entry.apart or entry.due:
             self._marked[entry.position] = entry
         else:
             self._marked.pop(entry.position, None)
 
-    def forget(self, entry: Entry[Record]) -> None:
+    def forget(self, entry: Entry[Fetched]) -> None:
         """Leave the attempts at a finished record out of the next commits."""
         self._marked.pop(entry.position, None)
 

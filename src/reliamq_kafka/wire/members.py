@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 import aiokafka
-from aiokafka import AIOKafkaConsumer, ConsumerRecord, TopicPartition
+from aiokafka import AIOKafkaConsumer, TopicPartition
 from aiokafka.errors import IllegalStateError, KafkaError
 
 from reliamq.spi import BrokerUnavailable
@@ -73,14 +73,15 @@ async def leave(consumer: AIOKafkaConsumer) -> None:
 
 async def fetch(
     consumer: AIOKafkaConsumer, settings: KafkaSettings, group: str, seconds: float, limit: int | None = None
-) -> Mapping[TopicPartition, Sequence[ConsumerRecord]]:
+) -> Mapping[TopicPartition, Sequence[Any]]:
     """Wait up to ``seconds`` for records, and return up to ``limit`` of them.  Raises KafkaError, BrokerUnavailable.
 
+    Each is a ``ConsumerRecord``, unless the consumer was made with ``WholeRecords``.
     While the group distributes its partitions, this waits longer.
     """
     check_fetching(consumer)
     reading = consumer.getmany(timeout_ms=int(seconds * 1000) + 1, max_records=limit)
-    found: Mapping[TopicPartition, Sequence[ConsumerRecord]] = await answered_in_time(settings, group, reading)
+    found: Mapping[TopicPartition, Sequence[Any]] = await answered_in_time(settings, group, reading)
     return found
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator
+from dataclasses import dataclass
 from functools import partial
 from types import FunctionType, MethodType
 from typing import Any, Self, SupportsIndex
@@ -27,10 +28,11 @@ from aiokafka.record.default_records import _DefaultRecordBatchPy
 from aiokafka.record.memory_records import _MemoryRecordsPy
 from aiokafka.record.util import decode_varint
 
-from reliamq_kafka.wire.records import Headers
+from reliamq_kafka.wire.records import Headers, Record
 
 __all__ = [
     "Batch",
+    "WholeRecords",
     "ask",
     "batches_in",
     "check_fetching",
@@ -334,5 +336,29 @@ class _LenientBytes(bytearray):
         return super().decode(encoding, "backslashreplace")
 
 
-_FETCH = FunctionType(fetcher.Fetcher._proc_fetch_request.__code__, {**vars(fetcher), "MemoryRecords": _Batches})
-"""The client's own way to take in the answer of a broker, with one class changed."""
+# --- records in the form that the caller needs ------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class WholeRecords:
+    """A ``value_deserializer`` with which a consumer returns what ``read`` makes of each record, and nothing else.
+
+    The client's ``ConsumerRecord`` would cost as much as reading the record.  It would also keep the headers until all
+    records of a fetch are read, which makes much work for Python's garbage collector.
+    """
+
+    read: Callable[[TopicPartition, Record], object]
+
+
+class _Records(fetcher.PartitionRecords):  # type: ignore[misc]  # the client has no types
+    def __init__(self, *arguments: Any) -> None:
+        super().__init__(*arguments)
+        if isinstance(self._value_deserializer, WholeRecords):
+            self._consumer_record = self._value_deserializer.read
+
+
+_FETCH = FunctionType(
+    fetcher.Fetcher._proc_fetch_request.__code__,
+    {**vars(fetcher), "MemoryRecords": _Batches, "PartitionRecords": _Records},
+)
+"""The client's own way to take in the answer of a broker, with two classes changed."""

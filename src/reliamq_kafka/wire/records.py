@@ -8,6 +8,7 @@ name is stored under an escaped name.  An attribute that reliamq does not know i
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import lru_cache
 from struct import unpack_from
@@ -15,6 +16,7 @@ from typing import Protocol
 from zlib import crc32
 
 from reliamq.spi import Message, message_from_attributes, rfc3339
+from reliamq.spi.messages import NO_HEADERS
 
 __all__ = [
     "Headers",
@@ -25,7 +27,9 @@ __all__ = [
     "partition_of",
     "plain_headers_of",
     "readable",
+    "record_of",
     "time_of",
+    "usual_message",
 ]
 
 Headers = list[tuple[str, bytes]]
@@ -37,6 +41,8 @@ ATTRIBUTE_OF = {
 }
 """The attributes that are read, by the names of their headers."""
 ALSO_WRITTEN = "ce_specversion"
+ALWAYS_WRITTEN = (ALSO_WRITTEN, "ce_type", "ce_source", CONTENT_TYPE, "ce_id", "ce_time")
+"""The names of the headers with which :func:`headers_of` begins, in its order."""
 MIX, WORD = 0x5BD1E995, 0xFFFFFFFF
 LATEST = datetime(9999, 12, 31, tzinfo=UTC)
 
@@ -92,6 +98,20 @@ def headers_of(message: Message) -> Headers:
     return headers
 
 
+def record_of(message: Message) -> Record:
+    """Return the record that contains the message.  Its offset and timestamp are -1, which means unknown."""
+    return _Written(message.key, message.body, headers_of(message))
+
+
+@dataclass(frozen=True, slots=True)
+class _Written:
+    key: bytes | None
+    value: bytes
+    headers: Headers
+    offset: int = -1
+    timestamp: int = -1
+
+
 def plain_headers_of(message: Message) -> Headers:
     """Return the headers of a record that has no attributes: those of the message, under their own names."""
     return [(name, text.encode()) for name, text in message.headers.items()]
@@ -110,6 +130,39 @@ def _headers_of_kind(message_type: str, source: str, content_type: str) -> Heade
 @lru_cache(maxsize=1000)
 def _escaped(name: str) -> str:
     return ESCAPED + name if name in ATTRIBUTE_OF or name == ALSO_WRITTEN or name.startswith(OURS) else name
+
+
+def usual_message(topic: str, record: Record) -> Message | None:
+    """Return what :func:`message_of` returns, in half of the time, if reliamq wrote the record in the usual way.
+
+    Such a message says all that the record says, so that :func:`record_of` can make the record again.
+    Returns None for any other record, such as one with headers of the user, or for a single group.
+    """
+    headers, sequence = record.headers, None
+    if len(headers) == 7 and headers[6][0] == "ce_sequence":
+        *headers, (_, sequence) = headers
+    if len(headers) != 6 or (body := record.value) is None:
+        return None
+    (a, version), (b, kind), (c, source), (d, media), (e, name), (f, time) = headers
+    is_whole = version == b"1.0" and kind and source and media and name and time  # a header may have no value
+    if (a, b, c, d, e, f) != ALWAYS_WRITTEN or not is_whole or not time.endswith(b"+00:00"):
+        return None
+    try:
+        return Message(
+            topic,
+            body,
+            name.decode(),
+            kind.decode(),
+            source.decode(),
+            datetime.fromisoformat(time.decode("ascii")),
+            record.key,
+            media.decode(),
+            None if sequence is None else int(sequence.decode()),
+            None,
+            NO_HEADERS,
+        )
+    except ValueError:  # message_of decides what becomes of it
+        return None
 
 
 def message_of(

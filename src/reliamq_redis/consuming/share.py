@@ -23,7 +23,7 @@ from reliamq_redis.consuming.window import Grant, Held, StreamWindow, order_of
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.errors import FAILURES, is_elsewhere, said, why_refused
 from reliamq_redis.wire.foreign import read_foreign
-from reliamq_redis.wire.records import DATA, KEY, Fields, attempts_in, message_of, own_fields, readable
+from reliamq_redis.wire.records import DATA, KEY, Fields, attempts_in, message_of, own_fields, readable, usual_message
 
 __all__ = ["LONGEST_REST_SECONDS", "Memory", "StreamShare"]
 
@@ -169,8 +169,7 @@ class StreamShare:
             if order_of(position) > order_of(self._memory.reached):  # the last answer was lost
                 entries = await self._pending(self._memory.reached)
             self._advance(position, entries)
-            for name, fields in entries:
-                self._take_in(window, name.decode(), fields, came_back=False)
+            self._take_in_new(window, entries)
             if entries:
                 self._presence.changed.set()
                 if window.passed_over >= MOST_FETCHED:  # else many entries of other groups pile up
@@ -247,6 +246,15 @@ class StreamShare:
             if len(entries) < count:
                 return pending
             start = entries[-1][0].decode()
+
+    def _take_in_new(self, window: StreamWindow, entries: Sequence[tuple[bytes, Fields]]) -> None:
+        """Add entries to the window that no member has had before."""
+        for name, fields in entries:
+            message = usual_message(self._topic, fields) if fields and self._foreign is None else None
+            if message is None:
+                self._take_in(window, name.decode(), fields, came_back=False)
+            else:
+                window.take_new(Held(message, name.decode(), True))
 
     def _take_in(self, window: StreamWindow, name: str, fields: Fields | None, *, came_back: bool) -> None:
         if fields is None:

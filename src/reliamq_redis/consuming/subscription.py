@@ -11,10 +11,11 @@ import logging
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
+from typing import TypeGuard
 
 from reliamq.parts.shares import LONG, ShareSubscription, present
 from reliamq.parts.window import Entry, Window
-from reliamq.spi import BrokerUnavailable, Message, Retry, Settlement
+from reliamq.spi import Ack, BrokerUnavailable, Message, Retry, Settlement
 from reliamq_redis.consuming.lease import ShareLost
 from reliamq_redis.consuming.membership import Membership
 from reliamq_redis.consuming.share import StreamShare
@@ -47,13 +48,12 @@ class RedisSubscription(ShareSubscription[StreamShare, Held]):
 
     def apply(self, settlement: Settlement, window: Window[Held], entry: Entry[Held]) -> None:
         """See :meth:`reliamq.parts.shares.ShareSubscription.apply`."""
-        match settlement:
-            case Retry(keep_order=False) if (
-                settlement.delay > LONG and entry.content.ours and isinstance(window, StreamWindow)
-            ):
-                window.send_away(entry, settlement)
-            case _:
-                super().apply(settlement, window, entry)
+        if isinstance(settlement, Ack):
+            window.finish(entry)
+        elif _gives_way_for_long(settlement) and entry.content.ours and isinstance(window, StreamWindow):
+            window.send_away(entry, settlement)
+        else:
+            super().apply(settlement, window, entry)
 
     async def write(self, shares: Collection[StreamShare]) -> Collection[StreamShare]:
         """Write what was settled in these shares to the server.  Return the shares that this member has lost."""
@@ -69,6 +69,10 @@ class RedisSubscription(ShareSubscription[StreamShare, Held]):
         if failures:
             raise self._membership.unavailable(f"settling for {self._membership.label}", failures[0])
         return lost
+
+
+def _gives_way_for_long(settlement: Settlement) -> TypeGuard[Retry]:
+    return isinstance(settlement, Retry) and not settlement.keep_order and settlement.delay > LONG
 
 
 @asynccontextmanager

@@ -117,6 +117,14 @@ class StreamWindow(Window[Held]):
         if written is not None and (self._grant.died or written.begun):
             self.note(entry)  # the start that was stored has ended, with its process or with the lost share
 
+    def take_new(self, held: Held) -> None:
+        """Add a message that the group has fetched for the first time, and whose entry carries no attempts."""
+        message = held.message
+        self._unfinished += 1
+        if message.size > self._largest:
+            self._largest = message.size
+        self.add(Entry(next(self._positions), message.key, message.size, held))
+
     def _is_suspect(self, name: str, written: Attempts | None) -> bool:
         """Return whether a process may have died handling an entry.  name: its id.  written: its stored attempts."""
         if self._grant.died:

@@ -11,7 +11,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-from redis.asyncio import ConnectionPool, Redis, SSLConnection
+from hiredis import pack_command
+from redis.asyncio import Connection, ConnectionPool, Redis, SSLConnection
 from redis.asyncio.retry import Retry as ClientRetry
 from redis.backoff import NoBackoff
 from redis.exceptions import RedisError
@@ -31,6 +32,7 @@ def make_client(settings: RedisSettings, context: ssl.SSLContext | None, address
     """Make a client for one server, without connecting.  context: for TLS; None: the connection is not encrypted."""
     secret = settings.password
     options: dict[str, Any] = {
+        "connection_class": _Plain,
         "client_name": "reliamq",
         "db": settings.database,
         "socket_connect_timeout": settings.request_timeout_seconds,
@@ -47,7 +49,15 @@ def make_client(settings: RedisSettings, context: ssl.SSLContext | None, address
     return Redis.from_pool(ConnectionPool(host=host, port=port, max_connections=MOST_CONNECTIONS, **options))
 
 
-class _Encrypted(SSLConnection):
+class _Plain(Connection):
+    """A connection that lets hiredis write the arguments of scripts, of which there may be one for each message."""
+
+    def pack_command(self, *command: Any) -> list[bytes]:
+        """Return a command as the server reads it.  redis-py alone would take ten times as long."""
+        return [pack_command(command)] if command[0] == "EVALSHA" else super().pack_command(*command)
+
+
+class _Encrypted(_Plain, SSLConnection):
     """A connection that uses the TLS context of reliamq's settings instead of the one that redis-py makes."""
 
     def __init__(self, *, context: ssl.SSLContext, **options: Any) -> None:
