@@ -2,11 +2,20 @@
 
 from __future__ import annotations
 
+import fcntl
+import sqlite3
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
+import anyio
 import pytest
+from sqlalchemy import create_engine, text
+from sqlalchemy.ext.asyncio import AsyncEngine
+
+from reliamq.database import open_engine, open_sync_engine, wait_for_writers
+from tests.outbox.conftest import until
 
 WRITER = """
 import sys, time
@@ -24,6 +33,31 @@ with open_sync_engine(sys.argv[1]) as engine:
         written += 1
     print(written)
 """
+HOLDER = """
+import os, sys
+from reliamq.database import open_sync_engine
+
+with open_sync_engine(sys.argv[1]) as engine, engine.begin():
+    if os.fork():
+        print("in a transaction", flush=True)
+    sys.stdin.read()
+    os._exit(0)
+"""
+WRITE = text("CREATE TABLE notes (text)")
+
+
+async def write(engine: AsyncEngine) -> None:
+    async with engine.begin() as connection:
+        await connection.execute(WRITE)
+
+
+async def nobody_has_the_turn(folder: Path) -> bool:
+    with (folder / "shop.db-lock").open() as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return False
+        return True
 
 
 @pytest.mark.slow  # it needs a machine of its own
@@ -38,3 +72,72 @@ def test_nobody_is_kept_from_writing_by_others_that_write_without_a_pause(tmp_pa
     written = [int(writer.communicate(timeout=60)[0]) for writer in writers]
 
     assert min(written) * 3 > max(written), written
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("end", ["commit", "rollback", "invalidate"])
+async def test_an_engine_of_the_user_has_the_turn_as_long_as_its_transaction_lasts(tmp_path: Path, end: str) -> None:
+    engine = create_engine(f"sqlite:///{tmp_path}/shop.db")
+    wait_for_writers(engine)
+    with engine.connect() as connection:
+        connection.execute(WRITE)
+        assert not await nobody_has_the_turn(tmp_path)
+        getattr(connection, end)()
+        assert await nobody_has_the_turn(tmp_path)
+    engine.dispose()
+
+
+@pytest.mark.anyio
+async def test_a_writer_waits_for_a_program_that_knows_no_queue(tmp_path: Path) -> None:
+    async with open_engine(f"sqlite:///{tmp_path}/shop.db") as engine, anyio.create_task_group() as tasks:
+        await (await engine.connect()).close()
+        with closing(sqlite3.connect(tmp_path / "shop.db", isolation_level=None)) as other:
+            other.execute("BEGIN IMMEDIATE")
+            tasks.start_soon(write, engine)
+            await anyio.sleep(0.2)
+            other.execute("COMMIT")
+
+
+@pytest.mark.anyio
+async def test_a_process_that_is_frozen_in_the_queue_keeps_nobody_from_writing(tmp_path: Path) -> None:
+    with (tmp_path / "shop.db-lock").open("w") as frozen:
+        fcntl.flock(frozen, fcntl.LOCK_EX)
+        async with open_engine(f"sqlite:///{tmp_path}/shop.db") as engine:
+            await write(engine)
+
+    await until(lambda: nobody_has_the_turn(tmp_path))
+
+
+@pytest.mark.anyio
+async def test_a_writer_that_is_cancelled_while_it_waits_leaves_the_queue(tmp_path: Path) -> None:
+    async with open_engine(f"sqlite:///{tmp_path}/shop.db") as engine:
+        await (await engine.connect()).close()
+        with open_sync_engine(f"sqlite:///{tmp_path}/shop.db") as other, other.begin(), anyio.move_on_after(0.05):
+            await write(engine)
+            raise AssertionError("it waits")
+
+        await until(lambda: nobody_has_the_turn(tmp_path))
+        await write(engine)
+
+
+@pytest.mark.anyio
+async def test_a_killed_writer_leaves_the_queue_although_its_forked_child_lives(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", HOLDER, f"sqlite:///{tmp_path}/shop.db"]
+    async with await anyio.open_process(command) as holder:  # the child ends when its input is closed
+        assert holder.stdout is not None
+        await holder.stdout.receive()
+        assert not await nobody_has_the_turn(tmp_path)
+        holder.kill()
+
+        await until(lambda: nobody_has_the_turn(tmp_path))
+
+
+@pytest.mark.anyio
+async def test_a_writer_needs_no_queue_if_its_file_cannot_be_made(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (tmp_path / "shop.db-lock").mkdir()
+    async with open_engine(f"sqlite:///{tmp_path}/shop.db") as engine:
+        await write(engine)
+
+    assert "without a queue" in caplog.text

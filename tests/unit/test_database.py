@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
+import time
 import tomllib
 from pathlib import Path
 
@@ -12,6 +13,7 @@ import anyio
 import pytest
 from sqlalchemy import text
 from sqlalchemy.exc import DBAPIError
+from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import is_retriable, lacks_table, open_engine, open_sync_engine
 from reliamq.spi import ConfigurationError, MissingExtra
@@ -86,6 +88,39 @@ async def test_a_transaction_on_sqlite_that_is_cancelled_leaves_nothing_that_nev
     with anyio.fail_after(20):
         while threading.active_count() > threads:  # the statement itself cannot be cancelled
             await anyio.sleep(0.05)
+
+
+@pytest.mark.anyio
+async def test_an_engine_on_sqlite_leaves_no_thread_and_no_task_wherever_its_work_is_cancelled(tmp_path: Path) -> None:
+    """Else a thread answered to an event loop that was closed."""
+
+    async def work(engine: AsyncEngine) -> None:
+        async with engine.connect() as connection:
+            await connection.execute(text("SELECT 1"))
+
+    for rounds in range(40):  # of the event loop: the work is cancelled while it connects, begins or executes
+        before = asyncio.all_tasks(), set(threading.enumerate())
+        async with open_engine(f"sqlite:///{tmp_path}/app.db") as engine, anyio.create_task_group() as tasks:
+            tasks.start_soon(work, engine)
+            for _ in range(rounds):
+                time.sleep(0.0005)  # noqa: ASYNC251  # the thread of the connection gets on
+                await anyio.lowlevel.checkpoint()
+            tasks.cancel_scope.cancel()
+
+        assert asyncio.all_tasks() <= before[0], rounds
+        assert set(threading.enumerate()) <= before[1], rounds
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("count", [0, 1, 255, 256, 257, 1000])
+async def test_sqlite_returns_all_rows_whether_they_are_streamed_or_not(tmp_path: Path, count: int) -> None:
+    query = text("SELECT value FROM json_each(:numbers)").bindparams(numbers=str(list(range(count))))
+
+    async with open_engine(f"sqlite:///{tmp_path}/app.db") as engine, engine.connect() as connection:
+        assert (await connection.scalars(query)).all() == list(range(count))
+        assert [one async for one in await connection.stream_scalars(query)] == list(range(count))
+        streamed = await connection.stream_scalars(query)
+        assert [*await streamed.fetchmany(3), *await streamed.all()] == list(range(count))
 
 
 @pytest.mark.anyio

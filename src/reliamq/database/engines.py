@@ -11,6 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
 from reliamq.database.connecting import connect_clearly, leave_lost_servers
 from reliamq.database.sqlite import BUSY_SECONDS, wait_for_writers
+from reliamq.database.threaded import Threads
 from reliamq.database.urls import read_url
 from reliamq.parts.closing import close_in_time
 from reliamq.spi import MissingExtra
@@ -28,24 +29,31 @@ async def open_engine(url: str) -> AsyncIterator[AsyncEngine]:
     If the URL names no driver, or a synchronous driver, an async driver is chosen.
     Raises ConfigurationError if the URL cannot be right, and MissingExtra if its driver is not installed.
     """
-    engine = _create(create_async_engine, read_url(url, is_async=True))
+    threads = Threads()
+    engine = _create(create_async_engine, read_url(url, is_async=True), {"async_creator_fn": threads.connect})
     try:
         yield engine
     finally:  # asyncpg would wait for ever for a server that froze
-        await close_in_time(engine.dispose(), "the database")
+        await close_in_time(_dispose(engine, threads), "the database")
+
+
+async def _dispose(engine: AsyncEngine, threads: Threads) -> None:
+    await engine.dispose()
+    await threads.wait_until_closed()
 
 
 @contextmanager
 def open_sync_engine(url: str) -> Iterator[Engine]:
     """Open an engine with a synchronous driver and dispose of it at the end.  Raises the errors of ``open_engine``."""
-    engine = _create(create_engine, read_url(url, is_async=False))
+    engine = _create(create_engine, read_url(url, is_async=False), {})
     try:
         yield engine
     finally:
         engine.dispose()
 
 
-def _create(make: Any, url: URL) -> Any:
+def _create(make: Any, url: URL, for_files: dict[str, Any]) -> Any:
+    """Return an engine.  for_files: the arguments with which it connects if the database is a SQLite file."""
     try:
         if url.get_backend_name() != "sqlite":
             engine = make(url, pool_pre_ping=True)
@@ -57,7 +65,7 @@ def _create(make: Any, url: URL) -> Any:
         else:
             # SQLite lets one transaction write at a time anyway.  With one connection the others wait in the pool,
             # which wakes them at once, while a transaction that waits in SQLite sleeps and looks again.
-            engine = make(url, pool_size=1, max_overflow=0, pool_timeout=BUSY_SECONDS)
+            engine = make(url, pool_size=1, max_overflow=0, pool_timeout=BUSY_SECONDS, connect_args=for_files)
         wait_for_writers(getattr(engine, "sync_engine", engine))
         return engine
     except ModuleNotFoundError as error:

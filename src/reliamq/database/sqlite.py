@@ -9,6 +9,7 @@ from typing import Any
 from sqlalchemy import Connection, Engine, event
 
 from reliamq.database.faults import is_busy
+from reliamq.database.turns import BEGIN_WRITING, QueueingConnection
 
 __all__ = ["BUSY_SECONDS", "READING", "REPEATED", "wait_for_writers"]
 
@@ -32,6 +33,11 @@ def wait_for_writers(engine: Engine) -> None:
     The options ``READING`` and ``REPEATED`` of a connection make exceptions.
     If several processes write to one file, call this for your own engine too (``async_engine.sync_engine``).
     """
+
+    @event.listens_for(engine, "do_connect", insert=True)
+    def connecting(dialect: Any, _record: Any, _arguments: Any, options: dict[str, Any]) -> None:
+        if dialect.driver in ("pysqlite", "aiosqlite"):
+            options.setdefault("factory", QueueingConnection)
 
     @event.listens_for(engine, "connect", insert=True)  # before the dialect's own, which may be cancelled already
     def opened(connection: Any, _: Any) -> None:
@@ -60,15 +66,24 @@ def wait_for_writers(engine: Engine) -> None:
 def _begin_writing(connection: Connection) -> None:
     """Begin a transaction as soon as no other connection writes."""
     _set(connection, "busy_timeout", f"{TURN_SECONDS * 1000:.0f}")
-    cursor, gives_up = connection.connection.cursor(), time.monotonic() + BUSY_SECONDS
+    gives_up = time.monotonic() + BUSY_SECONDS
     while time.monotonic() < gives_up:
         try:
-            cursor.execute("BEGIN IMMEDIATE")
+            _execute_plainly(connection, BEGIN_WRITING)
             return
         except sqlite3.OperationalError as error:
             if not is_busy(error):
                 break
-    connection.exec_driver_sql("BEGIN IMMEDIATE")  # which tells the failure in SQLAlchemy's words
+    connection.exec_driver_sql(BEGIN_WRITING)  # which tells the failure in SQLAlchemy's words
+
+
+def _execute_plainly(connection: Connection, statement: str) -> None:
+    """Execute a statement by the driver's connection itself.  Raises the errors of the driver."""
+    plain: Any = connection.connection.dbapi_connection
+    if connection.dialect.is_async:
+        plain.run_async(lambda driver: driver.execute(statement))
+    else:
+        plain.execute(statement)
 
 
 def _set(connection: Connection, pragma: str, value: str) -> None:

@@ -19,6 +19,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from reliamq.database import READING, REPEATED, lasting_faults, now_seconds
 from reliamq.outbox.claims import claims_on
 from reliamq.outbox.claims.rows import outbox_row, rows_of
+from reliamq.outbox.claims.trickle import Trickle
 from reliamq.outbox.later import LaterRows
 from reliamq.outbox.positions import CHUNK, Removal, still_there, these
 from reliamq.outbox.sent import SentRows
@@ -60,7 +61,8 @@ class SqlOutboxStore:
         self._tables = outbox_tables(tables)
         self._rows, self._row = rows_of(self._tables), self._tables.message.c
         self._sent = SentRows(engine, self._tables, keep) if keep else None
-        self._claims, self._idle, self._replays = claims_on(engine, self._rows), True, 0
+        self._trickle = Trickle()
+        self._claims, self._idle, self._replays = claims_on(engine, self._rows, self._trickle), True, 0
         self._later, self._checked = LaterRows(engine, tables, has_tenants=has_tenants), False
 
     # --- sending ---------------------------------------------------------------------------------------------------
@@ -74,10 +76,13 @@ class SqlOutboxStore:
             await self._sent.check()
         await self._later.move_due()
         await self._claims.prepare(idle=self._idle)
-        if self._idle and not await self._anything_to_send(resting):
-            return []
-        rows = await self._claim(relay, limit, lease, max(1, max_bytes), resting)
+        rows: Sequence[OutboxRow] = []
+        if not (self._idle or self._trickle.is_on) or await self._anything_to_send(resting):
+            await self._trickle.let_rows_gather(lease)
+            rows = await self._claim(relay, limit, lease, max(1, max_bytes), resting)
         self._idle = not rows
+        if self._engine.dialect.name == "sqlite":
+            self._trickle.note(rows, limit=limit, max_bytes=max_bytes)
         return rows
 
     async def _check_rights(self) -> None:

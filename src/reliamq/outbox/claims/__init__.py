@@ -16,6 +16,7 @@ from reliamq.outbox.claims.mysql import MysqlClaims
 from reliamq.outbox.claims.postgresql import PostgresqlClaims
 from reliamq.outbox.claims.rows import Rows
 from reliamq.outbox.claims.sqlite import SqliteClaims
+from reliamq.outbox.claims.trickle import Trickle
 
 __all__ = ["Claims", "claims_on"]
 
@@ -42,7 +43,7 @@ class Claims(Protocol):
     async def lease(
         self, connection: AsyncConnection, relay: str, seconds: float, resting: Sequence[str]
     ) -> Sequence[int]:
-        """Lease to a relay half of the free buckets that have rows to send, and return their numbers.
+        """Lease to a relay half of the free buckets that have rows to send (all in a trickle); return their numbers.
 
         seconds: how long the lease lasts.  resting: topics whose rows do not count.
         """
@@ -59,8 +60,8 @@ class Claims(Protocol):
         ...
 
 
-def claims_on(engine: AsyncEngine, rows: Rows) -> Claims:
+def claims_on(engine: AsyncEngine, rows: Rows, trickle: Trickle) -> Claims:
     """Return the queries that are written for the engine's database."""
     if engine.dialect.name == "postgresql":
         return PostgresqlClaims(engine, rows)
-    return MysqlClaims(rows) if engine.dialect.name in MYSQL else SqliteClaims(rows)
+    return MysqlClaims(rows) if engine.dialect.name in MYSQL else SqliteClaims(rows, trickle)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from functools import cache
+from itertools import zip_longest
 from typing import Any
 
 from sqlalchemy import Integer, Select, bindparam, select, union_all
@@ -45,11 +46,14 @@ class PlainClaims(ABC):
         self, connection: AsyncConnection, relay: str, seconds: float, resting: Sequence[str]
     ) -> Sequence[int]:
         """See :meth:`reliamq.outbox.claims.Claims.lease`."""
-        free = await self.free_buckets(connection, relay, resting)
-        half = free[: (len(free) + 1) // 2]  # so that other relays find some too
-        if half:
-            await connection.execute(self._lease, {"buckets": half, "relay": relay, "seconds": seconds})
-        return half
+        taken = self.part_of(await self.free_buckets(connection, relay, resting))
+        if taken:
+            await connection.execute(self._lease, {"buckets": taken, "relay": relay, "seconds": seconds})
+        return taken
+
+    def part_of(self, free: Sequence[int]) -> Sequence[int]:
+        """Return the free buckets that one relay takes."""
+        return free[: (len(free) + 1) // 2]  # so that other relays find some too
 
     @abstractmethod
     async def free_buckets(self, connection: AsyncConnection, relay: str, resting: Sequence[str]) -> Sequence[int]:
@@ -62,9 +66,11 @@ class PlainClaims(ABC):
         self, connection: AsyncConnection, buckets: Sequence[int], limit: int, max_bytes: int, resting: Sequence[str]
     ) -> Sequence[Sequence[Any]]:
         """See :meth:`reliamq.outbox.claims.Claims.first_rows`."""
-        chosen = {f"bucket_{number}": bucket for number, bucket in enumerate(buckets)}
+        # Filled up to a power of two with a bucket that does not exist, because each new query is slow to compile
+        room = 1 << (len(buckets) - 1).bit_length()
+        chosen = {f"bucket_{number}": bucket for number, bucket in zip_longest(range(room), buckets, fillvalue=-1)}
         parameters = {**chosen, "share": share_of(buckets, limit), "limit": limit, "max_bytes": max_bytes}
-        question = _chosen_rows(self._rows, len(buckets), self._first, bool(resting))
+        question = _chosen_rows(self._rows, room, self._first, bool(resting))
         found: Sequence[Any] = (await connection.execute(question, {**parameters, **resting_parameters(resting)})).all()
         return found
 
