@@ -1,8 +1,8 @@
 """What reliamq's core costs for each message, as a multiple of what pydantic costs for the same model.
 
-The backend answers at once with objects that were made before, so nothing but the core and the event loop works.  256
-callers publish a model of four fields, and a worker with the default settings consumes it, over 1,000 keys.  The time
-of the processor is taken in turns with pydantic's; the instructions are counted by callgrind, if it is installed.
+Broker, store of leases and guard of transactions answer at once with objects that were made before, so only the core
+and the event loop work.  256 callers publish a model of four fields, and a worker with the default settings consumes
+it, over 1,000 keys.  Processor time is taken in turns with pydantic's, and callgrind counts the instructions.
 
     python -m benchmarks.core [--quick]
 """
@@ -34,9 +34,19 @@ from pydantic import BaseModel
 from reliamq import Reliamq, Topic
 from reliamq.handlers import Effects
 from reliamq.handlers.repeatable import RepeatableGuard
-from reliamq.idempotency import MemoryLeaseStore
 from reliamq.settings import Settings
-from reliamq.spi import Backend, Capabilities, Confirmation, Delivery, Durability, Message, Settlement
+from reliamq.spi import (
+    Backend,
+    Capabilities,
+    Confirmation,
+    Delivery,
+    Durability,
+    IdempotencyStore,
+    LeaseGrant,
+    Message,
+    ProcessedId,
+    Settlement,
+)
 
 CALLERS, MESSAGES, ROUNDS = 256, 20_000, 7
 COUNTED = 5_000
@@ -53,6 +63,7 @@ class Order(BaseModel):
 ORDERS = [Order(number=n, account=f"account-{n % 1000}", amount=n % 97, text="x" * 150) for n in range(MESSAGES)]
 WRITER = Topic("orders", Order, key=lambda order: order.account)
 DELIVERIES = [Delivery(WRITER.message(order), "g", "", number) for number, order in enumerate(ORDERS)]
+GRANT = LeaseGrant(ProcessedId("orders", "g", "Order", "id"), 1, 30.0)
 
 
 class NoBroker:
@@ -98,12 +109,25 @@ class NoBroker:
         return ()
 
 
+class NoStore:
+    """A store of leases that grants each, and keeps nothing."""
+
+    async def acquire(self, identity: ProcessedId, *, lease: timedelta) -> LeaseGrant:
+        return GRANT
+
+    async def complete(self, grant: LeaseGrant, *, result: bytes | None, keep: timedelta) -> bool:
+        return True
+
+    async def clean(self, *, limit: int) -> int:
+        return 0
+
+
 def application(broker: NoBroker) -> tuple[Reliamq, Topic[Order]]:
-    """Leases are kept in memory.  The guard of transactions does nothing: with SQLAlchemy there is always I/O."""
+    """The guard of transactions does nothing: with SQLAlchemy there is always I/O."""
     app = Reliamq(
         Settings(),
         backend=cast(Backend, broker),
-        lease_store=MemoryLeaseStore(),
+        lease_store=cast(IdempotencyStore, NoStore()),
         transactions=lambda: nullcontext(RepeatableGuard()),
     )
     return app, app.topic("orders", Order, key=lambda order: order.account, groups=["g"])

@@ -1,7 +1,8 @@
-"""Handlers that take a list of messages."""
+"""Handlers that take a list of messages, or that commit once for several."""
 
 from __future__ import annotations
 
+import logging
 import random
 import runpy
 import sys
@@ -16,10 +17,11 @@ import pytest
 from sqlalchemy import event, text
 from sqlalchemy.exc import OperationalError
 from sqlalchemy.ext.asyncio import AsyncSession
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
-from reliamq import Backoff, Batch, ConfigurationError, Delivery, Reliamq, Topic
+from reliamq import Backoff, Batch, ConfigurationError, Delivery, Rate, Reliamq, Topic, outbox
 from reliamq.spi import HandlerSignatureError
+from reliamq.telemetry.logs import handling
 from tests.app.conftest import QUICK, Cancelled, Order, eventually, settings, working
 from tests.app.test_hard_cases import dead_letters_of
 from tests.effort import examples
@@ -267,6 +269,131 @@ async def test_each_key_keeps_its_order_through_batches_other_types_and_failures
     assert overlaps == []
 
 
+class Base(DeclarativeBase):
+    pass
+
+
+class Booked(Base):
+    __tablename__ = "booked"
+    number: Mapped[int] = mapped_column(primary_key=True)
+
+
+def one_by_one(app: Reliamq, kind: str, book: Callable[[Order, Delivery, Session], None], **options: Any) -> Topic[Any]:
+    """Register a handler of one order that commits once for four."""
+    orders = app.topic("orders", Order, key=lambda order: order.account)
+
+    def plain(order: Order, delivery: Delivery, session: Session) -> None:
+        book(order, delivery, session)
+
+    async def awaiting(order: Order, delivery: Delivery, session: AsyncSession) -> None:
+        await session.run_sync(lambda inner: book(order, delivery, inner))
+
+    register = app.handler(orders, group="g", effects="transaction", batch=Batch(4, LONG), **options)
+    register(plain if kind == "plain" else awaiting)
+    return orders
+
+
+async def until_booked(app: Reliamq, count: int) -> list[int]:
+    while len(found := await booked(app)) < count:
+        await anyio.sleep(0.02)
+    return found
+
+
+@pytest.mark.parametrize("kind", ["async", "plain"])
+async def test_calls_for_single_messages_share_a_commit_and_each_sees_the_effects_before(
+    app: Reliamq, kind: str
+) -> None:
+    """I2"""
+    sessions, seen, kept = list[Session](), list[tuple[int, int, bool]](), list[Booked]()
+    done = app.topic("done", Cancelled, groups=["g"])
+
+    def book(order: Order, delivery: Delivery, session: Session) -> None:
+        sessions.append(session)
+        objects, rows = len(list(session)), session.connection().scalar(text("SELECT count(*) FROM booked"))
+        seen.append((objects, rows, handling.get() is delivery))
+        kept.append(Booked(number=order.number))
+        session.add(kept[-1])
+        outbox.add(session, done, Cancelled(number=order.number))
+
+    await waiting(app, one_by_one(app, kind, book), [Order(number=number) for number in range(8)])
+    async with working(app):
+        assert await until_booked(app, 8) == list(range(8))
+
+    assert seen == [(0, number, True) for number in range(8)]
+    assert [sessions.index(session) for session in sessions] == [0] * 4 + [4] * 4
+    for table in ("reliamq_processed", "reliamq_outbox"):
+        assert await sql(app.settings.database, f"SELECT count(*) FROM {table}") == [8]
+
+
+@pytest.mark.parametrize("kind", ["async", "plain"])
+@pytest.mark.parametrize("fault", ["raises", "rolls back", "commits"])
+async def test_a_call_that_fails_undoes_its_batch_and_only_its_message_counts_attempts(
+    app: Reliamq, kind: str, fault: str
+) -> None:
+    """C4 I2"""
+    attempts = dict[int, int]()
+
+    def book(order: Order, delivery: Delivery, session: Session) -> None:
+        attempts[order.number] = delivery.attempt
+        session.execute(BOOK, {"number": order.number})
+        if order.number == 1:
+            {"raises": lambda: 1 / 0, "rolls back": session.rollback, "commits": session.commit}[fault]()
+
+    orders = one_by_one(app, kind, book, retry=Backoff(attempts=1))
+    await waiting(app, orders, [Order(number=number) for number in range(4)])
+    async with working(app):
+        (letter,) = await dead_letters_of(app)
+        await until_booked(app, 3)
+
+    assert (await booked(app), orders.decode(letter.message).number) == ([0, 2, 3], 1)
+    assert attempts == dict.fromkeys(range(4), 1)
+
+
+async def test_a_thread_whose_batch_was_cut_short_calls_the_handler_no_more_and_commits_nothing(app: Reliamq) -> None:
+    """C7 I2"""
+    calls, is_late = list[int](), threading.Event()
+
+    def book(order: Order, delivery: Delivery, session: Session) -> None:
+        calls.append(order.number)
+        session.execute(BOOK, {"number": order.number})
+        if calls == [0, 1]:
+            is_late.wait(30)
+
+    def note(record: logging.LogRecord) -> bool:
+        if "cut short" in record.getMessage():
+            is_late.set()
+        return True
+
+    orders = one_by_one(app, "plain", book, timeout=timedelta(seconds=2))
+    await waiting(app, orders, [Order(number=number) for number in range(4)])
+    logging.getLogger("reliamq.consuming").addFilter(note)
+    try:
+        async with working(app):
+            assert await until_booked(app, 4) == [0, 1, 2, 3]
+    finally:
+        logging.getLogger("reliamq.consuming").removeFilter(note)
+
+    assert calls == [0, 1, 0, 1, 2, 3]
+
+
+async def test_middleware_runs_around_each_commit_so_single_messages_share_none(
+    app: Reliamq, caplog: pytest.LogCaptureFixture
+) -> None:
+    around = list[str]()
+
+    @app.middleware
+    async def note(delivery: Delivery, call_next: Callable[[], Awaitable[None]]) -> None:
+        await call_next()
+        around.append(delivery.message.id)
+
+    orders = one_by_one(app, "async", lambda order, delivery, session: None)
+    await waiting(app, orders, [Order(number=number) for number in range(4)], "abcd")
+    async with working(app):
+        await eventually(lambda: around == list("abcd"))
+
+    assert "commits each message alone in spite of batch=" in caplog.text
+
+
 def test_what_cannot_take_batches_is_refused_with_the_reason(app: Reliamq) -> None:
     orders, with_tenants = app.topic("orders", Order), Reliamq(app.settings, tenants=list)
 
@@ -277,6 +404,8 @@ def test_what_cannot_take_batches_is_refused_with_the_reason(app: Reliamq) -> No
     for register, function, says in (
         (app.handler(orders, group="g", effects="lease"), many, 'takes a batch, which needs effects="repeatable"'),
         (app.handler(orders, group="g", effects="repeatable", batch=Batch()), one, "'order' must be a list"),
+        (app.handler(orders, group="g", effects="lease", batch=Batch()), one, "takes a batch, which needs"),
+        (app.handler(orders, group="g", effects="transaction", batch=Batch(), rate=Rate(1)), one, "a rate and a batch"),
         (app.handler(orders, group="g", effects="repeatable"), mixed, "'delivery' must be a list"),
         (with_tenants.handler(Topic("t", Order), group="g", effects="repeatable"), many, "several tenants"),
     ):

@@ -151,7 +151,8 @@ class Declarations(ABC):
         timeout: how long the function may take (C7).  A plain ``def`` runs in a thread, which cannot be stopped: it
             may run on beside the next message of its key, and with ``"repeatable"`` beside the next attempt too.
         retry: when a failed message is tried again, and when it is given up (C6); None means ``Backoff()``.
-        batch: how many messages a function gets that takes a list of models; None means ``Batch()``.
+        batch: how many messages a function gets that takes a list of models; None means ``Batch()``.  A function
+            that takes one model, with ``"transaction"``, is called for so many messages before one commit.
         outage: which errors mean that another system is down, so that the handler pauses; None: no error does.
         rate: how often the function may be called, by all workers together; None: as often as messages come.
         Raises HandlerSignatureError if the function cannot be a handler, for example because a parameter cannot be

@@ -6,35 +6,22 @@ only its own key (C3).  Each call is atomic, because no function here awaits.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Sequence
+from math import inf
 
 from reliamq.consuming.held import Held
 
 __all__ = ["Backlog"]
 
 
-class _Line:
-    """The deliveries of one key that wait for a lane."""
-
-    __slots__ = ("queue", "since")
-
-    def __init__(self) -> None:
-        self.queue: deque[Held] = deque()
-        self.since: float | None = None  # when the running message of the key started
-
-
-def _offer_line(line: _Line, admit: Callable[[Held], bool]) -> None:
-    while line.queue and admit(line.queue[0]):
-        line.queue.popleft()
-
-
 class Backlog:
     """Keeps the deliveries that a member of a group has received and that no lane has taken."""
 
     def __init__(self) -> None:
-        self._ready: deque[_Line | Held] = deque()
-        self._lines: dict[bytes, _Line] = {}
+        self._ready: deque[Held] = deque()  # the next of each key that does not run, and all without a key
+        self._since: dict[bytes, float] = {}  # for each key here, when its message began to run; inf: it is ready
+        self._behind = defaultdict[bytes, deque[Held]](deque)  # later messages of those keys; no queue is empty
         self._taken_back: set[bytes] = set()
 
     def expect(self) -> None:
@@ -44,91 +31,89 @@ class Backlog:
     def refuses(self, held: Held) -> bool:
         """Return whether a delivery must go back to the broker, as an earlier message of its key did."""
         # The call of ``receive`` that ran at that time may still bring such deliveries
-        return bool(self._taken_back) and held.delivery.message.key in self._taken_back
+        return held.key in self._taken_back
 
     def add(self, held: Held) -> bool:
         """Queue a delivery, and return whether a lane may take it at once."""
-        key = held.delivery.message.key
-        if key is None:
-            self._ready.append(held)
-            return True
-        line = self._lines.get(key)
-        if line is not None:
-            line.queue.append(held)
-            return False
-        line = self._lines[key] = _Line()
-        line.queue.append(held)
-        self._ready.append(line)
+        key = held.key
+        if key is not None:
+            if key in self._since:
+                self._behind[key].append(held)
+                return False
+            self._since[key] = inf
+        self._ready.append(held)
         return True
 
     def take(self, now: float) -> Held | None:
         """Remove and return the next delivery that may run now, or None.  now: in monotonic seconds."""
         if not self._ready:
             return None
-        entry = self._ready.popleft()
-        if isinstance(entry, Held):
-            return entry
-        entry.since = now
-        return entry.queue.popleft()
+        held = self._ready.popleft()
+        if held.key is not None:
+            self._since[held.key] = now
+        return held
 
     def offer(self, admit: Callable[[Held], bool], keys: Collection[bytes | None], now: float) -> None:
         """Remove the deliveries that may run next, if ``admit`` takes them into a batch.
 
         keys: those that the batch has already, so that their next deliveries may follow.  now: as for :meth:`take`.
         """
-        for line in [self._lines[key] for key in keys if key is not None]:
-            _offer_line(line, admit)
-        others = deque[_Line | Held]()
-        for entry in self._ready:
-            if not admit(entry if isinstance(entry, Held) else entry.queue[0]):
-                others.append(entry)
-            elif not isinstance(entry, Held):
-                entry.since = now
-                entry.queue.popleft()
-                _offer_line(entry, admit)
-        self._ready = others
+        for key in list(keys):
+            self._offer_behind(key, admit)
+        ready, self._ready = self._ready, deque()
+        for held in ready:
+            if not admit(held):
+                self._ready.append(held)
+            elif held.key is not None:
+                self._since[held.key] = now
+                self._offer_behind(held.key, admit)
+
+    def _offer_behind(self, key: bytes | None, admit: Callable[[Held], bool]) -> None:
+        while key in self._behind and admit(self._behind[key][0]):
+            self._next_of(key)
+
+    def _next_of(self, key: bytes) -> Held:
+        queue = self._behind[key]
+        if len(queue) == 1:
+            del self._behind[key]
+        return queue.popleft()
 
     def put_back(self, taken: Sequence[Held]) -> None:
         """Let the deliveries of a batch run next, and singly.  Call :meth:`finish` for each of their keys then."""
         for held in reversed(taken):
-            key, held.singly = held.delivery.message.key, True
-            (self._ready if key is None else self._lines[key].queue).appendleft(held)
+            held.singly = True
+            (self._ready if held.key is None else self._behind[held.key]).appendleft(held)
 
     def finish(self, key: bytes | None) -> None:
         """Note that a message of this key has run, so that the next one may run."""
         if key is None:
             return
-        line = self._lines[key]
-        line.since = None
-        if line.queue:
-            self._ready.append(line)
+        if key in self._behind:
+            self._since[key] = inf
+            self._ready.append(self._next_of(key))
         else:
-            del self._lines[key]
+            del self._since[key]
 
     def take_back(self, key: bytes | None) -> list[Held]:
-        """Remove and return the waiting deliveries of a key, and refuse its later ones until :meth:`expect`."""
+        """Remove and return what waits behind the running message of a key, and refuse more until :meth:`expect`."""
         if key is None:
             return []
         # Later messages of the key that stay here, or still come, would overtake those that go back to the broker
         self._taken_back.add(key)
-        waiting = list(self._lines[key].queue)
-        self._lines[key].queue.clear()
-        return waiting
+        return list(self._behind.pop(key, ()))
 
     def take_behind_stuck(self, *, before: float) -> list[Held]:
         """Remove and return the deliveries that wait for a message of their key which has run for too long.
 
         before: the latest start of such a message, in monotonic seconds.
         """
-        stuck = [key for key, line in self._lines.items() if line.since is not None and line.since <= before]
-        return [held for key in stuck if self._lines[key].queue for held in self.take_back(key)]
+        stuck = [key for key in self._behind if self._since[key] <= before]
+        return [held for key in stuck for held in self.take_back(key)]
 
     def clear(self) -> list[Held]:
         """Remove and return all waiting deliveries."""
-        waiting = [entry for entry in self._ready if isinstance(entry, Held)]
+        waiting = [*self._ready, *(held for queue in self._behind.values() for held in queue)]
         self._ready.clear()
-        for line in self._lines.values():
-            waiting += line.queue
-            line.queue.clear()
-        self._lines = {key: line for key, line in self._lines.items() if line.since is not None}
+        self._behind.clear()
+        self._since = {key: since for key, since in self._since.items() if since != inf}
         return waiting

@@ -1,4 +1,4 @@
-"""Lanes for a group with a handler that takes a list: they gather messages, and run the handler once for all.
+"""Lanes for a group with a handler that takes batches: they gather messages, and handle them in one attempt.
 
 A batch has the messages of each key in their order, and no other lane has one of these keys meanwhile (C3).  A batch
 that fails counts for none of its messages.  They go back to the backlog, and each runs singly, as in any other lane.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from collections.abc import Iterable
 from typing import cast
 
 from reliamq.consuming.attempts import Attempts
@@ -29,7 +30,7 @@ class _Gathered:
 
     def __init__(self, pipeline: Pipeline, first: Held, prepared: Prepared) -> None:
         self._pipeline, self.held, self.prepared = pipeline, [first], [prepared]
-        self.keys = {first.delivery.message.key} - {None}
+        self.keys = {first.key} - {None}
         self.is_open = prepared.batch.size > 1
 
     def admit(self, held: Held) -> bool:
@@ -40,7 +41,8 @@ class _Gathered:
             return False
         self.held.append(held)
         self.prepared.append(prepared)
-        self.keys |= {held.delivery.message.key} - {None}
+        if held.key is not None:
+            self.keys.add(held.key)
         self.is_open &= len(self.held) < prepared.batch.size
         return True
 
@@ -61,10 +63,10 @@ class BatchLanes(Lanes):
         super().__init__(attempts, settler, observer)
         self._pipeline, self._holdings, self._is_gathering = pipeline, holdings, False
 
-    def add(self, held: Held) -> None:
+    def add(self, received: Iterable[Held]) -> None:
         """See :meth:`Lanes.add`."""
-        super().add(held)
-        if self._is_gathering:  # it may have the key of a message in the batch, and then no lane was woken
+        super().add(received)
+        if self._is_gathering:  # one may have the key of a message in the batch, and then no lane was woken
             self._wake_all()
 
     def halt(self) -> None:

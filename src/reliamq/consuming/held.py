@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Hashable, Iterable
+from collections.abc import Hashable, Iterable, Sequence
 
 import anyio
 
@@ -22,10 +22,11 @@ CHECK_SECONDS = 0.05
 class Held:
     """A delivery that a member of a group has received and not settled."""
 
-    __slots__ = ("delivery", "limit", "lost", "singly")
+    __slots__ = ("delivery", "key", "limit", "lost", "singly")
 
     def __init__(self, delivery: Delivery) -> None:
-        self.delivery, self.lost = delivery, False  # lost: its lease has ended, so another member may have the message
+        self.delivery, self.key = delivery, delivery.message.key
+        self.lost = False  # its lease has ended, so another member may have the message
         self.limit: TimeLimit | None = None  # of the running attempt
         self.singly = False  # it was in a batch that failed
 
@@ -47,11 +48,13 @@ class Holdings:
     def __bool__(self) -> bool:
         return bool(self._held)
 
-    def add(self, delivery: Delivery) -> Held:
-        """Count a delivery that the member has received, and return it as a :class:`Held`."""
-        held = self._held[delivery.receipt] = Held(delivery)
-        self._size += delivery.message.size
-        return held
+    def add(self, deliveries: Sequence[Delivery]) -> list[Held]:
+        """Count deliveries that the member has received, and return each as a :class:`Held`."""
+        added = list(map(Held, deliveries))
+        for held in added:
+            self._held[held.delivery.receipt] = held
+            self._size += held.delivery.message.size
+        return added
 
     def remove(self, settlements: Iterable[Settlement]) -> None:
         """Forget deliveries, now that the broker knows what became of them."""

@@ -40,12 +40,13 @@ class Lanes:
         self._halted = False
         self._backlog.expect()
 
-    def add(self, held: Held) -> None:
-        """Give a delivery to a lane, or back to the broker if an earlier message of its key went back."""
-        if self._halted or self._backlog.refuses(held):
-            self._release([held])
-        elif self._backlog.add(held) and self._resting:
-            self._resting.pop().set()
+    def add(self, received: Iterable[Held]) -> None:
+        """Give each delivery to a lane, or back to the broker if an earlier message of its key went back."""
+        for held in received:
+            if self._halted or self._backlog.refuses(held):
+                self._release([held])
+            elif self._backlog.add(held) and self._resting:
+                self._resting.pop().set()
 
     def release_behind_stuck(self, *, seconds: float) -> bool:
         """Release what waits behind a message that has run for ``seconds``.  Return whether anything was released."""
@@ -88,10 +89,9 @@ class Lanes:
         finally:
             conclusion = conclusion or Release(delivery)
             self._settler.add(conclusion)
-            key = delivery.message.key
             if type(conclusion) is not Ack and goes_back(conclusion):
-                self._release(self._backlog.take_back(key))
-            self._backlog.finish(key)
+                self._release(self._backlog.take_back(held.key))
+            self._backlog.finish(held.key)
             if observer.counts:
                 observer.count(delivery.message, limit, conclusion, began)
             if traced is not None:

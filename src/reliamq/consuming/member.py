@@ -181,8 +181,7 @@ class Receiver:
         )
         if deliveries:
             self._pulse.has_work()
-        for delivery in deliveries:
-            self._lanes.add(self._holdings.add(delivery))
+            self._lanes.add(self._holdings.add(deliveries))
         if self._subscription.withholds:
             self._release_behind_stuck()
 

@@ -23,10 +23,10 @@ from reliamq.consuming.retry import Conclusion, after_crashes, after_failure, de
 from reliamq.consuming.station import Prepared, Station
 from reliamq.consuming.time_limit import MIDDLEWARE, TimeLimit
 from reliamq.consuming.unknown import UnknownTypes
-from reliamq.handlers import Backoff, Handler
+from reliamq.handlers import Backoff, Batch, Handler
 from reliamq.parts.clock import Clock
-from reliamq.spi import Ack, Delivery, EffectGuard, Message, ProcessedId, ReliamqError, Retry, Undecodable
-from reliamq.topics import Plain, Topic
+from reliamq.spi import Ack, Delivery, EffectGuard, Message, ReliamqError, Retry, Undecodable
+from reliamq.topics import Topic
 from reliamq.topics.delay import DUE_HEADER, delay_left
 
 __all__ = ["Middleware", "Pipeline"]
@@ -38,6 +38,7 @@ logger = logging.getLogger("reliamq.consuming")
 UNHANDLED = Backoff()
 OUTAGE_PAUSE = timedelta(seconds=2)
 NOT_DUE = "it was published with a delay"
+NO_BATCHES = "handler %s commits each message alone in spite of batch=, because middleware runs around each commit"
 
 
 class Pipeline:
@@ -80,9 +81,10 @@ class Pipeline:
             )
             for handler in handlers
         }
-        self.has_batches = any(handler.batch is not None for handler in handlers)
-        # The type of a plain message may be the name of a class, whose renaming must not repeat effects (I1)
-        self._one_type = "plain" if isinstance(topic.foreign, Plain) else ""
+        self._batches = {
+            name: batch for name, station in self._stations.items() if (batch := self._batch_of(station.handler))
+        }
+        self.has_batches = bool(self._batches)
         self._unknown = UnknownTypes(unknown_patience, self._clock, keep_order=topic.unknown == "wait")
         # Most messages need nothing but the topic's own ``decode``
         self._direct = {
@@ -91,6 +93,13 @@ class Pipeline:
             if name not in topic.reader.upcasts
             and topic.reader.by_model[station.handler.model] is topic.reader.by_type[name]
         }
+
+    def _batch_of(self, handler: Handler) -> Batch | None:
+        """Return how a handler's messages are gathered; None: they run singly."""
+        if handler.batch is not None and self._middleware and not handler.takes_list:
+            logger.warning(NO_BATCHES, handler.name)
+            return None
+        return handler.batch
 
     @property
     def is_paused(self) -> bool:
@@ -120,10 +129,10 @@ class Pipeline:
                     return self._without_handler(delivery, current.type, limit)
                 model = self._reader.read(current, station.handler.model)
             if self._middleware or station.gate is not None:
-                run = partial(station.run, self._identity(seen), model, seen, limit)
+                run = partial(station.run, model, seen, limit)
                 await self._run_behind(station.gate, seen.message.id, run, seen, limit)
             else:
-                await station.run(self._identity(seen), model, seen, limit)
+                await station.run(model, seen, limit)
         except Postponed as postponed:
             return self._postponed(delivery, postponed)
         except Exception as error:
@@ -141,14 +150,14 @@ class Pipeline:
         with suppress(Exception):  # it runs singly then, and that attempt fails with the same error
             seen = self._as_seen(delivery)
             current = self._reader.update(seen.message)
-            if (station := self._stations.get(current.type)) is not None and station.handler.batch is not None:
-                is_direct = seen.message.type in self._direct
+            if (batch := self._batches.get(current.type)) is not None:
+                station, is_direct = self._stations[current.type], seen.message.type in self._direct
                 model = self._topic.decode(current) if is_direct else self._reader.read(current, station.handler.model)
-                return Prepared(station, station.handler.batch, seen, model, self._identity(seen))
+                return Prepared(station, batch, seen, model)
         return None
 
     async def run_batch(self, batch: Sequence[Prepared], limit: TimeLimit) -> bool:
-        """Run a handler once for several messages.  Return False if it failed, or if one of them was applied before."""
+        """Run a handler for several messages.  Return False if it failed, or if one of them was applied before."""
         is_applied = False
 
         async def run() -> None:
@@ -235,9 +244,6 @@ class Pipeline:
             return waiting
         why = f"the topic does not know type '{message_type}', and no newer worker came in {self._unknown.patience}"
         raise Undecodable(self._group, delivery.message.id, f"{why}; add its model, then replay the message")
-
-    def _identity(self, seen: Delivery) -> ProcessedId:
-        return ProcessedId(self._topic.name, self._group, self._one_type or seen.message.type, seen.message.id)
 
     def _run_behind(
         self, gate: Gate | None, message: str | None, run: Run, delivery: Delivery, limit: TimeLimit

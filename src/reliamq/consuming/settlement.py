@@ -57,15 +57,23 @@ class Settler:
         self._subscription, self._dead_letters, self._holdings = subscription, dead_letters, holdings
         self._settlements, self._given_up = Gathered[Settlement](), Gathered[GivenUp]()
         self._pause = Pause(first=0.2, ceiling=5.0)
-        self.returning = 0  # messages with a key that are on their way back to the broker
+        # Messages with a key that go back to the broker: in the next batch, and in the one that is on its way
+        self._returns = self._returning = 0
+
+    @property
+    def returning(self) -> bool:
+        """True while a message with a key is on its way back to the broker."""
+        return bool(self._returns or self._returning)
 
     def add(self, conclusion: Conclusion) -> None:
         """Add the decision about one delivery to the next batch."""
-        if isinstance(conclusion, GivenUp):
+        if type(conclusion) is Ack:  # nearly all are
+            self._settlements.add(conclusion)
+        elif isinstance(conclusion, GivenUp):
             self._given_up.add(conclusion)
-            return
-        self.returning += _returns(conclusion)
-        self._settlements.add(conclusion)
+        else:
+            self._returns += _returns(conclusion)
+            self._settlements.add(conclusion)
 
     async def run(self) -> None:
         """Tell the broker what becomes of each delivery, until cancelled."""
@@ -77,6 +85,7 @@ class Settler:
 
     async def _settle(self, settlements: list[Settlement]) -> None:
         what, buried, self._buried = f"{len(settlements)} settlements wait", self._buried, set()
+        self._returning, self._returns = self._returns, 0
         late = await until_reached(lambda: self._subscription.settle(settlements), what, logger)
         acknowledged_late = [one.delivery.message.id for one in late if isinstance(one, Ack)]
         if acknowledged_late:
@@ -84,7 +93,7 @@ class Settler:
             self._observer.lost_leases(len(acknowledged_late))
         elif any(isinstance(one, Ack) and one.delivery.receipt not in buried for one in settlements):
             self._observer.made_progress()
-        self.returning -= sum(map(_returns, settlements))
+        self._returning = 0
         self._holdings.remove(settlements)
 
     async def _store_dead_letters(self) -> None:
@@ -135,8 +144,9 @@ class Gathered(Generic[T]):
         self._some = asyncio.Event()
 
     def add(self, item: T) -> None:
+        if not self._items:
+            self._some.set()
         self._items.append(item)
-        self._some.set()
 
     async def take(self) -> list[T]:
         """Wait until there is an item, then remove and return all items."""
@@ -147,7 +157,7 @@ class Gathered(Generic[T]):
 
 
 def _returns(settlement: Settlement) -> bool:
-    return not isinstance(settlement, Ack) and settlement.delivery.message.key is not None and goes_back(settlement)
+    return settlement.delivery.message.key is not None and goes_back(settlement)
 
 
 def _in_few_words(one: GivenUp) -> GivenUp:

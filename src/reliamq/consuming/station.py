@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol, cast
@@ -15,11 +15,13 @@ from reliamq.consuming.time_limit import HANDLER, TimeLimit
 from reliamq.handlers import Batch, Handler
 from reliamq.handlers.plan import Arguments
 from reliamq.spi import Delivery, EffectGuard, ProcessedId
+from reliamq.telemetry.logs import handling
+from reliamq.topics import Plain
 
 __all__ = ["Prepared", "Station"]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Prepared:
     """A message that can join a batch.  delivery: as the handler sees it."""
 
@@ -27,69 +29,113 @@ class Prepared:
     batch: Batch
     delivery: Delivery
     model: BaseModel
-    identity: ProcessedId
 
 
 class MarksBatches(Protocol):
-    """A guard for transactions that can commit the processed ids of several messages with one effect."""
+    """A guard for transactions that can commit the effects and the processed ids of several messages together."""
 
     def mark_too(self, session: Any, identities: Sequence[ProcessedId]) -> None:
         """Insert more processed ids in the session that the guard has given to the effect."""
+        ...
+
+    def end_call(self, session: Any) -> None:
+        """Leave the session so that the next call of the handler finds what it would find in a new transaction."""
         ...
 
 
 class Station:
     """A handler, with its guard and its gate, if it has one.  arguments: makes the handler's arguments."""
 
-    __slots__ = ("_arguments", "_guard", "_is_async", "_seconds", "gate", "handler")
-
     def __init__(self, handler: Handler, guard: EffectGuard, arguments: Arguments, gate: Gate | None) -> None:
-        self.handler, self._guard, self._arguments, self.gate = handler, guard, arguments, gate
+        self.handler, self._arguments, self.gate = handler, arguments, gate
         self._seconds, self._is_async = handler.timeout.total_seconds(), handler.is_async
+        self._guard = guard
+        self._marks = cast(MarksBatches, guard)  # with any other guard for transactions a batch is refused
+        self._needs_guard = handler.effects != "repeatable" or not self._is_async
+        # The type of a plain message may be the name of a class, whose renaming must not repeat effects (I1)
+        self._one_type = "plain" if isinstance(handler.topic.foreign, Plain) else ""
 
-    def run(self, identity: ProcessedId, model: BaseModel, delivery: Delivery, limit: TimeLimit) -> Awaitable[Any]:
+    def run(self, model: Any, delivery: Delivery, limit: TimeLimit) -> Awaitable[Any]:
         """Run the handler for one message, unless it was applied before.  Raises what the handler or the guard does."""
-        if self.handler.batch is None:
-            return self._apply(identity, model, delivery, limit, None)
-        return self._apply(identity, [model], [delivery], limit, None)
+        given: Any = delivery
+        if self.handler.takes_list:
+            model, given = [model], [delivery]
+        if not self._needs_guard:
+            return self._call(model, given, limit, None)
+        if self._is_async:
+            return self._guard.apply(self._identity(delivery), partial(self._call, model, given, limit))
+        return self._guard.apply_in_thread(self._identity(delivery), partial(self._call_plainly, model, given, limit))
 
     def run_batch(self, batch: Sequence[Prepared], limit: TimeLimit) -> Awaitable[bool]:
         """Run the handler for several messages.  If one was applied before, this returns False or raises."""
-        first, *others = [one.identity for one in batch]
-        guard = cast(MarksBatches, self._guard)  # with any other guard for transactions a batch handler is refused
-        mark = partial(guard.mark_too, identities=others) if self.handler.effects == "transaction" else None
-        return self._apply(first, [one.model for one in batch], [one.delivery for one in batch], limit, mark)
-
-    def _apply(
-        self, identity: ProcessedId, model: Any, delivery: Any, limit: TimeLimit, mark: Callable[[Any], None] | None
-    ) -> Awaitable[bool]:
-        """Call the guard with the handler as its effect.  mark: stores more processed ids in the guard's session."""
-        function = self.handler.function
+        first, *others = [self._identity(one.delivery) for one in batch]
         if self._is_async:
+            return self._guard.apply(first, partial(self._call_for_all, batch, others, limit))
+        return self._guard.apply_in_thread(first, partial(self._call_plainly_for_all, batch, others, limit))
 
-            async def effect(resource: Any) -> None:
-                if mark is not None:
-                    await resource.run_sync(mark)
-                limit.enter(HANDLER, self._seconds)
-                limit.handler_ran = True
-                try:
-                    await function(**self._arguments(model, delivery, resource))
-                finally:
-                    limit.enter()
+    def _identity(self, delivery: Delivery) -> ProcessedId:
+        handler, message = self.handler, delivery.message
+        return ProcessedId(handler.topic.name, handler.group, self._one_type or message.type, message.id)
 
-            return self._guard.apply(identity, effect)
+    # --- an async def ----------------------------------------------------------------------------------------------
 
-        def plain_effect(resource: Any) -> None:
-            if mark is not None:
-                mark(resource)
-            limit.enter(HANDLER, self._seconds)
-            limit.handler_ran = True
-            try:
-                _refuse_unfinished(function(**self._arguments(model, delivery, resource)))
-            finally:
-                limit.enter()
+    async def _call(self, model: Any, delivery: Any, limit: TimeLimit, resource: Any) -> None:
+        """Call the handler within its time limit.  resource: what the guard gives, such as a session."""
+        limit.enter(HANDLER, self._seconds)
+        limit.handler_ran = True
+        try:
+            await self.handler.function(**self._arguments(model, delivery, resource))
+        finally:
+            limit.enter()
 
-        return self._guard.apply_in_thread(identity, plain_effect)
+    async def _call_for_all(
+        self, batch: Sequence[Prepared], others: Sequence[ProcessedId], limit: TimeLimit, session: Any
+    ) -> None:
+        """Call the handler with a list, or for each message.  others: the ids that the guard has not stored."""
+        if self.handler.effects == "transaction":
+            await session.run_sync(self._marks.mark_too, others)
+        if self.handler.takes_list:
+            await self._call(*_as_lists(batch), limit, session)
+            return
+        for one in _in_turn(batch, limit):
+            await self._call(one.model, one.delivery, limit, session)
+            await session.run_sync(self._marks.end_call)
+
+    # --- a plain def, in a thread ----------------------------------------------------------------------------------
+
+    def _call_plainly(self, model: Any, delivery: Any, limit: TimeLimit, resource: Any) -> None:
+        limit.enter(HANDLER, self._seconds)
+        limit.handler_ran = True
+        try:
+            _refuse_unfinished(self.handler.function(**self._arguments(model, delivery, resource)))
+        finally:
+            limit.enter()
+
+    def _call_plainly_for_all(
+        self, batch: Sequence[Prepared], others: Sequence[ProcessedId], limit: TimeLimit, session: Any
+    ) -> None:
+        if self.handler.effects == "transaction":
+            self._marks.mark_too(session, others)
+        if self.handler.takes_list:
+            self._call_plainly(*_as_lists(batch), limit, session)
+            return
+        for one in _in_turn(batch, limit):
+            self._call_plainly(one.model, one.delivery, limit, session)
+            self._marks.end_call(session)
+
+
+def _as_lists(batch: Sequence[Prepared]) -> tuple[list[BaseModel], list[Delivery]]:
+    return [one.model for one in batch], [one.delivery for one in batch]
+
+
+def _in_turn(batch: Sequence[Prepared], limit: TimeLimit) -> Iterator[Prepared]:
+    """Yield each message of a batch, and let the log name it meanwhile."""
+    for one in batch:
+        if limit.expired:  # a thread cannot be cancelled, and the messages run singly by now
+            raise TimeoutError("the batch was cut short")
+        handling.set(one.delivery)
+        yield one
+    handling.set(None)
 
 
 def _refuse_unfinished(result: object) -> None:

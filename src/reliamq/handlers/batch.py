@@ -1,4 +1,4 @@
-"""How many messages a handler gets at once, if it takes a list."""
+"""How many messages a handler gets in one list, or commits together."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ LONGEST = timedelta(minutes=1)
 
 @dataclass(frozen=True, slots=True)
 class Batch:
-    """Decides when the messages that have come are given to a handler that takes a list.
+    """Decides when the messages that have come are given to a handler: as one list, or in one transaction.
 
-    size: the most messages in one call.  A worker never has more than ``worker.prefetch`` for all calls together.
+    size: the most messages in one batch.  A worker never has more than ``worker.prefetch`` in all batches together.
     within: how long the first message waits for others, up to a minute.
     Raises ConfigurationError that names the wrong field.
     """

@@ -46,7 +46,8 @@ class Handler:
     model: the class of the messages that it takes.  timeout: how long one call may take.
     slots: the parameters that get another value for each message, such as the model or the session.
     provided: the parameters that always get the value that the application provides for their type.
-    batch: None unless the function takes a list of models.  Then its ``arguments`` take lists of models and deliveries.
+    batch: how messages are gathered for one call, or for one commit of several calls; None: they are not.
+    takes_list: whether the function takes a list of models.  Then its ``arguments`` take lists of deliveries too.
     outage, rate: None unless the handler pauses during outages, or has a limit of calls.
     """
 
@@ -64,6 +65,7 @@ class Handler:
     batch: Batch | None = None
     outage: Outage | None = None
     rate: Rate | None = None
+    takes_list: bool = False
 
     @property
     def message_type(self) -> str:
@@ -127,7 +129,7 @@ class Handler:
             logger.warning(NO_SESSION, label)
         if session is not None and not has_session:
             raise HandlerSignatureError(label, session, "is a session, but this application's transactions have none")
-        batch = reader.checked_batch(batch, has_session)
+        batch = reader.checked_batch(batch, has_session, has_rate=rate is not None)
         return cls(
             function,
             label,
@@ -143,6 +145,7 @@ class Handler:
             batch,
             outage,
             rate,
+            reader.takes_list,
         )
 
 
@@ -187,13 +190,20 @@ class _SignatureReader:
             raise self._fault(None, f"has no parameter for the message; topic '{self._topic.name}' has {models}")
         return tuple(self._slots), tuple(self._constants), self._model
 
-    def checked_batch(self, batch: Batch | None, has_session: bool) -> Batch | None:
-        """Return how messages are gathered for the function; None if it takes one.  Call this after :meth:`read`."""
+    @property
+    def takes_list(self) -> bool:
+        return any(self._listed.values())
+
+    def checked_batch(self, batch: Batch | None, has_session: bool, *, has_rate: bool) -> Batch | None:
+        """Return how messages are gathered for the function; None if they are not.  Call this after :meth:`read`."""
         need(batch is None or isinstance(batch, Batch), f"handler {self._label}: batch", "a Batch", batch)
-        if batch is None and not any(self._listed.values()):
+        if batch is None and not self.takes_list:
             return None
-        if single := [name for name, is_list in self._listed.items() if not is_list]:
+        single = [name for name, is_list in self._listed.items() if not is_list]
+        if single and (self.takes_list or self._effects == "repeatable"):
             raise self._fault(single[0], "must be a list, such as list[Order], because the handler takes a batch")
+        if single and has_rate:
+            raise self._fault(None, "has a rate and a batch, whose transaction would stay open while calls wait")
         if self._effects == "lease" or (self._effects == "transaction" and not has_session):
             raise self._fault(None, 'takes a batch, which needs effects="repeatable", or "transaction" with SQLAlchemy')
         return batch or Batch()

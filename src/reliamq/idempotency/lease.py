@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import AsyncExitStack
@@ -47,9 +48,9 @@ class _Running:
 
     __slots__ = ("grant", "limit", "since")
 
-    def __init__(self, grant: LeaseGrant, since: float) -> None:
-        self.grant, self.since = grant, since
-        self.limit = asyncio.timeout(None)  # ends the handler when the lease is lost
+    def __init__(self, grant: LeaseGrant) -> None:
+        self.grant, self.since = grant, time.monotonic()
+        self.limit = asyncio.Timeout(None)  # ends the handler when the lease is lost
 
 
 class LeaseGuard:
@@ -113,7 +114,7 @@ class LeaseGuard:
         stops: whether a cancellation ends the handler; False for a thread.
         """
         try:
-            await self._run(_Running(grant, anyio.current_time()), effect)
+            await self._run(_Running(grant), effect)
         except LeaseLost:
             raise
         except Exception:
@@ -223,7 +224,7 @@ class LeaseGuard:
         every = self._lease.total_seconds() / 3
         while True:
             await anyio.sleep(every / 2)
-            for running in [one for one in self._running.values() if anyio.current_time() - one.since > every / 2]:
+            for running in [one for one in self._running.values() if time.monotonic() - one.since > every / 2]:
                 await self._renew(running)
 
     async def _renew(self, running: _Running) -> None:

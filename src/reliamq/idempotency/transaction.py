@@ -185,6 +185,11 @@ class TransactionGuard:
             session.info[IS_BATCH] = True
             session.execute(_marking(self._table), [self._mark(identity) for identity in identities])
 
+    def end_call(self, session: Session) -> None:
+        """Write what one call of a batch has left in the session, and forget its objects, as its own commit would."""
+        session.flush()
+        session.expunge_all()
+
     def _mark(self, identity: ProcessedId) -> Mark:
         return {**key_of(identity), "keep": self._keep}
 
