@@ -22,7 +22,7 @@ from reliamq.database.faults import codes_of
 from reliamq.database.urls import shown
 from reliamq.spi import ConfigurationError
 
-__all__ = ["connect_clearly", "leave_lost_servers"]
+__all__ = ["connect_clearly", "leave_lost_servers", "ping_briefly"]
 
 UNPREPARED: dict[str, dict[str, Any]] = {
     "psycopg": {"prepare_threshold": None},
@@ -123,6 +123,21 @@ def _is_pooled(driver: str, connection: Any) -> bool:
     cursor.close()
     connection.rollback()
     return found is not None
+
+
+def ping_briefly(engine: Engine) -> None:
+    """Make asyncpg test a connection from the pool in one round trip.  SQLAlchemy takes three, for each transaction."""
+    usual = engine.dialect.do_ping
+
+    def ping(connection: Any) -> bool:
+        try:  # what has no parameters is not prepared, so a pooler needs no transaction around it
+            connection.run_async(lambda plain: plain.execute("SELECT 1"))
+        except Exception:  # the usual way meets the error again, and raises it so that the pool understands it
+            return usual(connection)
+        return True
+
+    if engine.dialect.driver == "asyncpg":
+        setattr(engine.dialect, "do_ping", ping)  # noqa: B010  # SQLAlchemy has no event for it
 
 
 def leave_lost_servers(engine: Engine) -> None:

@@ -9,7 +9,7 @@ from typing import Any
 from sqlalchemy import URL, Engine, create_engine
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
-from reliamq.database.connecting import connect_clearly, leave_lost_servers
+from reliamq.database.connecting import connect_clearly, leave_lost_servers, ping_briefly
 from reliamq.database.sqlite import BUSY_SECONDS, wait_for_writers
 from reliamq.database.threaded import Threads
 from reliamq.database.urls import read_url
@@ -57,7 +57,7 @@ def _create(make: Any, url: URL, for_files: dict[str, Any]) -> Any:
     try:
         if url.get_backend_name() != "sqlite":
             engine = make(url, pool_pre_ping=True)
-            for mend in (connect_clearly, leave_lost_servers):
+            for mend in (connect_clearly, leave_lost_servers, ping_briefly):
                 mend(getattr(engine, "sync_engine", engine))
             return engine
         if url.database in (None, "", ":memory:"):
