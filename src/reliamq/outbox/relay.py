@@ -278,6 +278,8 @@ class Relay:
         took |= {one.message.topic for one, why in rejected if why.reason is not RejectionReason.UNROUTABLE or not full}
         if confirmed or rejected or left:  # otherwise no row was sent, and no topic is to blame
             self._resting.judge({one.message.topic for one in rows}, took)
+        if confirmed and full:
+            self._resting.end_pause()
 
     async def _send(self, rows: Sequence[OutboxRow], deadline: float) -> Iterable[tuple[OutboxRow, Outcome]]:
         """Send the messages of the rows, and return each row with the broker's answer; nothing if it is too late."""

@@ -3,7 +3,8 @@
 A claim takes the oldest rows.  When a topic has no leader or no majority on the broker, and more rows than a claim
 holds, every claim would be full of rows that cannot be sent.  So such a topic *rests*: claims leave it out.  The more
 rows the topic has, the more time the database needs to pass over them.  When the whole broker is away, that time is
-wasted, because no other topic can be sent either.  So a relay pauses after each claim that leaves out topics.
+wasted, because no other topic can be sent either.  So a relay pauses after each claim that leaves out topics,
+unless other topics have a backlog that the broker takes.
 """
 
 from __future__ import annotations
@@ -52,6 +53,10 @@ class Resting:
         """Set the pause after a claim that took ``seconds`` and left out topics.  found: True if it found rows."""
         idle = IDLE_AFTER_ROWS * seconds if found else max(POLL_SECONDS, IDLE_AFTER_NOTHING * seconds)
         self._look_at = time.monotonic() + idle
+
+    def end_pause(self) -> None:
+        """Let the relay claim again at once, because its last claim was worth the time."""
+        self._look_at = 0.0
 
     def judge(self, tried: Collection[str], took: Collection[str]) -> None:
         """Let claims leave out the ``tried`` topics for a while, but not those in ``took``, which the broker serves."""
