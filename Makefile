@@ -8,7 +8,7 @@ CODE := src tests benchmarks examples/bridge examples/django examples/fastapi do
 # Compiled code is kept whatever the machine has by itself: the tests start a thousand processes of half a second each.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo test checks lint types imports docs browser unit soak oldest servers servers-stop format bench bench-kafka bench-rabbitmq bench-redis bench-nats bench-postgresql clean
+.PHONY: demo test checks lint types imports docs browser unit soak oldest servers servers-stop format bench bench-short clean
 
 demo: $(VENV)/.installed
 	$(BIN)/reliamq prove
@@ -61,32 +61,16 @@ servers-stop: $(VENV)/.installed-dev
 docs: $(VENV)/.installed-dev
 	$(BIN)/mkdocs build --strict --quiet --site-dir build/site
 
-bench: $(VENV)/.installed-dev
-	$(BIN)/python -m benchmarks.embedded
+# Beside bare clients and peers, which have an environment of their own; writes docs/performance.md.  The servers are
+# started anew, because what tests leave there slows them down.  Some parts alone: make bench PARTS="kafka redis"
+BENCH := build/bench
+bench: $(VENV)/.installed-dev $(BENCH)/.installed
+	$(BIN)/python -m tests.servers stop
+	$(BIN)/python -m tests.servers run $(BENCH)/bin/python -m benchmarks $(PARTS)
 
-# Beside the bare client and FastStream, on servers that were just started: what tests leave there costs them CPU.
-bench-kafka: $(VENV)/.installed-dev
-	$(call install,'.[benchmarks]')
-	$(BIN)/python -m tests.servers stop kafka
-	$(BIN)/python -m tests.servers run --only kafka $(BIN)/python -m benchmarks.kafka
-
-bench-rabbitmq: $(VENV)/.installed-dev
-	$(call install,'.[benchmarks]')
-	$(BIN)/python -m tests.servers stop rabbitmq
-	$(BIN)/python -m tests.servers run --only rabbitmq $(BIN)/python -m benchmarks.rabbitmq
-
-bench-redis: $(VENV)/.installed-dev
-	$(call install,'.[benchmarks]')
-	$(BIN)/python -m tests.servers stop redis
-	$(BIN)/python -m tests.servers run --only redis $(BIN)/python -m benchmarks.redis
-
-bench-nats: $(VENV)/.installed-dev
-	$(call install,'.[benchmarks]')
-	$(BIN)/python -m tests.servers stop nats
-	$(BIN)/python -m tests.servers run --only nats $(BIN)/python -m benchmarks.nats
-
-bench-postgresql: $(VENV)/.installed-dev
-	$(BIN)/python -m benchmarks.postgresql
+# Today's tree beside the last release, in two minutes.  Before and after a change to a hot path.
+bench-short: $(VENV)/.installed-dev
+	$(BIN)/python -m tests.servers run $(BIN)/python -m benchmarks.release
 
 format: $(VENV)/.installed-dev
 	$(BIN)/ruff check --fix $(CODE)
@@ -96,16 +80,16 @@ clean:
 	rm -rf $(VENV) build site .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 
 # The stamps depend on pyproject.toml alone, so a second run installs nothing.
-$(VENV)/bin/python:
+$(VENV)/bin/python $(BENCH)/bin/python:
 	@test -n "$(PYTHON)" || { echo "reliamq needs Python 3.11 or newer on the PATH"; exit 1; }
-	$(PYTHON) -m venv $(VENV)
+	$(PYTHON) -m venv $(@:/bin/python=)
 
 # uv takes a fifth of pip's time.  Where it cannot reach the packages, by an index or a certificate that only pip knows,
 # pip installs them.
 define install
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check uv
-	$(BIN)/uv pip install --quiet --python $(VENV) --compile-bytecode -e $(1) || \
-		$(BIN)/python -m pip install --quiet --disable-pip-version-check -e $(1)
+	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check uv
+	$(@D)/bin/uv pip install --quiet --python $(@D) --compile-bytecode -e $(1) || \
+		$(@D)/bin/python -m pip install --quiet --disable-pip-version-check -e $(1)
 endef
 
 $(VENV)/.installed: $(VENV)/bin/python pyproject.toml
@@ -115,3 +99,7 @@ $(VENV)/.installed: $(VENV)/bin/python pyproject.toml
 $(VENV)/.installed-dev: $(VENV)/bin/python pyproject.toml
 	$(call install,'.[dev]')
 	@touch $@ $(VENV)/.installed
+
+$(BENCH)/.installed: $(BENCH)/bin/python pyproject.toml
+	$(call install,'.[benchmarks]')
+	@touch $@

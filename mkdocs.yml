@@ -81,5 +81,6 @@ nav:
       - Promises: promises.md
       - Prove it: proving.md
       - Beside others: comparison.md
+      - Performance: performance.md
       - Reasons: reasons.md
       - Life of a message: life-of-a-message.md

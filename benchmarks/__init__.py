@@ -1,1 +1,1 @@
-"""Benchmarks: the raw client and reliamq side by side, in one run.  They print figures and gate nothing."""
+"""Benchmarks: reliamq beside bare clients and peers, in one run.  ``python -m benchmarks --help`` lists the parts."""

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-import statistics
+import logging
+import multiprocessing
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
-from typing import TypeAlias
+from typing import TypeAlias, TypeVar
 
 import anyio
 
+T = TypeVar("T")
 CALLERS = 256
+FEWEST_ROUNDS, MOST_ROUNDS = 3, 9
 TURN = 5_000
 """Messages: a quarter of a second or so."""
 WARMING = 2_000
@@ -30,29 +34,26 @@ class Reading:
 
 
 class Clock:
-    """From the first of a number of messages to the last.  finished: set at the last.
+    """Measures from the first of a number of messages to the last.
 
-    What was handled together with the first was done before the clock ran, and is not counted.
+    finished: is set at the last message.  reading: what was measured, once the clock has finished.
+    Messages that were handled together with the first were done before the clock ran, and are not counted.
     """
 
+    reading: Reading
+
     def __init__(self, messages: int) -> None:
-        self._left, self._counted = messages, 0
-        self._began = self._ended = (0.0, 0.0)
+        self._left, self._counted, self._began = messages, 0, now()
         self.finished = asyncio.Event()
 
     def handled(self, messages: int = 1) -> None:
-        """Some were, just now."""
+        """Count messages that were handled just now."""
         self._left -= messages
         if not self._counted:
-            self._began, self._counted = _now(), self._left
+            self._began, self._counted = now(), self._left
         elif self._left <= 0 and not self.finished.is_set():
-            self._ended = _now()
+            self.reading = reading_since(self._began, self._counted - self._left)
             self.finished.set()
-
-    @property
-    def reading(self) -> Reading:
-        """What was measured; of a clock that has finished."""
-        return _reading(self._began, self._ended, self._counted)
 
 
 async def call_side_by_side(messages: int, one: Send, callers: int = CALLERS, first: int = 0) -> Reading:
@@ -63,11 +64,11 @@ async def call_side_by_side(messages: int, one: Send, callers: int = CALLERS, fi
         for number in numbers:
             await one(number)
 
-    began = _now()
+    began = now()
     async with anyio.create_task_group() as tasks:
         for _ in range(callers):
             tasks.start_soon(call)
-    return _reading(began, _now(), messages)
+    return reading_since(began, messages)
 
 
 async def call_in_turns(messages: int, sends: Mapping[str, Send], begins: int) -> dict[str, Reading]:
@@ -81,8 +82,7 @@ async def call_in_turns(messages: int, sends: Mapping[str, Send], begins: int) -
         await call_side_by_side(min(WARMING, messages), send)
     turns: dict[str, list[tuple[int, Reading]]] = defaultdict(list)
     for turn, first in enumerate(range(0, messages, TURN)):
-        count, shift = min(TURN, messages - first), (begins + turn // 2) % len(names)
-        order = names[shift:] + names[:shift]
+        count, order = min(TURN, messages - first), in_turn(names, begins + turn // 2)
         for name in reversed(order) if turn % 2 else order:
             turns[name].append((count, await call_side_by_side(count, sends[name], first=first)))
     return {name: _all_of(of_one) for name, of_one in turns.items()}
@@ -94,37 +94,39 @@ def _all_of(turns: Sequence[tuple[int, Reading]]) -> Reading:
     return Reading(messages / seconds, sum(count * reading.cpu for count, reading in turns) / messages)
 
 
-def _now() -> tuple[float, float]:
+def now() -> tuple[float, float]:
+    """Return the seconds of the wall clock, and those of this process's CPU."""
     return time.perf_counter(), time.process_time()
 
 
-def _reading(began: tuple[float, float], ended: tuple[float, float], messages: int) -> Reading:
-    return Reading(messages / (ended[0] - began[0]), (ended[1] - began[1]) / messages * 1e6)
+def reading_since(began: tuple[float, float], messages: int) -> Reading:
+    """Return the reading for so many messages since a moment that :func:`now` gave."""
+    seconds, cpu = now()
+    return Reading(messages / (seconds - began[0]), (cpu - began[1]) / messages * 1e6)
 
 
-class Rates:
-    """What each contestant reached, round by round: messages a second, and this process's CPU for one of them."""
+def rounds(seconds: float) -> Iterator[int]:
+    """Count rounds: at least three, and more while another one fits into the time.  No seconds: one round."""
+    began = time.monotonic()
+    for done in range(MOST_ROUNDS if seconds else 1):
+        if done >= FEWEST_ROUNDS and (time.monotonic() - began) * (done + 1) / done > seconds:
+            return
+        yield done
 
-    def __init__(self, what: str) -> None:
-        self._what = what
-        self._rates: dict[str, list[float]] = defaultdict(list)
-        self._cpu: dict[str, list[float]] = defaultdict(list)
 
-    async def take(self, name: str, turn: Awaitable[Reading]) -> None:
-        """It is this contestant's turn."""
-        self.note(name, await turn)
+def in_turn(contestants: Sequence[T], number: int) -> list[T]:
+    """Return the order in which the contestants run in a round: another one begins each round."""
+    shift = number % len(contestants)
+    return [*contestants[shift:], *contestants[:shift]]
 
-    def note(self, name: str, reading: Reading) -> None:
-        """What a contestant reached in this round."""
-        self._rates[name].append(reading.rate)
-        self._cpu[name].append(reading.cpu)
 
-    def show(self) -> None:
-        """A line for each: its rate, its CPU, and reliamq's rate as a multiple of it."""
-        for name, rates in self._rates.items():
-            cpu = statistics.median(self._cpu[name])
-            line = f"{self._what:13} {name:16} {statistics.median(rates):>9,.0f}/s {cpu:>7,.0f} µs"
-            if name != "reliamq" and "reliamq" in self._rates:
-                ratios = [ours / theirs for ours, theirs in zip(self._rates["reliamq"], rates, strict=True)]
-                line += f"   reliamq/{name} {statistics.median(ratios):6.2f}  ({min(ratios):.2f} to {max(ratios):.2f})"
-            print(line)
+async def in_own_process(function: Callable[..., T], *arguments: object) -> T:
+    """Call a function in a new process, which is killed if the caller is cancelled."""
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn"), logging.disable) as pool:
+        others = set(multiprocessing.active_children())
+        result = pool.submit(function, *arguments)
+        try:
+            return await asyncio.wrap_future(result)
+        finally:
+            for process in set(multiprocessing.active_children()) - others:
+                process.kill()

@@ -1,177 +1,78 @@
-"""PostgreSQL as the broker, beside bare inserts: ``python -m benchmarks.postgresql [PART …]``.
+"""PostgreSQL as the broker, beside bare asyncpg: ``python -m benchmarks.postgresql [MESSAGES]``.
 
-One server with its usual settings, so every commit waits for the disk.  The parts:
-
-rates    256 callers publish, and one worker consumes; beside them, bare inserts of 200 rows in each commit
-single   eight connections, each with one message at a time for one topic, beside the same inserts into a plain table
-million  the rates while a backlog grows to a million messages and shrinks again
-quiet    the CPU of an idle worker, and the time from the start of publishing a message to its handler
-steady   the size of the tables while messages flow through for three minutes, with no retention
+One server whose commits wait for the disk.  The bare client inserts what all waiting callers want in one statement,
+and after each batch that it has read it stores how far it has come.
 """
 
 from __future__ import annotations
 
-import asyncio
 import json
-import logging
-import statistics
-import sys
-import time
-import uuid
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from functools import partial
+from typing import Self
 
-import anyio
 import asyncpg
 from tests.servers.cluster import free_ports
 from tests.servers.postgresql import PORTS, run_postgresql
 
-from benchmarks import ours
-from benchmarks.embedded import Order, order
-from benchmarks.measuring import Clock, Rates, Reading, Send, call_side_by_side
-from reliamq.spi import cloudevent_attributes
-from reliamq.topics import Topic
+from benchmarks.broker import BATCH, Broker, gathering
+from benchmarks.contest import main, measure_on
+from benchmarks.measuring import Send
+from reliamq.spi import Message, cloudevent_attributes
 
-ROUNDS, MESSAGES, ROWS, SINGLE, STEP = 5, 40_000, 200, 4_000, 100_000
-TABLE = "CREATE TABLE IF NOT EXISTS bare (id bigserial PRIMARY KEY, key bytea, attributes text, body bytea)"
-INSERT = "INSERT INTO bare (key, attributes, body) "
-WRITER = Topic("bare", Order, key=lambda order: order.account)
+TABLES = """CREATE TABLE "{0}" (seq bigserial PRIMARY KEY, key bytea, attributes text, body bytea);
+    CREATE TABLE "{0}-done" AS SELECT 0::bigint AS seq"""
+INSERT = 'INSERT INTO "{}" (key, attributes, body) SELECT * FROM unnest($1::bytea[], $2::text[], $3::bytea[])'
 
 
-def row_of(number: int) -> tuple[bytes | None, str, bytes]:
-    """What reliamq stores of an order."""
-    message = WRITER.message(order(number))
-    return message.key, json.dumps(cloudevent_attributes(message)), message.body
+class Postgresql(Broker):
+    title, seconds = "PostgreSQL", 10.0
+
+    @classmethod
+    @contextmanager
+    def running(cls) -> Iterator[Self]:
+        with run_postgresql(port=free_ports(1, PORTS)[0], fsync="on") as server:
+            yield cls(server.url("postgres"))
+
+    @asynccontextmanager
+    async def connected(self) -> AsyncIterator[asyncpg.Connection]:
+        connection = await asyncpg.connect(self.url)
+        try:
+            yield connection
+        finally:
+            await connection.close()
+
+    async def version(self) -> str:
+        async with self.connected() as connection:
+            return connection.get_settings().server_version
+
+    async def create(self, topic: str) -> None:
+        async with self.connected() as connection:
+            await connection.execute(TABLES.format(topic))
+
+    async def remove(self, prefix: str) -> None:
+        """Do nothing, because the server goes at the end."""
+
+    @asynccontextmanager
+    async def bare_publishing(self, topic: str, ready: Sequence[Message]) -> AsyncIterator[Send]:
+        rows = [(one.key, json.dumps(cloudevent_attributes(one)), one.body) for one in ready]
+
+        async def store(numbers: list[int]) -> None:
+            await connection.execute(INSERT.format(topic), *zip(*[rows[one] for one in numbers], strict=True))
+
+        async with self.connected() as connection, gathering(store) as send:
+            yield send
+
+    async def bare_batches(self, topic: str) -> AsyncGenerator[Sequence[bytes], None]:
+        read, done = f'SELECT * FROM "{topic}" WHERE seq > $1 ORDER BY seq LIMIT {BATCH}', 0
+        async with self.connected() as connection:
+            while rows := await connection.fetch(read, done):
+                yield [row["body"] for row in rows]
+                await connection.execute(f'UPDATE "{topic}-done" SET seq = $1', done := rows[-1]["seq"])
 
 
-def new_topic() -> str:
-    return f"bench-{uuid.uuid4().hex[:8]}"
-
-
-@asynccontextmanager
-async def connected(url: str) -> AsyncIterator[asyncpg.Connection]:
-    connection = await asyncpg.connect(url)
-    await connection.execute(TABLE)
-    yield connection
-    await connection.close()
-
-
-async def bare_batches(url: str) -> Reading:
-    columns = list(zip(*map(row_of, range(ROWS)), strict=True))
-    async with connected(url) as connection:
-        insert = f"{INSERT} SELECT * FROM unnest($1::bytea[], $2::text[], $3::bytea[])"
-        commits = await call_side_by_side(MESSAGES // ROWS, lambda _: connection.execute(insert, *columns), callers=1)
-    return Reading(commits.rate * ROWS, commits.cpu / ROWS)
-
-
-async def rates(url: str) -> None:
-    publish, consume = Rates("publish"), Rates("consume")
-    for _ in range(ROUNDS):
-        await publish.take("bare", bare_batches(url))
-        await publish.take("reliamq", ours.publish(url, topic := new_topic(), MESSAGES))
-        await consume.take("reliamq", ours.consume(url, topic, MESSAGES))
-    publish.show()
-    consume.show()
-
-
-async def one_at_a_time(sends: list[Send]) -> Reading:
-    free = list(sends)
-
-    async def send(number: int) -> None:
-        own = free.pop()
-        await own(number)
-        free.append(own)
-
-    return await call_side_by_side(SINGLE, send, callers=len(sends))
-
-
-async def single(url: str) -> None:
-    await single_with(url, 0)
-    await single_with(url, 2)
-
-
-async def single_with(url: str, milliseconds: int) -> None:
-    """milliseconds: by which each flush is delayed, as on a disk that is reached over a network."""
-    publish, topic = Rates(f"flush + {milliseconds} ms"), new_topic()
-    url += f"?commit_delay={milliseconds * 1000}&commit_siblings=0"
-    async with AsyncExitStack() as stack:
-        connections = [await stack.enter_async_context(connected(url)) for _ in range(8)]
-        bare = [lambda one, to=to: to.execute(f"{INSERT} VALUES ($1, $2, $3)", *row_of(one)) for to in connections]
-        applications = [await stack.enter_async_context(ours.publishing(url, topic)) for _ in range(8)]
-        for _ in range(ROUNDS):
-            await publish.take("bare", one_at_a_time(bare))
-            await publish.take("reliamq", one_at_a_time(applications))
-    publish.show()
-
-
-@asynccontextmanager
-async def working(url: str, topic: str, handled: Callable[[], None]) -> AsyncIterator[None]:
-    (app, orders), stop = ours.make(url, topic), anyio.Event()
-
-    @app.handler(orders, group=ours.GROUP, effects="repeatable")
-    async def handle(order: Order) -> None:
-        handled()
-
-    async with anyio.create_task_group() as tasks:
-        tasks.start_soon(app.run_worker, stop)
-        yield
-        stop.set()
-
-
-async def million(url: str) -> None:
-    topic, clocks = new_topic(), [Clock(STEP)]
-
-    def handled() -> None:
-        clocks[-1].handled()
-        if clocks[-1].finished.is_set():
-            clocks.append(Clock(STEP))
-
-    async with ours.publishing(url, topic) as send:
-        print("publish", [round((await call_side_by_side(STEP, send)).rate) for _ in range(10)])
-    async with working(url, topic, handled):
-        while len(clocks) <= 10:
-            await clocks[-1].finished.wait()
-    print("consume", [round(clock.reading.rate) for clock in clocks[:10]])
-
-
-async def quiet(url: str) -> None:
-    topic, came, delays = new_topic(), asyncio.Event(), []
-    async with working(url, topic, came.set):
-        await asyncio.sleep(3)
-        before = time.process_time()
-        await asyncio.sleep(30)
-        print(f"idle worker: {(time.process_time() - before) / 30:.2%} of a core")
-        async with ours.publishing(url, topic) as send:
-            for number in range(200):
-                await asyncio.sleep(0.03)
-                came.clear()
-                began = time.perf_counter()
-                await send(number)
-                await came.wait()
-                delays.append((time.perf_counter() - began) * 1000)
-    print(f"to the handler: median {statistics.median(delays):.1f} ms, 99 % {sorted(delays)[197]:.1f} ms")
-
-
-async def steady(url: str) -> None:
-    topic, sizes = new_topic(), []
-    async with connected(url) as connection, working(url, topic, lambda: None), ours.publishing(url, topic) as send:
-        for second in range(1, 181):
-            await asyncio.gather(call_side_by_side(2_000, send), asyncio.sleep(1))
-            if not second % 15:
-                size = "SELECT pg_total_relation_size('reliamq_record') + pg_total_relation_size('reliamq_note')"
-                sizes.append(await connection.fetchval(size) >> 20)
-    print("MiB every 15 seconds, at 2,000 messages a second:", sizes)
-
-
-PARTS: dict[str, Callable[[str], Awaitable[None]]] = {
-    one.__name__: one for one in (rates, single, million, quiet, steady)
-}
+BROKER, measure = Postgresql, partial(measure_on, Postgresql)
 
 if __name__ == "__main__":
-    logging.disable(logging.CRITICAL)
-    if not PARTS.keys() >= set(sys.argv[1:]):
-        sys.exit(__doc__)
-    with run_postgresql(port=free_ports(1, PORTS)[0], fsync="on") as server:
-        for part in sys.argv[1:] or PARTS:
-            with server.fresh_database() as database:
-                asyncio.run(PARTS[part](database))
+    main(Postgresql)

@@ -1,188 +1,104 @@
-"""reliamq on RabbitMQ beside the bare client and FastStream: one cluster, one run.
+"""RabbitMQ: reliamq beside bare aio-pika and FastStream: ``python -m benchmarks.rabbitmq [MESSAGES]``.
 
-    python -m benchmarks.rabbitmq [MESSAGES]
-
-Each round has fresh queues, and everybody publishes and then consumes the same orders, a pydantic model of about 250
-bytes of JSON, one contestant after another.  The figures of a machine that is shared move by a third from minute to
-minute: ratios are taken within a round, and the median of the rounds is printed.
-
-Publish: confirmed, persistent, mandatory, to quorum queues of three members; 256 callers, each awaits its own confirm.
-Bare aio-pika writes ready-made bytes: those, and the headers, that reliamq writes.  Consume: from the first message
-handled to the last.  Bare aio-pika acknowledges each message and decodes nothing; reliamq and FastStream decode the
-model and call a handler, and acknowledge when it is done.  Everybody has one queue (reliamq: one lane), because a
-message costs the brokers more the more queues it is spread over; what reliamq reaches with the four lanes that it has
-by itself is beside it.  Everybody connects to the first node, and it leads all queues: to one that another node leads a
-message costs half as much again.
+Quorum queues on three nodes; messages are persistent, mandatory and confirmed.  The bare consumer acknowledges all that
+it has handled with one frame.  Everybody has one queue, because a message costs the nodes more the more queues there
+are; reliamq also runs with the four that it has by default.  Everybody connects to the first node, which leads all
+queues, because a message for a queue on another node costs half as much again.
 """
 
 from __future__ import annotations
 
-import argparse
 import asyncio
-import logging
-import uuid
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from functools import partial
+from typing import Self
 
 import aio_pika
-from aio_pika.abc import AbstractIncomingMessage
-from faststream.rabbit import Channel, QueueType, RabbitBroker, RabbitQueue
-from tests.servers.rabbitmq import RabbitmqCluster, rabbitmq_cluster
+from aio_pika.abc import AbstractChannel, AbstractIncomingMessage
+from tests.servers.rabbitmq import RabbitmqCluster
 
-from benchmarks import ours
-from benchmarks.embedded import Order, order
-from benchmarks.measuring import Clock, Rates, Reading, call_side_by_side
-from reliamq.spi import cloudevent_attributes
-from reliamq.topics import Topic
+from benchmarks.broker import BATCH, Broker
+from benchmarks.contest import main, measure_on
+from benchmarks.figures import OURS
+from benchmarks.measuring import Send
+from reliamq.spi import Message, cloudevent_attributes
 
-ROUNDS = 3
-FEWEST = 2_000
-PREFETCH = 500
-POLICY = "leaders-of-the-benchmark"
+POLICY, LEADERS = "leaders-of-the-benchmark", '{"queue-leader-locator": "client-local"}'
 QUORUM = {"x-queue-type": "quorum", "x-quorum-initial-group-size": 3}
 
 
-def first_node(cluster: RabbitmqCluster) -> str:
-    """Of the cluster, as reliamq's URL."""
-    return cluster.url.partition(",")[0]
+class Rabbitmq(Broker):
+    """amqp_url: the first node, as other clients spell it."""
+
+    title, messages, seconds, keeps_messages = "RabbitMQ", 10_000, 45.0, False
+
+    def __init__(self, cluster: RabbitmqCluster) -> None:
+        self._cluster, self._first_node = cluster, cluster.url.partition(",")[0]
+        self.amqp_url = self._first_node.replace("rabbitmq://", "amqp://")
+        super().__init__(f"{self._first_node}?lanes=1")
+
+    @classmethod
+    @contextmanager
+    def running(cls) -> Iterator[Self]:
+        cluster = RabbitmqCluster.shared()
+        cluster.control(cluster.nodes[0], "set_policy", POLICY, "bench-", LEADERS, "--apply-to", "queues")
+        try:
+            yield cls(cluster)
+        finally:
+            cluster.control(cluster.nodes[0], "clear_policy", POLICY)
+
+    def our_urls(self) -> Mapping[str, str]:
+        return {OURS: self.url, f"{OURS}, 4 queues": self._first_node}
+
+    @asynccontextmanager
+    async def _channel(self) -> AsyncIterator[AbstractChannel]:
+        async with await aio_pika.connect(self.amqp_url) as connection:
+            yield await connection.channel(publisher_confirms=True, on_return_raises=True)
+
+    async def version(self) -> str:
+        return self._cluster.call("overview")["rabbitmq_version"]
+
+    async def create(self, topic: str) -> None:
+        async with self._channel() as channel:
+            await channel.declare_queue(topic, durable=True, arguments=dict(QUORUM))
+
+    async def remove(self, prefix: str) -> None:
+        async with self._channel() as channel:
+            for kind, delete in (("queues", channel.queue_delete), ("exchanges", channel.exchange_delete)):
+                for found in self._cluster.call(f"{kind}?columns=name"):
+                    if prefix in found["name"]:
+                        await delete(found["name"])
+
+    @asynccontextmanager
+    async def bare_publishing(self, topic: str, ready: Sequence[Message]) -> AsyncIterator[Send]:
+        messages = [_amqp_message(one, number) for number, one in enumerate(ready)]
+        async with self._channel() as channel:
+            yield lambda number: channel.default_exchange.publish(messages[number], topic, mandatory=True)
+
+    async def bare_batches(self, topic: str) -> AsyncGenerator[Sequence[bytes], None]:
+        arrived: asyncio.Queue[AbstractIncomingMessage] = asyncio.Queue()
+        async with self._channel() as channel:
+            await channel.set_qos(2 * BATCH)  # so that the next batch is on its way while one is handled
+            await (await channel.get_queue(topic)).consume(arrived.put)
+            while True:
+                batch = [await arrived.get(), *(arrived.get_nowait() for _ in range(min(BATCH, arrived.qsize())))]
+                yield [message.body for message in batch]
+                await batch[-1].ack(multiple=True)
 
 
-def amqp_url(cluster: RabbitmqCluster) -> str:
-    """The same, as everybody else spells it."""
-    return first_node(cluster).replace("rabbitmq://", "amqp://")
+def _amqp_message(message: Message, number: int) -> aio_pika.Message:
+    attributes = cloudevent_attributes(message)
+    return aio_pika.Message(
+        message.body,
+        content_type=attributes.pop("datacontenttype"),
+        headers={f"cloudEvents:{name}": text for name, text in attributes.items()},
+        delivery_mode=aio_pika.DeliveryMode.PERSISTENT,
+        message_id=str(number),
+    )
 
 
-# --- the bare client --------------------------------------------------------------------------------------------------
-
-
-def ready_messages(messages: int) -> list[aio_pika.Message]:
-    """What reliamq writes: body and headers."""
-    writer = Topic("ready", Order, key=lambda order: order.account)
-    ready = [writer.message(order(number)) for number in range(messages)]
-    return [
-        aio_pika.Message(
-            one.body,
-            content_type=one.content_type,
-            headers={f"cloudEvents:{name}": text for name, text in cloudevent_attributes(one).items()},
-            delivery_mode=aio_pika.DeliveryMode.PERSISTENT,
-            message_id=one.id,
-        )
-        for one in ready
-    ]
-
-
-async def bare_publish(cluster: RabbitmqCluster, queue: str, messages: Sequence[aio_pika.Message]) -> Reading:
-    """What reliamq writes, without reliamq."""
-    async with await aio_pika.connect(amqp_url(cluster)) as connection:
-        channel = await connection.channel(publisher_confirms=True, on_return_raises=True)
-        exchange = channel.default_exchange
-
-        async def send(number: int) -> None:
-            await exchange.publish(messages[number], queue, mandatory=True)
-
-        return await call_side_by_side(len(messages), send)
-
-
-async def bare_consume(cluster: RabbitmqCluster, name: str, messages: int) -> Reading:
-    """Acknowledged one by one."""
-    clock = Clock(messages)
-
-    async def handle(message: AbstractIncomingMessage) -> None:
-        await message.ack()
-        clock.handled()
-
-    async with await aio_pika.connect(amqp_url(cluster)) as connection:
-        channel = await connection.channel()
-        await channel.set_qos(PREFETCH)
-        queue = await channel.get_queue(name)
-        await queue.consume(handle)
-        await clock.finished.wait()
-    return clock.reading
-
-
-# --- FastStream -------------------------------------------------------------------------------------------------------
-
-
-def quorum_queue(name: str) -> RabbitQueue:
-    """As it is there."""
-    return RabbitQueue(name, queue_type=QueueType.QUORUM, durable=True, arguments={"x-quorum-initial-group-size": 3})
-
-
-async def faststream_publish(cluster: RabbitmqCluster, queue: str, messages: int) -> Reading:
-    """A model each, in its safe setting."""
-    channel = Channel(on_return_raises=True, publisher_confirms=True)
-    async with RabbitBroker(amqp_url(cluster), default_channel=channel, logger=None) as broker:
-
-        async def send(number: int) -> None:
-            await broker.publish(order(number), queue, persist=True, mandatory=True)
-
-        return await call_side_by_side(messages, send)
-
-
-async def faststream_consume(cluster: RabbitmqCluster, queue: str, messages: int) -> Reading:
-    """One handler, as it is written in its tutorial; it acknowledges what was handled."""
-    clock = Clock(messages)
-    channel = Channel(prefetch_count=PREFETCH)
-    async with RabbitBroker(amqp_url(cluster), default_channel=channel, logger=None) as broker:
-
-        @broker.subscriber(quorum_queue(queue))
-        async def handle(order: Order) -> None:
-            clock.handled()
-
-        await broker.start()
-        await clock.finished.wait()
-    return clock.reading
-
-
-# --- one run ----------------------------------------------------------------------------------------------------------
-
-
-@asynccontextmanager
-async def fresh_queues(cluster: RabbitmqCluster, *contestants: str) -> AsyncIterator[list[str]]:
-    """One each; all queues of the benchmark are gone at the end: a cluster with hundreds is slower."""
-    names = [f"bench-{one}-{uuid.uuid4().hex[:8]}" for one in contestants]
-    async with await aio_pika.connect(amqp_url(cluster)) as connection:
-        channel = await connection.channel()
-        for name in names:
-            await channel.declare_queue(name, durable=True, arguments=dict(QUORUM))
-        yield names
-        for queue in cluster.call("queues?columns=name"):
-            if "bench-" in queue["name"]:
-                await channel.queue_delete(queue["name"])
-
-
-async def run_round(cluster: RabbitmqCluster, messages: int, publish: Rates, consume: Rates) -> None:
-    """Everybody once."""
-    ready, topic = ready_messages(messages), f"bench-{uuid.uuid4().hex[:8]}"
-    url = first_node(cluster)
-    one_lane = f"{url}?lanes=1"
-    async with fresh_queues(cluster, "bare", "faststream") as (bare, theirs):
-        await publish.take("bare", bare_publish(cluster, bare, ready))
-        await publish.take("reliamq", ours.publish(one_lane, topic, messages))
-        await publish.take("reliamq, 4 lanes", ours.publish(url, f"{topic}-wide", messages))
-        await publish.take("FastStream", faststream_publish(cluster, theirs, messages))
-        await consume.take("bare", bare_consume(cluster, bare, messages))
-        await consume.take("reliamq", ours.consume(one_lane, topic, messages))
-        await consume.take("reliamq, 4 lanes", ours.consume(url, f"{topic}-wide", messages))
-        await consume.take("FastStream", faststream_consume(cluster, theirs, messages))
-
-
-async def main(cluster: RabbitmqCluster, messages: int) -> None:
-    publish, consume = Rates("publish"), Rates("consume")
-    leaders = '{"queue-leader-locator": "client-local"}'
-    cluster.control(cluster.nodes[0], "set_policy", POLICY, "bench-", leaders, "--apply-to", "queues")
-    for _ in range(ROUNDS):
-        await run_round(cluster, messages, publish, consume)
-    cluster.control(cluster.nodes[0], "clear_policy", POLICY)
-    publish.show()
-    consume.show()
-
+BROKER, measure = Rabbitmq, partial(measure_on, Rabbitmq)
 
 if __name__ == "__main__":
-    logging.disable(logging.CRITICAL)
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.rabbitmq")
-    parser.add_argument("messages", nargs="?", type=int, default=20_000, help="of each contestant in each round")
-    given = parser.parse_args()
-    if given.messages < FEWEST:
-        parser.error(f"fewer than {FEWEST} messages are handled in a few batches and say nothing")
-    asyncio.run(main(rabbitmq_cluster(), given.messages))
+    main(Rabbitmq)

@@ -1,144 +1,95 @@
-"""reliamq on Redis Streams beside the bare client and FastStream: one server with a replica, one run.
+"""Redis Streams: reliamq beside bare redis-py and FastStream: ``python -m benchmarks.redis [MESSAGES] [--valkey]``.
 
-    python -m benchmarks.redis [MESSAGES] [--valkey]
-
-Each round has fresh streams, and everybody publishes and then consumes the same orders, a pydantic model of about 250
-bytes of JSON, one contestant after another.  The figures of a machine that is shared move by a third from minute to
-minute: ratios are taken within a round, and the median of the rounds is printed.
-
-Publish: 256 callers, each awaits its own answer.  reliamq confirms what is on the primary's disk and has reached the
-replica; bare redis-py and FastStream know only that the primary has it (its AOF is written before it answers).
-
-Consume: from the first message handled to the last, each acknowledged when it is handled.  FastStream acknowledges each
-by itself, bare redis-py a batch of 500 at once, and decodes nothing.
+A primary that flushes every write, and a replica.  Each caller of the bare client sends ``XADD`` and ``WAIT`` (or
+``WAITAOF``) in one round trip; "bare, gathering" sends what all waiting callers want with one ``WAIT``.  FastStream
+does not wait for the replica.  The bare consumer sends one ``XACK`` for each batch.
 """
 
 from __future__ import annotations
 
-import argparse
-import asyncio
-import logging
 import uuid
-from collections.abc import Sequence
-from urllib.parse import urlsplit
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from functools import partial
+from typing import ClassVar, Self
 
-from faststream.redis import RedisBroker, StreamSub
-from redis.asyncio import Redis
+from redis.asyncio import Redis as Client
 from tests.servers.redis import RedisServers, ValkeyServers
 
-from benchmarks import ours
-from benchmarks.embedded import Order, order
-from benchmarks.measuring import Clock, Rates, Reading, call_side_by_side
-from reliamq.topics import Topic
-from reliamq_redis.wire.records import fields_of
-
-ROUNDS = 3
-FEWEST = 2_000
-GROUP, CONSUMER, BATCH = "bench", "one", 500
+from benchmarks.broker import BATCH, BarePublishing, Broker, gathering
+from benchmarks.contest import main, measure_on
+from benchmarks.measuring import CALLERS, Send
+from reliamq.spi import Message
+from reliamq_redis.wire.records import DATA, fields_of
 
 
-def redis_url(servers: RedisServers) -> str:
-    """As everybody else spells it."""
-    return "redis" + servers.url[servers.url.index("://") :]
+class Redis(Broker):
+    title, seconds = "Redis", 30.0
+    servers: ClassVar[type[RedisServers]] = RedisServers
+
+    @classmethod
+    @contextmanager
+    def running(cls) -> Iterator[Self]:
+        yield cls(cls.servers.shared().url)
+
+    def client(self) -> Client:
+        return Client.from_url(self.url, max_connections=2 * CALLERS)
+
+    def bare_publishers(self) -> Mapping[str, BarePublishing]:
+        return {"bare": self.bare_publishing, "bare, gathering": self._gathering}
+
+    async def version(self) -> str:
+        async with self.client() as client:
+            return (await client.info("server"))[f"{self.title.lower()}_version"]
+
+    async def create(self, topic: str) -> None:
+        """Do nothing, because the first message makes the stream."""
+
+    async def remove(self, prefix: str) -> None:
+        async with self.client() as client:
+            async for key in client.scan_iter(f"*{prefix}*", count=10_000):
+                await client.unlink(key)
+
+    @asynccontextmanager
+    async def _storing(self, topic: str, ready: Sequence[Message]) -> AsyncIterator[Callable[..., Awaitable[None]]]:
+        """Give the ``with`` block a function that stores messages by their numbers, and waits for the replica."""
+        commands = [("XADD", topic, "*", *fields_of(one)) for one in ready]
+
+        async def store(numbers: Sequence[int]) -> None:
+            pipeline = client.pipeline(transaction=False)
+            for number in numbers:
+                pipeline.execute_command(*commands[number])
+            await pipeline.execute_command(*wait).execute()
+
+        async with self.client() as client:
+            knows_disks = tuple(map(int, (await self.version()).split("."))) >= (7, 2)
+            wait = ("WAITAOF", 1, 1, 0) if knows_disks else ("WAIT", 1, 0)
+            yield store
+
+    @asynccontextmanager
+    async def bare_publishing(self, topic: str, ready: Sequence[Message]) -> AsyncIterator[Send]:
+        async with self._storing(topic, ready) as store:
+            yield lambda number: store((number,))
+
+    @asynccontextmanager
+    async def _gathering(self, topic: str, ready: Sequence[Message]) -> AsyncIterator[Send]:
+        async with self._storing(topic, ready) as store, gathering(store) as send:
+            yield send
+
+    async def bare_batches(self, topic: str) -> AsyncGenerator[Sequence[bytes], None]:
+        async with self.client() as client:
+            await client.xgroup_create(topic, group := f"bare-{uuid.uuid4()}", id="0")
+            while True:
+                ((_, entries),) = await client.xreadgroup(group, "one", {topic: ">"}, count=BATCH, block=1000)
+                yield [fields[DATA] for _, fields in entries]
+                await client.xack(topic, group, *[name for name, _ in entries])
 
 
-def client(servers: RedisServers) -> Redis:
-    """The bare client."""
-    parts = urlsplit(redis_url(servers))
-    return Redis.from_url(parts.geturl(), max_connections=300)
+class Valkey(Redis):
+    title, servers = "Valkey", ValkeyServers
 
 
-# --- the bare client --------------------------------------------------------------------------------------------------
-
-
-def ready_fields(messages: int) -> list[dict[str | bytes, str | bytes]]:
-    """What reliamq writes: body and attributes."""
-    writer = Topic("ready", Order, key=lambda order: order.account)
-    flat = [fields_of(writer.message(order(number))) for number in range(messages)]
-    return [dict(zip(one[::2], one[1::2], strict=True)) for one in flat]
-
-
-async def bare_publish(servers: RedisServers, stream: str, ready: Sequence[dict[str | bytes, str | bytes]]) -> Reading:
-    """What reliamq writes, without reliamq, and without asking the replica."""
-    async with client(servers) as bare:
-
-        async def send(number: int) -> None:
-            await bare.xadd(stream, ready[number])
-
-        return await call_side_by_side(len(ready), send)
-
-
-async def bare_consume(servers: RedisServers, stream: str, messages: int) -> Reading:
-    """One XACK for what one XREADGROUP brought."""
-    clock = Clock(messages)
-    async with client(servers) as bare:
-        await bare.xgroup_create(stream, GROUP, id="0")
-        while not clock.finished.is_set():
-            ((_, entries),) = await bare.xreadgroup(GROUP, CONSUMER, {stream: ">"}, count=BATCH, block=1000)
-            await bare.xack(stream, GROUP, *[name for name, _ in entries])
-            clock.handled(len(entries))
-    return clock.reading
-
-
-# --- FastStream -------------------------------------------------------------------------------------------------------
-
-
-async def faststream_publish(servers: RedisServers, stream: str, messages: int) -> Reading:
-    """A model each."""
-    async with RedisBroker(redis_url(servers), logger=None, max_connections=300) as broker:
-
-        async def send(number: int) -> None:
-            await broker.publish(order(number), stream=stream)
-
-        return await call_side_by_side(messages, send)
-
-
-async def faststream_consume(servers: RedisServers, stream: str, messages: int) -> Reading:
-    """One handler, as it is written in its tutorial; it acknowledges what was handled."""
-    clock = Clock(messages)
-    async with RedisBroker(redis_url(servers), logger=None) as broker:
-
-        @broker.subscriber(stream=StreamSub(stream, group=GROUP, consumer=CONSUMER, last_id=">", max_records=BATCH))
-        async def handle(order: Order) -> None:
-            clock.handled()
-
-        await broker.start()
-        await clock.finished.wait()
-    return clock.reading
-
-
-# --- one run ----------------------------------------------------------------------------------------------------------
-
-
-async def run_round(servers: RedisServers, messages: int, publish: Rates, consume: Rates) -> None:
-    """Everybody once."""
-    ready, name = ready_fields(messages), uuid.uuid4().hex[:8]
-    bare, theirs, topic = f"bench-bare-{name}", f"bench-faststream-{name}", f"bench-{name}"
-    async with client(servers) as one:  # a group that is made later starts at what comes then
-        await one.xgroup_create(theirs, GROUP, id="0", mkstream=True)
-        await publish.take("bare", bare_publish(servers, bare, ready))
-        await publish.take("reliamq", ours.publish(servers.url, topic, messages))
-        await publish.take("FastStream", faststream_publish(servers, theirs, messages))
-        await consume.take("bare", bare_consume(servers, bare, messages))
-        await consume.take("reliamq", ours.consume(servers.url, topic, messages))
-        await consume.take("FastStream", faststream_consume(servers, theirs, messages))
-        await one.delete(bare, theirs)
-
-
-async def main(servers: RedisServers, messages: int) -> None:
-    publish, consume = Rates("publish"), Rates("consume")
-    for _ in range(ROUNDS):
-        await run_round(servers, messages, publish, consume)
-    publish.show()
-    consume.show()
-
+BROKER, measure = Redis, partial(measure_on, Redis)
 
 if __name__ == "__main__":
-    logging.disable(logging.CRITICAL)
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.redis")
-    parser.add_argument("messages", nargs="?", type=int, default=20_000, help="of each contestant in each round")
-    parser.add_argument("--valkey", action="store_true", help="on Valkey, whose WAITAOF asks the replica's disk too")
-    given = parser.parse_args()
-    if given.messages < FEWEST:
-        parser.error(f"fewer than {FEWEST} messages are handled in a few batches and say nothing")
-    asyncio.run(main((ValkeyServers if given.valkey else RedisServers).shared(), given.messages))
+    main(Redis, valkey=Valkey)

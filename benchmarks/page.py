@@ -1,0 +1,191 @@
+"""Writes docs/performance.md and its plot from the results."""
+
+from __future__ import annotations
+
+import statistics
+import textwrap
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import Path
+
+from benchmarks import plot
+from benchmarks.bars import EFFECTS, IDLE, TITLES, bars
+from benchmarks.figures import CPU, OURS, Figures, rounded, spread
+from benchmarks.results import Result, Results
+
+PAGE, PICTURE, COLUMNS = "performance.md", "pictures/performance.svg", 100
+INTRODUCTION = """`make bench` wrote this page on {days}, on {machines}, shared by clients and servers, with Python
+{pythons}. Contestants take turns, and ratios are taken within a round: they say more than rates do. A figure is the
+median of the rounds, with the lowest and the highest in brackets. The event loop is asyncio's; only the commands in the
+pipeline take uvloop, as they do wherever it is installed."""
+CONTEST = """256 callers publish a model of 250 bytes, and each waits for its confirmation. One worker with default
+settings and `effects="repeatable"` consumes it. The *bare client* writes the same bytes and headers, ready-made, just
+as safely; on SQLite and PostgreSQL its callers share a commit. It acknowledges in batches, after it has read them, and
+decodes nothing. The *second* one validates the model, which every handler needs; to publish on Redis, it lets all
+callers share one pipeline and one `WAIT`. FastStream has its safest setting, which on Redis waits for no replica.
+On RabbitMQ everybody has one queue; reliamq has four by default."""
+LATENCY = {
+    "idle, to the handler, ms": "idle, median from commit to the handler's start, ms",
+    "idle, to the effect, ms": IDLE,
+    "highest rate a second": "highest rate, orders a second",
+    "99 % at half of it, ms": "at half of that rate, 99th percentile to the committed effect, ms",
+}
+"""The labels of the part ``latency``, by the heads of their columns."""
+
+
+def write(results: Results, folder: Path) -> Path:
+    """Write page and plot into a folder, and return the page's path."""
+    (folder / PICTURE).parent.mkdir(exist_ok=True)
+    (folder / PICTURE).write_text(plot.svg({title: results[part].figures for part, title in TITLES.items()}), "utf-8")
+    sections = (_head, _brokers, _other_work, _latency, _backlogs, _core, _versions)
+    blocks = [block for section in sections for block in section(results) if block]
+    (folder / PAGE).write_text("\n\n".join(blocks) + "\n", "utf-8")
+    return folder / PAGE
+
+
+def _head(results: Results) -> Iterator[str]:
+    days = sorted({result.day for result in results.values()})
+    machines = " and ".join(sorted({result.machine for result in results.values()}))
+    pythons = " and ".join(sorted({one.python for part, one in results.items() if not part.startswith("core-")}))
+    yield "# Performance"
+    yield _prose(INTRODUCTION.format(days=" to ".join(sorted({days[0], days[-1]})), machines=machines, pythons=pythons))
+    rows = [(bar.what, bar.limits, bar.measured, bar.verdict) for bar in bars(results)]
+    yield _table(("what we ask of reliamq", "bar", "measured", "verdict"), rows)
+
+
+def _brokers(results: Results) -> Iterator[str]:
+    yield "## Publishing and consuming"
+    yield f"![Rates of reliamq, bare client and FastStream on each broker]({PICTURE})"
+    yield _prose(CONTEST)
+    rows = [row for part, title in TITLES.items() for row in _contest_rows(title, results[part].figures)]
+    head = ("", "reliamq, a second", "of the bare client", "of the second one", "of FastStream")
+    yield _table(head, sorted(rows, key=lambda row: row[0].startswith("consume")))
+
+
+def _contest_rows(title: str, figures: Figures) -> Iterator[Sequence[str]]:
+    for label in [label for label in figures if f": {OURS}" in label and not label.endswith(CPU)]:
+        work, _, variant = label.partition(f": {OURS}")
+        second = "bare, validating" if work == "consume" else "bare, gathering"
+        others = ("bare", second, "FastStream", "FastStream, unsafe")
+        *ratios, peer, unsafe = (spread(figures.ratios(label, f"{work}: {other}")) for other in others)
+        peer += "" if unsafe == "–" else f"; of its unsafe default {unsafe}"
+        yield f"{work}, {title}{variant}", spread(figures[label]), *ratios, peer
+
+
+def _other_work(results: Results) -> Iterator[str]:
+    yield "## Relay, tasks and transactions"
+    rows = [
+        _beside("outbox relay, PostgreSQL to Kafka", results["relay"].figures, "relay"),
+        _beside("tasks on Redis", results["tasks"].figures, "tasks"),
+        *_transactions(results["transactions"].figures),
+        _pipeline(results["pipeline"].figures),
+    ]
+    yield _table(("", "reliamq, a second", "as a multiple of"), rows)
+    parts = [part for part in ("relay", "tasks", "transactions", "pipeline") if part in results]
+    yield "\n".join(_prose(f"- **{part.title()}.** {results[part].method}", indent="  ") for part in parts)
+
+
+def _beside(what: str, figures: Figures, work: str) -> Sequence[str]:
+    others = [label.partition(": ")[2] for label in figures if not label.endswith((CPU, OURS))]
+    ratios = [
+        f"{'a bare one' if other == 'bare' else other}: {spread(figures.beside(work, other))}" for other in others
+    ]
+    return what, spread(figures.get(f"{work}: {OURS}", [])), "<br>".join(ratios)
+
+
+def _transactions(figures: Figures) -> Iterator[Sequence[str]]:
+    for how in [label.removesuffix(": times by hand") for label in figures if label.endswith(": times by hand")]:
+        yield (
+            f"transactions, {how}",
+            spread(figures[f"{how}: messages a second"]),
+            _multiples(figures, f"{how}: times "),
+        )
+
+
+def _pipeline(figures: Figures) -> Sequence[str]:
+    ours = next((values for label, values in figures.items() if OURS in label), [])
+    return "pipeline on SQLite", spread(ours), _multiples(figures, "ratio of the pipeline to ")
+
+
+def _multiples(figures: Figures, prefix: str) -> str:
+    """Return a cell that lists the ratios whose labels begin with a prefix."""
+    labels = [label for label in figures if label.startswith(prefix)]
+    return "<br>".join(f"{label.removeprefix(prefix)}: {spread(figures[label])}" for label in labels)
+
+
+def _latency(results: Results) -> Iterator[str]:
+    figures = results["latency"].figures
+    rows = [
+        (one, *(spread(figures.get(f"{one}: {label}", [])) for label in LATENCY.values())) for one in TITLES.values()
+    ]
+    yield from _section("From a commit to its effect", results["latency"], _table(("", *LATENCY), rows))
+
+
+def _backlogs(results: Results) -> Iterator[str]:
+    figures = results["million"].figures
+    rows = [_backlog_row(title, figures) for title in TITLES.values() if f"{title}: backlog" in figures]
+    head = ("", "backlog reached", "publish, a second", "consume, a second", "memory, MiB")
+    yield from _section("From ten thousand messages to a million", results["million"], _table(head, rows))
+
+
+def _backlog_row(title: str, figures: Figures) -> Sequence[str]:
+    def change(what: str) -> str:
+        (small,), (large,) = figures[f"{title}: {what}, small"], figures[f"{title}: {what}, large"]
+        return f"{rounded(small)} → {rounded(large)}: {rounded(large / small)}"
+
+    return title, spread(figures[f"{title}: backlog"]), change("publish"), change("consume"), change("MiB")
+
+
+def _core(results: Results) -> Iterator[str]:
+    rows = [row for part, result in results.items() if part.startswith("core") for row in _core_rows(result)]
+    head = ("a message costs", "publish", *(f"consume, {kind}" for kind in EFFECTS))
+    yield from _section("The core's own cost", results["core"], _table(head, rows))
+    if "switches" in results:
+        yield _prose(results["switches"].method)
+        yield _switches(results["switches"].figures)
+
+
+def _core_rows(result: Result) -> Iterator[Sequence[str]]:
+    yardsticks = {"publish": "model_dump_json"} | {f"consume, {kind}": "model_validate_json" for kind in EFFECTS}
+    for unit in [unit for unit in ("µs", "instructions") if f"publish: {unit}" in result.values]:
+        cells = [
+            f"{_median(result.values[f'{work}: {unit}'])}: × {spread(result.values[f'{work}: {unit}, times {of}'])}"
+            for work, of in yardsticks.items()
+        ]
+        yield f"Python {result.python}: {unit}, × pydantic's", *cells
+
+
+def _switches(figures: Figures) -> str:
+    labels = [label.split(": ") for label in figures if not label.endswith(CPU)]
+    works, (plain, *switches) = (dict.fromkeys(names) for names in zip(*labels, strict=True))
+    rows = [
+        (one, *(spread(figures.ratios(f"{work}: {one}", f"{work}: {plain}")) for work in works)) for one in switches
+    ]
+    return _table(("the speed with", *works), rows)
+
+
+def _versions(results: Results) -> Iterator[str]:
+    own = [result for part, result in results.items() if not part.startswith("core-")]
+    versions = dict.fromkeys(
+        f"{name}\N{NO-BREAK SPACE}{one}" for result in own for name, one in result.versions.items()
+    )
+    absent = {peer: cause for result in own for peer, cause in result.absent.items()}
+    causes = " ".join(f"{peer} did not run: {cause}." for peer, cause in absent.items())
+    text = f"Versions: {', '.join(sorted(versions, key=str.lower))}. {causes}"
+    yield _prose(text).replace("\N{NO-BREAK SPACE}", " ")
+
+
+def _section(title: str, result: Result, table: str) -> Sequence[str]:
+    return (f"## {title}", _prose(result.method), table) if result.values else (f"## {title}", "It was not measured.")
+
+
+def _prose(text: str, indent: str = "") -> str:
+    line = text.replace("``", "`").replace("\n", " ")
+    return textwrap.fill(line, COLUMNS, subsequent_indent=indent, break_on_hyphens=False, break_long_words=False)
+
+
+def _table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    return "\n".join(f"| {' | '.join(row)} |" for row in (head, ["---"] * len(head), *rows))
+
+
+def _median(values: Sequence[float]) -> str:
+    return rounded(statistics.median(values))

@@ -1,0 +1,65 @@
+"""What uvloop, metrics and traces change, on the embedded broker and on Redis.
+
+uvloop, ``--metrics`` and traces that are sampled at 1 % each run in a process of their own, in turns with one that
+has none of them.  The handler does nothing, so a real application notices less.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import Callable
+from importlib.util import find_spec
+
+from benchmarks.broker import running
+from benchmarks.figures import Figures
+from benchmarks.ways import Way, compare
+
+BROKERS, MESSAGES, SECONDS = ("embedded", "redis"), 8_000, 12.0
+PLAIN = "nothing"
+SWITCHES = {"uvloop": "uvloop", "metrics": "prometheus_client", "traces": "opentelemetry.sdk"}
+"""The functions below, each with the module that it needs."""
+
+
+def uvloop() -> Callable[[], asyncio.AbstractEventLoop]:
+    from uvloop import new_event_loop
+
+    return new_event_loop
+
+
+def metrics() -> None:
+    """Do what ``--metrics`` does."""
+    from reliamq.telemetry.prometheus import ReliamqCollector
+
+    ReliamqCollector()
+
+
+def traces() -> None:
+    from opentelemetry import trace
+    from opentelemetry.sdk.trace import TracerProvider, export, sampling
+
+    provider = TracerProvider(sampling.ParentBasedTraceIdRatio(0.01))
+    nowhere = export.ConsoleSpanExporter(out=open(os.devnull, "w"), formatter=lambda span: "")  # noqa: SIM115  # to the end
+    provider.add_span_processor(export.BatchSpanProcessor(nowhere))
+    trace.set_tracer_provider(provider)
+
+
+def _is_installed(module: str) -> bool:
+    return bool(find_spec(module.partition(".")[0]) and find_spec(module))
+
+
+def measure(quick: bool = False) -> Figures:
+    figures = Figures(
+        absent={name: "it is not installed" for name, needs in SWITCHES.items() if not _is_installed(needs)}
+    )
+    ways = {PLAIN: Way()} | {one: Way(f"benchmarks.switches:{one}") for one in SWITCHES if one not in figures.absent}
+    for name in BROKERS:
+        with running(name) as broker:
+            figures |= asyncio.run(compare(broker, ways, *((2_000, 0) if quick else (MESSAGES, SECONDS))))
+    return figures
+
+
+if __name__ == "__main__":
+    logging.disable()
+    measure().show()

@@ -1,0 +1,1 @@
+"""The benchmarks judge their results correctly, and write a page that belongs in the manual."""
