@@ -94,32 +94,38 @@ class RedisPublisher:
         """Store a batch; see :meth:`reliamq.spi.Publisher.send`."""
         outcomes: dict[int, Outcome] = {}
         chains = Chains() if chained else None
-        holders: dict[str, Address] = {}  # kept for the whole call, so that a key keeps its order in a failover
-        ways: dict[tuple[int, Address], dict[str, _Part]] = {}
+        parts = _Parts()
         for index, message in enumerate(redirected(batch, self._foreign) if self._foreign else batch):
             place = None if chains is None else chains.join(message)
-            if is_behind(place):
+            if place is not None and is_behind(place):
                 outcomes[index] = held_back(message.id)
                 continue
             try:
-                stream, facts = await self._destination(message, holders, deadline)
-                arguments = _arguments(message, place, self._foreign.get(message.topic))
+                part = parts.by_slot.get((message.topic, slot := self._slot(message)))
+                if part is None or message.size > part.largest:
+                    part = await self._part_for(message, slot, parts, deadline)
+                part.add(index, message, place, _arguments(message, place, self._foreign.get(message.topic)))
             except _NotSentError as error:
                 outcomes[index] = error.outcome
                 fail(place)
-                continue
-            parts = ways.setdefault((self._slot(message) % ROUTES, holders[stream]), {})
-            part = parts.get(stream) or parts.setdefault(stream, _Part(self._settings, message.topic, stream, facts))
-            part.add(index, message, place, arguments)
-        sending = [self._send_parts(*way, list(parts.values()), deadline) for way, parts in ways.items()]
+        sending = [self._send_parts(*way, those, deadline) for way, those in parts.filled().items()]
         for told in [await sending[0]] if len(sending) == 1 else await asyncio.gather(*sending):
             outcomes |= told
         return [outcomes[index] for index in range(len(batch))]
 
     # --- where to --------------------------------------------------------------------------------------------------
 
+    async def _part_for(self, message: Message, slot: int, parts: _Parts, deadline: float) -> _Part:
+        """Return the part of a batch to which a message belongs.  Raises _NotSentError if it cannot be sent."""
+        stream, facts = await self._destination(message, slot, parts.holders, deadline)
+        way = parts.by_way.setdefault((slot % ROUTES, parts.holders[stream]), {})
+        if stream not in way:
+            way[stream] = _Part(self._settings, message.topic, stream, facts)
+        parts.by_slot[message.topic, slot] = way[stream]
+        return way[stream]
+
     async def _destination(
-        self, message: Message, holders: dict[str, Address], deadline: float
+        self, message: Message, slot: int, holders: dict[str, Address], deadline: float
     ) -> tuple[str, TopicFacts]:
         """Return the stream for a message, and how its topic was declared.  Raises _NotSentError if it cannot be sent.
         holders: the server of each stream that was found before; this adds the server of the message's stream.
@@ -138,7 +144,7 @@ class RedisPublisher:
             raise _NotSentError(unroutable(message))
         if message.size > facts.max_message_bytes:
             raise _NotSentError(too_large(message, facts.max_message_bytes))
-        stream = message.topic if is_foreign else stream_of(message.topic, self._slot(message) % facts.lanes)
+        stream = message.topic if is_foreign else stream_of(message.topic, slot % facts.lanes)
         if stream not in holders:
             try:
                 async with asyncio.timeout(max(0.0, deadline - time.monotonic())):
@@ -244,10 +250,29 @@ class RedisPublisher:
             self._servers.forget()
 
 
+class _Parts:
+    """The parts into which one batch is divided.
+
+    holders: the server of each stream.  It stays for the whole batch, so that a key keeps its order in a failover.
+    by_way: the parts by route and server, and then by stream.  by_slot: the parts by topic and the slot of a key.
+    """
+
+    def __init__(self) -> None:
+        self.holders: dict[str, Address] = {}
+        self.by_way: dict[tuple[int, Address], dict[str, _Part]] = {}
+        self.by_slot: dict[tuple[str, int], _Part] = {}
+
+    def filled(self) -> dict[tuple[int, Address], list[_Part]]:
+        """Return the parts that have messages, by route and server."""
+        ways = {way: [part for part in parts.values() if part.messages] for way, parts in self.by_way.items()}
+        return {way: parts for way, parts in ways.items() if parts}
+
+
 class _Part:
     """The messages of a batch that go to one stream.
 
     messages: the messages by their index in the batch.  arguments: the arguments of the script that stores them.
+    largest: the size in bytes of the largest message that the topic accepts.
     answers: the script's answer for each message: the id of its stream entry, None if no group would receive it, 0 if
     an earlier message of its key was not stored, or the server's error.
     """
@@ -255,6 +280,7 @@ class _Part:
     def __init__(self, settings: RedisSettings, topic: str, stream: str, facts: TopicFacts) -> None:
         self._settings = settings
         self.topic, self.stream, self.durability = topic, stream, facts.durability
+        self.largest = facts.max_message_bytes
         self.messages: dict[int, tuple[Message, Place | None]] = {}
         self.arguments: list[Any] = []
         self.answers: list[Any] = []
@@ -303,12 +329,11 @@ def _arguments(message: Message, place: Place | None, foreign: Foreign | None) -
         fields = fields_of(message) if foreign is None else foreign_fields_of(message, foreign)
         if len(fields) > MOST_FIELDS:
             raise ValueError(f"it has {len(fields) // 2} fields, and there is room for {MOST_FIELDS // 2}")
-        encoded = [part.encode() if isinstance(part, str) else part for part in fields]
     except ValueError as error:
         detail = f"Redis cannot hold it: {error}"
         raise _NotSentError(Rejection(message.id, RejectionReason.INVALID, detail, error)) from error
     group = (message.only_group or "").encode() if foreign is None else NO_GROUP_NEEDED
-    return group, 0 if place is None else place.chain.number, len(encoded), *encoded
+    return [group, b"0" if place is None else place.chain.number, len(fields), *fields]
 
 
 @asynccontextmanager

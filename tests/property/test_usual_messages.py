@@ -48,14 +48,10 @@ def variants(pairs: Sequence[Any], names: Sequence[object], values: Sequence[obj
     return [*changed, *([*pairs, (name, value)] for name in names for value in values), [*reversed(pairs)]]
 
 
-def as_stored(message: Message) -> list[bytes]:
-    return [part.encode() if isinstance(part, str) else part for part in redis.fields_of(message)]
-
-
 @given(usual)
 def test_a_usual_message_comes_back_from_redis_as_it_was(message: Message) -> None:
     """P4"""
-    assert redis.usual_message("t", as_stored(message)) == message
+    assert redis.usual_message("t", redis.fields_of(message)) == message
 
 
 @given(usual)
@@ -66,7 +62,7 @@ def test_a_usual_message_comes_back_from_kafka_as_it_was(message: Message) -> No
 
 def test_an_odd_entry_of_redis_is_read_in_the_general_way_or_with_the_same_result() -> None:
     """C11"""
-    for fields in (as_stored(MESSAGE), as_stored(replace(MESSAGE, sequence=3))):
+    for fields in (redis.fields_of(MESSAGE), redis.fields_of(replace(MESSAGE, sequence=3))):
         pairs = list(zip(fields[::2], fields[1::2], strict=True))
         for variant in variants(pairs, [name.encode() for name in ODD_NAMES], ODD_VALUES):
             odd = [part for pair in variant for part in pair]

@@ -217,9 +217,8 @@ def _call(record: DeadLetterRecord) -> tuple[Sequence[str], Sequence[Any]]:
     fields = fields_of(record.message, facts_of(record, longest=LONGEST_TEXT))
     if len(fields) > MOST_FIELDS:
         raise ValueError(f"it has {len(fields) // 2} fields, and there is room for {MOST_FIELDS // 2}")
-    encoded = [part.encode() if isinstance(part, str) else part for part in fields]
     name = _name_of(record)
-    return name.keys, (str(name), _microseconds(record.died_at), *encoded)
+    return name.keys, (str(name), _microseconds(record.died_at), *fields)
 
 
 @asynccontextmanager

@@ -66,7 +66,7 @@ class Changes:
     finished: list[str] = field(default_factory=list)
     forgotten: list[str] = field(default_factory=list)
     attempts: dict[str, Attempts] = field(default_factory=dict)
-    away: list[tuple[str, int, Sequence[str | bytes]]] = field(default_factory=list)
+    away: list[tuple[str, int, Sequence[bytes]]] = field(default_factory=list)
 
     def __bool__(self) -> bool:
         return bool(self.finished or self.forgotten or self.attempts or self.away)

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from itertools import islice
 
 from reliamq.spi import Foreign, Message
-from reliamq_redis.wire.records import DATA, Fields, fields_of, message_of, order_of
+from reliamq_redis.wire.records import DATA, Fields, encoded, fields_of, message_of, order_of
 
 __all__ = ["foreign_fields_of", "read_foreign"]
 
@@ -41,14 +41,14 @@ def _as_object(named: dict[bytes, bytes]) -> bytes:
     return json.dumps(texts, ensure_ascii=False).encode(errors="backslashreplace")
 
 
-def foreign_fields_of(message: Message, foreign: Foreign) -> list[str | bytes]:
+def foreign_fields_of(message: Message, foreign: Foreign) -> list[bytes]:
     """Return the fields of the entry for a message.  Raises ValueError if flat fields cannot hold it."""
     if not foreign.plain:
         return fields_of(message)
     named = {foreign.body_field: message.body} if foreign.body_field else _flat(message.body)
     if clashing := [name for name, value in message.headers.items() if named.get(name, value) != value]:
         raise ValueError(f"header '{clashing[0]}' has the name of a field")
-    return [part for pair in {**named, **message.headers}.items() for part in pair]
+    return encoded(part for pair in {**named, **message.headers}.items() for part in pair)
 
 
 def _flat(body: bytes) -> dict[str, str | bytes]:

@@ -7,7 +7,7 @@ only reliamq needs have ``reliamq-``.  Any other field is read as a header.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import lru_cache
 from typing import Any
@@ -17,7 +17,7 @@ from reliamq.spi import Message, message_from_attributes, rfc3339
 from reliamq.spi.messages import NO_HEADERS
 
 __all__ = ["Fields", "attempts_in", "fields_of", "message_of", "order_of", "own_fields", "pairs_of", "read_attempts"]
-__all__ += ["readable", "text_of", "usual_message"]
+__all__ += ["encoded", "readable", "text_of", "usual_message"]
 
 Fields = Sequence[bytes]
 """Names and values, in turn."""
@@ -35,34 +35,47 @@ FURTHEST = 1e15
 PARTS = 6
 
 
-def fields_of(message: Message, more: Mapping[str, str] | None = None) -> list[str | bytes]:
-    """Return the fields of the stream entry for a message.  more: further fields, which get the prefix ``reliamq-``."""
+def fields_of(message: Message, more: Mapping[str, str] | None = None) -> list[bytes]:
+    """Return the fields of the stream entry for a message.  more: further fields, which get the prefix ``reliamq-``.
+
+    Raises ValueError if a text cannot be written as UTF-8.
+    """
     # Spelt out, and not made from cloudevent_attributes, because every message pays for it
-    fields: list[str | bytes] = [
+    fields = [
         *_fields_of_kind(message.type, message.source, message.content_type),
         b"id",
-        message.id,
+        message.id.encode(),
         b"time",
-        rfc3339(message.time),
+        rfc3339(message.time).encode(),
         DATA,
         message.body,
     ]
     if message.key is not None:
         fields += (KEY, message.key)
     if message.sequence is not None:
-        fields += (b"sequence", str(message.sequence))
+        fields += (b"sequence", str(message.sequence).encode())
     if message.only_group is not None:
-        fields += (b"onlygroup", message.only_group)
-    for name, value in message.headers.items():
-        fields += (HEADER + name, value)
-    for name, value in (more or {}).items():
-        fields += (OURS + name, value)
+        fields += (b"onlygroup", message.only_group.encode())
+    if message.headers:
+        fields += _prefixed(HEADER, message.headers)
+    if more:
+        fields += _prefixed(OURS, more)
     return fields
 
 
 @lru_cache(maxsize=1000)
-def _fields_of_kind(message_type: str, source: str, content_type: str) -> tuple[str | bytes, ...]:
-    return b"specversion", "1.0", b"type", message_type, b"source", source, b"datacontenttype", content_type
+def _fields_of_kind(message_type: str, source: str, content_type: str) -> list[bytes]:
+    named = {"specversion": "1.0", "type": message_type, "source": source, "datacontenttype": content_type}
+    return _prefixed("", named)
+
+
+def _prefixed(prefix: str, named: Mapping[str, str]) -> list[bytes]:
+    return encoded(part for name, text in named.items() for part in (prefix + name, text))
+
+
+def encoded(parts: Iterable[str | bytes]) -> list[bytes]:
+    """Return names and values as bytes.  Raises ValueError if a text cannot be written as UTF-8."""
+    return [part.encode() if isinstance(part, str) else part for part in parts]
 
 
 def usual_message(topic: str, fields: Fields) -> Message | None:
