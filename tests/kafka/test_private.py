@@ -38,7 +38,7 @@ USED: dict[type, tuple[str, ...]] = {
         "member_id",
         "request_rejoin",
     ),
-    Fetcher: ("_proc_fetch_request", "_update_fetch_positions", "error_future"),
+    Fetcher: ("_fetch_max_wait_ms", "_proc_fetch_request", "_update_fetch_positions", "error_future"),
     PartitionRecords: ("_consumer_record", "_value_deserializer"),
     SubscriptionState: ("subscription", "wait_for_assignment"),
     Assignment: ("all_consumed_offsets", "state_value"),

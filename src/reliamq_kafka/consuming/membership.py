@@ -31,14 +31,21 @@ from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin, group_id
 from reliamq_kafka.wire.consumers import log_bounds, open_consumer
 from reliamq_kafka.wire.members import answered_in_time, fetch, fetch_only, join_group, leave, new_member
-from reliamq_kafka.wire.private import WholeRecords, generation_of, known_positions, note_heartbeats
+from reliamq_kafka.wire.private import WholeRecords, generation_of, known_positions, let_fetches_wait, note_heartbeats
 from reliamq_kafka.wire.progress import Progress, decode, reach
 from reliamq_kafka.wire.records import Record
 
 __all__ = ["Membership"]
 
 logger = logging.getLogger("reliamq.kafka")
-POLL_SECONDS = 0.1
+POLL_SECONDS, WAIT_SECONDS = 0.1, 0.5
+"""How long the member waits for records before it looks at its windows again, and how long a broker waits for them."""
+HURRY_SECONDS, HURRIED_WAIT_SECONDS = 1.0, 0.02
+"""For so long after a window has become full, the member and the brokers wait only so long.
+
+The client sends a broker one fetch at a time.  So a partition whose window has room again must wait for the end of a
+fetch from other partitions, which may have no records.  A window that empties more slowly lasts through that wait.
+"""
 RECORDS_AT_ONCE = 1000
 """The most records in one fetch.  It is small, because heartbeats wait while the client unpacks the records."""
 REJOIN_SECONDS = 0.5
@@ -135,13 +142,17 @@ class Membership(Presence):
         return entry_of(self._topic, record)
 
     async def _fetch_until_idle(self, consumer: AIOKafkaConsumer) -> None:
+        hurries_until = -math.inf
         while not self.is_idle():
             if self._missing is not None and time.monotonic() >= self._restore_at:
                 await self._restore(consumer, self._missing)
             # Fetch nothing from a partition while enough of its records wait in memory (C10)
-            fetch_only(consumer, self._topic, {number: one.wants_more() for number, one in self.windows.items()})
+            if fetch_only(consumer, self._topic, {number: one.wants_more() for number, one in self.windows.items()}):
+                hurries_until = time.monotonic() + HURRY_SECONDS
+            wait = HURRIED_WAIT_SECONDS if time.monotonic() < hurries_until else WAIT_SECONDS
+            let_fetches_wait(consumer, wait)
             # Only this task fetches, and it is not cancelled while the consumer is in use: see answered_in_time
-            fetched = await fetch(consumer, self._settings, self._group, POLL_SECONDS, RECORDS_AT_ONCE)
+            fetched = await fetch(consumer, self._settings, self._group, min(wait, POLL_SECONDS), RECORDS_AT_ONCE)
             for part, entries in fetched.items():
                 self._take_in(part.partition, entries)
             self._pass_over(consumer)

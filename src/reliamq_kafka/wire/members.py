@@ -85,8 +85,11 @@ async def fetch(
     return found
 
 
-def fetch_only(consumer: AIOKafkaConsumer, topic: str, wanted: Mapping[int, bool]) -> None:
-    """Pause and resume partitions of a topic.  wanted: whether to fetch from a partition, by its number."""
+def fetch_only(consumer: AIOKafkaConsumer, topic: str, wanted: Mapping[int, bool]) -> bool:
+    """Pause and resume partitions of a topic, and return whether one was paused that was not before.
+
+    wanted: whether to fetch from a partition, by its number.
+    """
     paused = consumer.paused()
     for number, is_wanted in wanted.items():
         part = TopicPartition(topic, number)
@@ -95,6 +98,7 @@ def fetch_only(consumer: AIOKafkaConsumer, topic: str, wanted: Mapping[int, bool
                 consumer.resume(part)
             elif not is_wanted and part not in paused:
                 consumer.pause(part)
+    return not consumer.paused() <= paused
 
 
 async def answered_in_time(settings: KafkaSettings, group: str, call: Coroutine[Any, Any, T]) -> T:

@@ -44,6 +44,7 @@ __all__ = [
     "is_closed",
     "known_positions",
     "leave_group",
+    "let_fetches_wait",
     "make_no_topics",
     "note_heartbeats",
     "note_resets",
@@ -244,6 +245,11 @@ def check_fetching(consumer: AIOKafkaConsumer) -> None:
     fetching = consumer._fetcher.error_future
     if fetching.done() and not fetching.cancelled():
         fetching.result()
+
+
+def let_fetches_wait(consumer: AIOKafkaConsumer, seconds: float) -> None:
+    """Set how long a broker may wait for records before it answers the next fetches of a started consumer."""
+    consumer._fetcher._fetch_max_wait_ms = int(seconds * 1000)
 
 
 def known_positions(consumer: AIOKafkaConsumer, parts: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
