@@ -24,10 +24,10 @@ async def test_a_backlog_beside_a_topic_that_rests_is_sent_without_pauses(
         return rejection(message, RejectionReason.UNAVAILABLE) if message.topic == "stuck" else None
 
     async def is_nearly_sent() -> bool:
-        return len(recorder.stored) >= 40  # the last claim need not be full
+        return len(recorder.stored) > 190  # the last claim need not be full
 
     recorder = Recorder(judge)
     await add_stuck(engine, 1)
-    await add(engine, *(("ada", number) for number in range(50)))
+    await add(engine, *(("ada", number) for number in range(210)))
     async with relaying(store, recorder, batch=10):
         await until(is_nearly_sent)
