@@ -26,9 +26,17 @@ from redis import Redis
 from reliamq.parts.window import Entry
 from reliamq.spi import Delivery, Message, Retry
 from reliamq_redis.catalog.names import ShareKeys
-from reliamq_redis.consuming.window import Changes, Grant, Held, StreamWindow, order_of
+from reliamq_redis.consuming.window import Changes, Grant, StreamWindow, order_of
 from reliamq_redis.scripts import Script, script
-from reliamq_redis.wire.records import attempts_in, fields_of, message_of, own_fields, read_attempts, text_of
+from reliamq_redis.wire.records import (
+    attempts_in,
+    fields_of,
+    message_of,
+    own_fields,
+    read_attempts,
+    text_of,
+    usual_message,
+)
 from tests.property.model import Share
 from tests.servers.redis import RedisServers, ValkeyServers
 
@@ -54,7 +62,7 @@ def client(request: pytest.FixtureRequest) -> Iterator[Redis]:
     shutil.rmtree(folder)
 
 
-class Stream(Share[Held]):
+class Stream(Share[Message]):
     """A stream on the server, and the member that has it.
 
     back_at: when each late retry is due, by the id of its message.  Late retries wait outside the stream.
@@ -76,8 +84,8 @@ class Stream(Share[Held]):
         fields = fields_of(message)
         self.client.xadd(self.keys.stream, dict(zip(fields[::2], fields[1::2], strict=True)))
 
-    def name(self, entry: Entry[Held]) -> str:
-        return entry.content.message.id
+    def name(self, entry: Entry[Message]) -> str:
+        return entry.content.id
 
     # --- the server's scripts --------------------------------------------------------------------------------------
 
@@ -181,9 +189,11 @@ class Stream(Share[Held]):
     def take_in(self, entries: Sequence[Any], *, came_back: bool) -> None:
         for name, fields in entries:
             message, notes = message_of("t", fields), own_fields(fields)
-            if message.only_group is None:
-                held = Held(message, name.decode(), ours=True)
-                self.window.take_in(held, attempts_in(notes), came_back=came_back, now=self.now)
+            if not came_back and usual_message("t", fields):
+                self.window.take_new(message, name.decode())
+            elif message.only_group is None:
+                carried = attempts_in(notes)
+                self.window.take_in(message, name.decode(), carried, ours=True, came_back=came_back, now=self.now)
             else:
                 self.window.pass_over(name.decode())
 
@@ -208,7 +218,7 @@ class Stream(Share[Held]):
     def send_away(self) -> None:
         """Let an attempt fail, and its message wait outside the stream."""
         if entry := self.draw(self.lots):
-            message, delay = entry.content.message, self.lots.choice([1.0, 100.0])
+            message, delay = entry.content, self.lots.choice([1.0, 100.0])
             self.back_at[message.id] = self.now + delay
             self.model.retry(message.id, due=AWAY, gives_way=True, counts=True)
             delivery = Delivery(message, "g", "", (), 0, 0, False)

@@ -153,7 +153,10 @@ class ShareSubscription(ABC, Generic[S, Content]):
     # --- keeping ---------------------------------------------------------------------------------------------------
 
     def _held(self, delivery: Delivery) -> tuple[S, Window[Content], Entry[Content]] | None:
-        number, position, hand = receipt_of(delivery)
+        return self._find(receipt_of(delivery))
+
+    def _find(self, receipt: Receipt) -> tuple[S, Window[Content], Entry[Content]] | None:
+        number, position, hand = receipt
         share = self._shares.get(number)
         if share is None or (window := share.window) is None:
             return None
@@ -170,7 +173,7 @@ class ShareSubscription(ABC, Generic[S, Content]):
 
         After True, the handler counts as started.
         """
-        held = self._held(delivery)
+        held = self._find(receipt_of(delivery))
         if held is None or held[0].retiring or not self._presence.is_sure:
             return False
         held[2].started = True

@@ -8,11 +8,11 @@ from collections.abc import AsyncIterator, Collection, Hashable, Mapping
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import replace
 from datetime import timedelta
-from typing import Any
+from typing import Any, cast
 
 from reliamq.parts.attempts import Attempts
-from reliamq.parts.shares import PostponingSubscription, present
-from reliamq.spi import NO_FOREIGN, BrokerUnavailable, Foreign, return_topic
+from reliamq.parts.shares import PostponingSubscription, Receipt, present
+from reliamq.spi import NO_FOREIGN, BrokerUnavailable, Foreign, Message, return_topic
 from reliamq_redis.audit import rules
 from reliamq_redis.audit.questions import Questions
 from reliamq_redis.audit.topic import read_stream, unread_entries
@@ -57,7 +57,7 @@ class ForeignMembership(Membership):
             self._looks_at = time.monotonic() + LOG_SECONDS
 
 
-class ForeignSubscription(RedisSubscription, PostponingSubscription[StreamShare, Held]):
+class ForeignSubscription(RedisSubscription, PostponingSubscription[StreamShare, Message]):
     """Receives from the stream of another program.  A long retry waits beside the return topic."""
 
     def __init__(
@@ -67,11 +67,14 @@ class ForeignSubscription(RedisSubscription, PostponingSubscription[StreamShare,
         self._pipes, self._settings = pipes, settings
 
     async def postpone(
-        self, leaving: Mapping[Hashable, tuple[StreamShare, Held, Attempts, timedelta]]
+        self, leaving: Mapping[Hashable, tuple[StreamShare, Message, Attempts, timedelta]]
     ) -> Collection[object]:
         """Store the retries.  Those that the replicas do not confirm wait in the stream, and may come twice."""
-        held = [one[1:] for one in leaving.values()]
-        topic = return_topic(held[0][0].message.topic)
+        found = {receipt: self._find(cast(Receipt, receipt)) for receipt in leaving}
+        held = [(cast(Held, one[2]), *leaving[receipt][2:]) for receipt, one in found.items() if one is not None]
+        if len(held) < len(leaving):  # a lease has just ended
+            return ()
+        topic = return_topic(held[0][0].content.topic)
         try:
             facts = await read_facts(self._pipes.servers, topic)
             if facts is not None and await self._store(topic, facts, held):
@@ -98,7 +101,7 @@ class ForeignSubscription(RedisSubscription, PostponingSubscription[StreamShare,
 
     def _arguments(self, held: Held, attempts: Attempts, delay: timedelta) -> list[Any]:
         notes = {"attempts": text_of(replace(attempts, gave_way=True)), "for": self._group}
-        fields = fields_of(held.message, notes)
+        fields = fields_of(held.content, notes)
         return [f"foreign-{held.id}", int(delay.total_seconds() * 1000), len(fields), *fields]
 
 

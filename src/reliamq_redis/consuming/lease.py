@@ -60,7 +60,7 @@ class ShareLease:
         ahead = now / 1000 - time.monotonic(), now / 1000 - asked
         return Grant(bool(is_new), position.decode(), bool(died), suspect.decode(), _attempts(attempts), ahead)
 
-    async def fetch(self, start: str, count: int) -> tuple[str, Sequence[tuple[bytes, Fields]], int]:
+    async def fetch(self, start: str, count: int) -> tuple[str, list[tuple[bytes, Fields]], int]:
         """Fetch up to ``count`` entries: new ones if ``start`` is NEW, else unfinished ones after the entry ``start``.
 
         Returns the last entry fetched before this call, the entries, and the milliseconds to the next retry that waits

@@ -19,7 +19,7 @@ from reliamq.parts.presence import REJOIN_SECONDS, Presence
 from reliamq.parts.shares import foreign_message
 from reliamq.spi import BrokerUnavailable, Foreign, Message, RejectionReason
 from reliamq_redis.consuming.lease import NEW, ShareLease, ShareLost
-from reliamq_redis.consuming.window import Grant, Held, StreamWindow, order_of
+from reliamq_redis.consuming.window import Grant, StreamWindow, order_of
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.errors import FAILURES, is_elsewhere, said, why_refused
 from reliamq_redis.wire.foreign import read_foreign
@@ -169,8 +169,8 @@ class StreamShare:
             if order_of(position) > order_of(self._memory.reached):  # the last answer was lost
                 entries = await self._pending(self._memory.reached)
             self._advance(position, entries)
-            self._take_in_new(window, entries)
             if entries:
+                self._take_in_new(window, entries)
                 self._presence.changed.set()
                 if window.passed_over >= MOST_FETCHED:  # else many entries of other groups pile up
                     await self.write()
@@ -219,7 +219,7 @@ class StreamShare:
 
     # --- entries ---------------------------------------------------------------------------------------------------
 
-    async def _fetch(self, start: str, count: int) -> tuple[str, Sequence[tuple[bytes, Fields]], int]:
+    async def _fetch(self, start: str, count: int) -> tuple[str, list[tuple[bytes, Fields]], int]:
         """Fetch entries as :meth:`ShareLease.fetch` does, and set how many the next call may ask for."""
         asked = time.monotonic()
         try:
@@ -231,7 +231,7 @@ class StreamShare:
             self._memory.most = min(MOST_FETCHED, 2 * self._memory.most)
         return answer
 
-    async def _pending(self, start: str) -> Sequence[tuple[bytes, Fields]]:
+    async def _pending(self, start: str) -> list[tuple[bytes, Fields]]:
         """Return the entries after the entry ``start`` that the group has fetched and not finished."""
         pending: list[tuple[bytes, Fields]] = []
         while True:
@@ -247,14 +247,16 @@ class StreamShare:
                 return pending
             start = entries[-1][0].decode()
 
-    def _take_in_new(self, window: StreamWindow, entries: Sequence[tuple[bytes, Fields]]) -> None:
-        """Add entries to the window that no member has had before."""
-        for name, fields in entries:
+    def _take_in_new(self, window: StreamWindow, entries: list[tuple[bytes, Fields]]) -> None:
+        """Move entries that no member has had before from the list to the window."""
+        entries.reverse()
+        while entries:  # each entry is freed at once, so that the garbage collector runs less often
+            name, fields = entries.pop()
             message = usual_message(self._topic, fields) if fields and self._foreign is None else None
             if message is None:
                 self._take_in(window, name.decode(), fields, came_back=False)
             else:
-                window.take_new(Held(message, name.decode(), True))
+                window.take_new(message, name.decode())
 
     def _take_in(self, window: StreamWindow, name: str, fields: Fields | None, *, came_back: bool) -> None:
         if fields is None:
@@ -266,8 +268,8 @@ class StreamShare:
         if message.only_group not in (None, self._group) or notes.get("for", self._group) != self._group:
             window.pass_over(name)
             return
-        held = Held(message, name, ours and len(fields) < MOST_FIELDS)
-        window.take_in(held, attempts_in(notes), came_back=came_back, now=time.monotonic())
+        ours = ours and len(fields) < MOST_FIELDS
+        window.take_in(message, name, attempts_in(notes), ours=ours, came_back=came_back, now=time.monotonic())
 
     def _message(self, name: str, fields: Fields) -> tuple[Message, bool]:
         """Return the message in the entry with the id ``name``, and whether it may be added to the stream again."""

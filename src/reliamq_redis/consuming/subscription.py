@@ -11,7 +11,7 @@ import logging
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
-from typing import TypeGuard
+from typing import TypeGuard, cast
 
 from reliamq.parts.shares import LONG, ShareSubscription, present
 from reliamq.parts.window import Entry, Window
@@ -35,23 +35,23 @@ RIGHTS = (
 )
 
 
-class RedisSubscription(ShareSubscription[StreamShare, Held]):
+class RedisSubscription(ShareSubscription[StreamShare, Message]):
     """The :class:`~reliamq.spi.Subscription` by which a worker receives and settles messages from Redis."""
 
     def __init__(self, membership: Membership, group: str, lease: timedelta) -> None:
         super().__init__(membership, membership.shares, group, lease, logger)
         self._membership = membership
 
-    def message(self, share: StreamShare, entry: Entry[Held]) -> tuple[Message, str]:
+    def message(self, share: StreamShare, entry: Entry[Message]) -> tuple[Message, str]:
         """Return the message of an entry, and its position for people: the number of the stream and the entry's id."""
-        return entry.content.message, f"{share.number}/{entry.content.id}"
+        return entry.content, f"{share.number}/{cast(Held, entry).id}"
 
-    def apply(self, settlement: Settlement, window: Window[Held], entry: Entry[Held]) -> None:
+    def apply(self, settlement: Settlement, window: Window[Message], entry: Entry[Message]) -> None:
         """See :meth:`reliamq.parts.shares.ShareSubscription.apply`."""
         if isinstance(settlement, Ack):
             window.finish(entry)
-        elif _gives_way_for_long(settlement) and entry.content.ours and isinstance(window, StreamWindow):
-            window.send_away(entry, settlement)
+        elif _gives_way_for_long(settlement) and isinstance(entry, Held) and entry.ours:
+            cast(StreamWindow, window).send_away(entry, settlement)
         else:
             super().apply(settlement, window, entry)
 

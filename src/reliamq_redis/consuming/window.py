@@ -42,13 +42,14 @@ class Grant:
     ahead: tuple[float, float]
 
 
-@dataclass(slots=True)
-class Held:
+class Held(Entry[Message]):
     """A message in the window of a share.  id: the id of its stream entry.  ours: the entry is valid, and small enough
     for reliamq to write it again when the message waits for a retry.
+
+    It is the entry itself, and not its content, because each object that waits makes work for the garbage collector.
     """
 
-    message: Message
+    __slots__ = ("id", "ours")
     id: str
     ours: bool
 
@@ -72,7 +73,7 @@ class Changes:
         return bool(self.finished or self.forgotten or self.attempts or self.away)
 
 
-class StreamWindow(Window[Held]):
+class StreamWindow(Window[Message]):
     """The unfinished messages of one share that a member has in memory, and the changes that it must write.
 
     prefetch: how many messages it may have.  passed_over: how many entries for other groups came since the last write.
@@ -84,7 +85,7 @@ class StreamWindow(Window[Held]):
         self._restored, self._recorded = dict(grant.attempts), set(grant.attempts)
         self._positions = itertools.count(1)
         self._unfinished = self._largest = self.passed_over = 0
-        self._changed: dict[str, Entry[Held]] = {}
+        self._changed: dict[str, Held] = {}
         self._owed = Changes()
 
     # --- entries that come -----------------------------------------------------------------------------------------
@@ -97,33 +98,36 @@ class StreamWindow(Window[Held]):
         fitting = (ROOM_BYTES - self._kept_bytes) // self._largest if self._largest else FIRST_TAKEN
         return min(max(1, fitting), max(0, self._prefetch - self._unfinished))
 
-    def take_in(self, held: Held, carried: Attempts, *, came_back: bool, now: float) -> None:
-        """Add a message that was just fetched.  now: the present time in monotonic seconds.
+    def take_new(self, message: Message, name: str) -> None:
+        """Add a message that the group has fetched for the first time, and whose valid entry carries no attempts."""
+        self.add(self._entry(message, name, True))
+
+    def take_in(
+        self, message: Message, name: str, carried: Attempts, *, ours: bool, came_back: bool, now: float
+    ) -> None:
+        """Add any message that was just fetched.  name: the id of its entry.  now: monotonic seconds.
 
         carried: the attempts stored in the stream entry itself.  came_back: the group had fetched the entry earlier.
         """
-        written = self._restored.pop(held.id, None)
-        entry = Entry(next(self._positions), held.message.key, held.message.size, held)
+        entry, written = self._entry(message, name, ours), self._restored.pop(name, None)
         known = written or carried
         entry.failures, entry.crashes, entry.apart = known.failures, known.crashes, known.gave_way
         entry.crashes += self._grant.died and known.begun
         due = known.due - self._grant.ahead[0]
         waits = due > now  # nobody has had the message since its retry was stored
         entry.due = due if waits else 0.0
-        entry.redelivered = came_back and not waits and self._is_suspect(held.id, written)
-        self._unfinished += 1
-        self._largest = max(self._largest, entry.size)
+        entry.redelivered = came_back and not waits and self._is_suspect(name, written)
         self.add(entry, waits=entry.apart or (waits and entry.key is None))
         if written is not None and (self._grant.died or written.begun):
             self.note(entry)  # the start that was stored has ended, with its process or with the lost share
 
-    def take_new(self, held: Held) -> None:
-        """Add a message that the group has fetched for the first time, and whose entry carries no attempts."""
-        message = held.message
+    def _entry(self, message: Message, name: str, ours: bool) -> Held:
+        entry = Held(next(self._positions), message.key, message.size, message)
+        entry.id, entry.ours = name, ours
         self._unfinished += 1
-        if message.size > self._largest:
-            self._largest = message.size
-        self.add(Entry(next(self._positions), message.key, message.size, held))
+        if entry.size > self._largest:
+            self._largest = entry.size
+        return entry
 
     def _is_suspect(self, name: str, written: Attempts | None) -> bool:
         """Return whether a process may have died handling an entry.  name: its id.  written: its stored attempts."""
@@ -143,13 +147,13 @@ class StreamWindow(Window[Held]):
 
     # --- what must be written --------------------------------------------------------------------------------------
 
-    def note(self, entry: Entry[Held]) -> None:
+    def note(self, entry: Held) -> None:  # type: ignore[override]  # this window has no other entries
         """Let the next write store the attempts at a message, or remove them if there are none."""
-        self._changed[entry.content.id] = entry
+        self._changed[entry.id] = entry
 
-    def forget(self, entry: Entry[Held]) -> None:
+    def forget(self, entry: Held) -> None:  # type: ignore[override]  # as above
         """Let the next write tell the server that a message is finished."""
-        name = entry.content.id
+        name = entry.id
         self._owed.finished.append(name)
         self._leaves(name)
         if name in self._recorded:
@@ -160,14 +164,14 @@ class StreamWindow(Window[Held]):
         self._changed.pop(name, None)
         self._unfinished -= 1
 
-    def send_away(self, entry: Entry[Held], retry: Retry) -> None:
+    def send_away(self, entry: Held, retry: Retry) -> None:
         """Let a message wait for its retry outside the stream, so that it takes no room in the window (C6)."""
         self._unhand(entry)
         attempts = Attempts(entry.failures + retry.counts, entry.crashes, gave_way=True)
-        fields = fields_of(entry.content.message, {"attempts": text_of(attempts), "for": self._group})
-        self._owed.away.append((entry.content.id, int(retry.delay.total_seconds() * 1000), fields))
-        self._leaves(entry.content.id)
-        self._recorded.discard(entry.content.id)
+        fields = fields_of(entry.content, {"attempts": text_of(attempts), "for": self._group})
+        self._owed.away.append((entry.id, int(retry.delay.total_seconds() * 1000), fields))
+        self._leaves(entry.id)
+        self._recorded.discard(entry.id)
 
     def changes(self) -> Changes:
         """Return the changes since the last call, which must be written to Redis."""
@@ -186,7 +190,7 @@ class StreamWindow(Window[Held]):
     def not_written(self, changes: Changes) -> None:
         """Take back changes that could not be written, so that :meth:`changes` returns them again."""
         newer = self._owed
-        unfinished = {entry.content.id: entry for entry in self.entries()}
+        unfinished = {entry.id: entry for entry in self.entries() if isinstance(entry, Held)}
         for name in (*changes.attempts, *changes.forgotten):
             if name in unfinished:
                 self._changed.setdefault(name, unfinished[name])  # with the attempts that it has then
@@ -198,6 +202,6 @@ class StreamWindow(Window[Held]):
             away=changes.away + newer.away,
         )
 
-    def _attempts(self, entry: Entry[Held]) -> Attempts:
+    def _attempts(self, entry: Held) -> Attempts:
         due = (int((entry.due + self._grant.ahead[1]) * 1000) + 1) / 1000 if entry.due else 0.0
         return Attempts(entry.failures, entry.crashes, entry.begun, entry.apart, due, entry.redelivered)
