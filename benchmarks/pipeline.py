@@ -40,6 +40,8 @@ Transactions = Sequence[Sequence[str]]
 
 APP = "benchmarks.pipeline_orders"
 PIPELINE = "orders a second: reliamq's pipeline in three processes"
+BATCHES = "orders a second: the pipeline with batch=Batch()"
+ALONE = "orders a second: the pipeline's first step alone, an AsyncSession that commits order and outbox row"
 PATIENCE_SECONDS = 60.0
 DURABLE = ("PRAGMA journal_mode = WAL", "PRAGMA synchronous = FULL")
 TABLES = (
@@ -71,12 +73,13 @@ COMMITS: dict[str, Transactions] = {
 
 def measure(quick: bool = False) -> dict[str, list[float]]:
     """Return, by a label in words, a value for each round: rates, and the pipeline's rate divided by each other one."""
-    rounds, seconds = (3, 1.0) if quick else (5, 2.0)
+    rounds, seconds = (3, 1.0) if quick else (4, 2.0)
     results: dict[str, list[float]] = defaultdict(list)
-    with tempfile.TemporaryDirectory() as folder, running_pipeline(Path(folder)) as pipeline:
+    with running_pipeline() as pipeline, running_pipeline(BATCH="1") as batches, running_placer() as alone:
         for _ in range(rounds):
-            ours = pipeline(seconds)
-            results[PIPELINE].append(ours)
+            results[PIPELINE].append(ours := pipeline(seconds))
+            results[BATCHES].append(batches(seconds))
+            results[ALONE].append(alone(seconds / 5))
             for name, rate in plain_rates(seconds / 5):
                 results[f"orders a second: {name}"].append(rate)
                 results[f"ratio of the pipeline to {name}"].append(ours / rate)
@@ -87,29 +90,43 @@ def measure(quick: bool = False) -> dict[str, list[float]]:
 
 
 @contextmanager
-def running_pipeline(folder: Path) -> Iterator[Callable[[float], float]]:
+def running_pipeline(**variables: str) -> Iterator[Callable[[float], float]]:
     """Start the processes, and give a function that places orders for some seconds and returns the orders a second."""
-    database = create_database(folder / "orders.db")
-    (folder / "reliamq.toml").write_text('broker = "embedded:///broker.db"\ndatabase = "sqlite:///orders.db"\n')
     command = str(Path(sys.executable).with_name("reliamq"))
-    with ExitStack() as stack:
+    with application_folder() as folder, ExitStack() as stack:
         for role in ("run", "relay"):
-            stack.enter_context(running(folder, command, role, f"{APP}:app", "--log-level", "warning"))
+            stack.enter_context(running(folder, command, role, f"{APP}:app", "--log-level", "warning", **variables))
         placer = stack.enter_context(running(folder, sys.executable, "-m", APP))
-        pipeline = partial(run_orders, placer, stack.enter_context(closing(sqlite3.connect(database))))
+        pipeline = partial(run_orders, placer, stack.enter_context(closing(sqlite3.connect(folder / "orders.db"))))
         for seconds in (0.0, 0.3):  # until all processes have started, and have compiled their statements
             pipeline(seconds)
         yield pipeline
 
 
 @contextmanager
-def running(folder: Path, *command: str) -> Iterator[subprocess.Popen[str]]:
-    """Run a process in a folder, without the settings of reliamq that the environment may have."""
-    environment = {name: value for name, value in os.environ.items() if not name.startswith("RELIAMQ_")}
+def running_placer() -> Iterator[Callable[[float], float]]:
+    """Do the same without relay and worker.  No pipeline can be faster than that."""
+    with application_folder() as folder, running(folder, sys.executable, "-m", APP) as placer:
+        place(placer, 0.0)
+        yield lambda seconds: place(placer, seconds) / seconds
+
+
+@contextmanager
+def application_folder() -> Iterator[Path]:
+    with tempfile.TemporaryDirectory() as name:
+        create_database(Path(name) / "orders.db")
+        Path(name, "reliamq.toml").write_text('broker = "embedded:///broker.db"\ndatabase = "sqlite:///orders.db"\n')
+        yield Path(name)
+
+
+@contextmanager
+def running(folder: Path, *command: str, **variables: str) -> Iterator[subprocess.Popen[str]]:
+    """Run a process in a folder, without the settings that the environment may have.  variables: for the process."""
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(("RELIAMQ_", "BATCH"))}
     paths = [*environment.get("PYTHONPATH", "").split(os.pathsep), str(Path(__file__).parent.parent)]
-    environment["PYTHONPATH"] = os.pathsep.join(os.path.abspath(path) for path in paths if path)
+    environment |= {**variables, "PYTHONPATH": os.pathsep.join(os.path.abspath(path) for path in paths if path)}
     pipe = subprocess.PIPE
-    process = subprocess.Popen(command, cwd=folder, env=environment, stdin=pipe, stdout=pipe, text=True)  # noqa: S603  # our own
+    process = subprocess.Popen(command, cwd=folder, env=environment, stdin=pipe, stdout=pipe, text=True)
     with process:
         try:
             yield process
@@ -117,13 +134,18 @@ def running(folder: Path, *command: str) -> Iterator[subprocess.Popen[str]]:
             process.terminate()
 
 
-def run_orders(placer: subprocess.Popen[str], database: sqlite3.Connection, seconds: float) -> float:
-    """Let orders be placed for some seconds, wait until all are paid, and return the orders a second."""
+def place(placer: subprocess.Popen[str], seconds: float) -> int:
+    """Let orders be placed for some seconds, and return how many."""
     assert placer.stdin is not None
     assert placer.stdout is not None
-    before, began = paid(database), time.monotonic()
     print(seconds, file=placer.stdin, flush=True)
-    placed = int(placer.stdout.readline())
+    return int(placer.stdout.readline())
+
+
+def run_orders(placer: subprocess.Popen[str], database: sqlite3.Connection, seconds: float) -> float:
+    """Let orders be placed for some seconds, wait until all are paid, and return the orders a second."""
+    before, began = paid(database), time.monotonic()
+    placed = place(placer, seconds)
     while paid(database) < before + placed:
         if time.monotonic() > began + PATIENCE_SECONDS:
             raise TimeoutError(f"{paid(database) - before} of {placed} orders were paid in {PATIENCE_SECONDS:g} s")
@@ -226,4 +248,4 @@ def run_text(connection: Any, transactions: Transactions, orders: Orders) -> Non
 
 if __name__ == "__main__":
     for label, values in measure(quick="--quick" in sys.argv).items():
-        print(f"{label:80} {statistics.median(values):>9,.2f}  ({min(values):,.2f} to {max(values):,.2f})")
+        print(f"{label:100} {statistics.median(values):>9,.2f}  ({min(values):,.2f} to {max(values):,.2f})")

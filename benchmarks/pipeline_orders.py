@@ -1,11 +1,13 @@
 """The quickstart's application with a row for each order and each payment, for ``benchmarks.pipeline``.
 
 Run as a program, it reads a number of seconds from each line, places orders for so long, and prints how many.
+If the environment has the variable ``BATCH``, many effects share a commit.
 """
 
 from __future__ import annotations
 
 import itertools
+import os
 import sys
 import time
 
@@ -14,7 +16,7 @@ from pydantic import BaseModel
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from reliamq import Reliamq, outbox
+from reliamq import Batch, Reliamq, outbox
 from reliamq.database import open_engine
 
 PLACE = text("INSERT INTO orders VALUES (:order, :account, :amount)")
@@ -36,7 +38,7 @@ async def place_order(session: AsyncSession, order: OrderPlaced) -> None:
     outbox.add(session, orders, order)
 
 
-@app.handler(orders, group="accounting", effects="transaction")
+@app.handler(orders, group="accounting", effects="transaction", batch=Batch() if "BATCH" in os.environ else None)
 async def apply_order(order: OrderPlaced, session: AsyncSession) -> None:
     await session.execute(PAY, order.model_dump())
 

@@ -8,7 +8,7 @@ import sqlite3
 import threading
 import time
 import weakref
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Set as AbstractSet
 from contextlib import AbstractContextManager, asynccontextmanager
 from typing import TypeVar
 
@@ -86,14 +86,15 @@ class Database:
         self,
         function: Callable[[sqlite3.Connection], T],
         *,
-        wakes: frozenset[str] = frozenset(),
+        wakes: AbstractSet[str] = frozenset(),
         deadline: float | None = None,
         must_last: bool = True,
     ) -> T:
         """Run a function in a transaction that other callers may share, and return its result after the commit.
 
         function: may be called again after a rollback; only the last call counts.
-        wakes: names of topics in which it makes messages available, so that waiting members look for them.
+        wakes: names of topics in which it makes messages available, so that waiting members look for them.  The
+            function may still add names.
         deadline: monotonic seconds; None: the setting ``patience_seconds`` limits the wait.
         must_last: whether the changes must survive a power cut.
         Raises StoreFailure if the file cannot be written or the deadline passes, the errors of :meth:`opened` if the

@@ -88,8 +88,11 @@ def keep(
 
 def settle(
     connection: sqlite3.Connection, group: int, settlements: Sequence[tuple[Receipt, Settlement]], now: float
-) -> set[Receipt]:
-    """End deliveries as their settlements say, and return the receipts that were still valid."""
+) -> tuple[set[Receipt], bool]:
+    """End deliveries as their settlements say.
+
+    Returns the receipts that were still valid, and whether this may have made messages available, now or for later.
+    """
     owned, waiting = _owned(connection, group, [receipt for receipt, _ in settlements])
     acked: list[int] = []
     back: list[Returned] = []
@@ -122,7 +125,7 @@ def settle(
         _give_way(connection, group, away, now)
     if touching:
         put_in_order(connection, group)
-    return owned
+    return owned, touching
 
 
 def _give_way(connection: sqlite3.Connection, group: int, away: Sequence[Returned], now: float) -> None:

@@ -74,7 +74,7 @@ class EmbeddedSubscription:
                 idle_for = 0.0 if self._flowing else await self._look()
                 if idle_for == 0.0:
                     taken = await self._claim(limit, max_bytes)
-                    self._flowing = bool(taken)
+                    self._flowing = len(taken) == limit  # else it looks first, which takes no write lock
                     if taken:
                         return taken
                     idle_for = PAUSE
@@ -172,10 +172,18 @@ class EmbeddedSubscription:
         if not settlements:
             return ()
         pairs = [(receipt_of(settlement.delivery), settlement) for settlement in settlements]
+        wakes: set[str] = set()
+
+        def job(connection: sqlite3.Connection) -> set[Receipt]:
+            owned, frees = settle(connection, self._member.group, pairs, self._database.clock())
+            if frees:
+                wakes.add(self._topic)
+            return owned
+
         # Cancelled here: all of them are settled, and remembered as such when they are settled again
         owned = await self._database.write(
-            lambda connection: settle(connection, self._member.group, pairs, self._database.clock()),
-            wakes=frozenset({self._topic}),
+            job,
+            wakes=wakes,
             # A power cut may bring acknowledged messages back, which are known by their ids; it must not take delays
             # and attempts away
             must_last=any(isinstance(settlement, Retry) for settlement in settlements),

@@ -12,7 +12,7 @@ import queue
 import sqlite3
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence, Set as AbstractSet
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
@@ -27,8 +27,8 @@ __all__ = ["Job", "Worker"]
 T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
-_QUICK, _CALM, _IDLE = 0.01, 0.025, 0.05  # seconds between two looks for what other processes wrote
-_CALM_AFTER, _IDLE_AFTER = 0.5, 3.0  # seconds without any
+_QUICK, _IDLE = 0.005, 0.02  # seconds between two looks for what other processes wrote; a look takes no lock
+_IDLE_AFTER = 1.0  # seconds in which they wrote nothing
 _SWEEP, _SWEEP_IDLE = 0.25, 5.0  # seconds between two sweeps: after writing, and idle
 
 
@@ -44,7 +44,7 @@ class Job(Generic[T]):
 
     function: Callable[[sqlite3.Connection], T]
     writes: bool = False
-    wakes: frozenset[str] = frozenset()
+    wakes: AbstractSet[str] = frozenset()
     must_last: bool = True
     future: asyncio.Future[None] = field(default_factory=lambda: asyncio.get_running_loop().create_future())
     started: bool = False
@@ -205,8 +205,7 @@ class Worker:
                 loop.call_soon_threadsafe(_finish, [one for one in futures if one.get_loop() is loop])
 
     def _pause(self) -> float:
-        quiet = self._looked_at - self._news_at
-        return _QUICK if quiet < _CALM_AFTER else _CALM if quiet < _IDLE_AFTER else _IDLE
+        return _QUICK if self._looked_at - self._news_at < _IDLE_AFTER else _IDLE
 
     def _look_for_foreign_news(self) -> None:
         """If another process has written to the file, wake all members that wait for messages."""

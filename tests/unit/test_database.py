@@ -98,7 +98,7 @@ async def test_an_engine_on_sqlite_leaves_no_thread_and_no_task_wherever_its_wor
         async with engine.connect() as connection:
             await connection.execute(text("SELECT 1"))
 
-    for rounds in range(40):  # of the event loop: the work is cancelled while it connects, begins or executes
+    for rounds in range(60):  # of the event loop: the work is cancelled while it connects, executes or closes
         before = asyncio.all_tasks(), set(threading.enumerate())
         async with open_engine(f"sqlite:///{tmp_path}/app.db") as engine, anyio.create_task_group() as tasks:
             tasks.start_soon(work, engine)

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any
 
-from sqlalchemy import URL, Engine, create_engine
+from sqlalchemy import URL, Engine, create_engine, event
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
 from reliamq.database.connecting import connect_clearly, leave_lost_servers, ping_briefly
@@ -31,15 +31,11 @@ async def open_engine(url: str) -> AsyncIterator[AsyncEngine]:
     """
     threads = Threads()
     engine = _create(create_async_engine, read_url(url, is_async=True), {"async_creator_fn": threads.connect})
+    event.listen(engine.sync_engine, "connect", threads.note_set_up)
     try:
         yield engine
     finally:  # asyncpg would wait for ever for a server that froze
-        await close_in_time(_dispose(engine, threads), "the database")
-
-
-async def _dispose(engine: AsyncEngine, threads: Threads) -> None:
-    await engine.dispose()
-    await threads.wait_until_closed()
+        await close_in_time(threads.dispose_of(engine), "the database")
 
 
 @contextmanager

@@ -11,10 +11,13 @@ import sqlite3
 import weakref
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import aiosqlite
+import anyio
 from aiosqlite.context import contextmanager
+from sqlalchemy import QueuePool
+from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.parts.closing import start_whole
 
@@ -22,6 +25,8 @@ __all__ = ["Threads"]
 
 ROWS_AHEAD = 256
 """The rows that are fetched together with the statement.  There is a limit, because a result may be streamed."""
+RETURN_SECONDS = 2.0
+"""An engine that is disposed of waits so long for its connection to come back."""
 
 
 class Threads:
@@ -29,20 +34,37 @@ class Threads:
 
     def __init__(self) -> None:
         self._connections: weakref.WeakSet[_Connection] = weakref.WeakSet()
+        self._not_set_up: set[_Connection] = set()
 
     async def connect(self, *arguments: Any, **options: Any) -> aiosqlite.Connection:
         """Take the arguments of ``sqlite3.connect``, and connect.  Cancelled: the connection is made and closed."""
         connection = _Connection(partial(sqlite3.connect, *arguments, **{**options, "check_same_thread": False}))
         self._connections.add(connection)
-        await start_whole(connection.start(), connection.close, "the database")
+        await start_whole(connection.open(), connection.close, "the database")
+        self._not_set_up.add(connection)
         return connection
 
-    async def wait_until_closed(self) -> None:
-        """Wait until the threads of all connections have ended, except those of connections that are still in use."""
+    def note_set_up(self, connection: Any, _record: object) -> None:
+        """Leave a connection to the pool.  This is the last listener of the engine's event ``connect``."""
+        self._not_set_up.discard(getattr(connection, "driver_connection", connection))
+
+    async def dispose_of(self, engine: AsyncEngine) -> None:
+        """Dispose of the engine, and wait for the end of its threads, except those of connections that stay in use."""
+        # A block that is cancelled at its end leaves it to a task to return the connection, which only then is closed
+        with anyio.move_on_after(RETURN_SECONDS):
+            await _wait_while(lambda: self._connections and cast("QueuePool", engine.pool).checkedout())
+        await engine.dispose()
+        while self._not_set_up:  # SQLAlchemy 2.0 forgets a connection if it is cancelled while it sets it up
+            if not (forgotten := self._not_set_up.pop()).is_stopped:
+                await forgotten.close()
         # If SQLAlchemy is cancelled while it closes a connection, it leaves the rest to a task and to the thread
-        for thread in [one.thread for one in self._connections if one.is_stopped]:
-            while thread.is_alive():  # noqa: ASYNC110  # to join it would take another thread
-                await asyncio.sleep(0.001)
+        threads = [one.thread for one in self._connections if one.is_stopped]
+        await _wait_while(lambda: any(thread.is_alive() for thread in threads))
+
+
+async def _wait_while(condition: Callable[[], object]) -> None:
+    while condition():  # noqa: ASYNC110  # neither a pool nor a thread has an event for the event loop
+        await asyncio.sleep(0.001)
 
 
 class _Connection(aiosqlite.Connection):
@@ -58,7 +80,7 @@ class _Connection(aiosqlite.Connection):
     def is_stopped(self) -> bool:
         return not self._running
 
-    async def start(self) -> None:
+    async def open(self) -> None:
         await self
 
     @contextmanager
@@ -74,9 +96,9 @@ class _Connection(aiosqlite.Connection):
             await super().rollback()
             self._has_worked = False
 
-    async def _execute(self, function: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    async def _execute(self, fn: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         self._has_worked = True
-        return await super()._execute(function, *arguments, **options)  # type: ignore[no-untyped-call]  # not annotated there
+        return await super()._execute(fn, *args, **kwargs)  # type: ignore[no-untyped-call]  # not annotated there
 
 
 class _Cursor(aiosqlite.Cursor):
@@ -89,7 +111,8 @@ class _Cursor(aiosqlite.Cursor):
 
     async def execute(self, sql: str, parameters: Iterable[Any] | None = None) -> aiosqlite.Cursor:
         self._ahead, self._is_finished = [], False
-        self._ahead = await self._execute(self._first_rows, sql, () if parameters is None else parameters)
+        first_rows = partial(self._first_rows, sql, () if parameters is None else parameters)
+        self._ahead = await self._execute(first_rows)  # type: ignore[no-untyped-call]  # not annotated there
         self._is_finished = len(self._ahead) < ROWS_AHEAD
         return self
 

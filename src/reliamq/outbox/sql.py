@@ -52,7 +52,8 @@ class SqlOutboxStore:
         tables: TableSettings = DEFAULT_TABLES,
         has_tenants: bool = False,
     ) -> None:
-        if engine.dialect.name != "sqlite":
+        self._is_sqlite = engine.dialect.name == "sqlite"
+        if not self._is_sqlite:
             # At a stricter level, which is MySQL's default, the claim of one relay would make others fail or wait
             engine = engine.execution_options(isolation_level="READ COMMITTED")
         self._engine, self._max_attempts = engine, max_attempts
@@ -77,13 +78,17 @@ class SqlOutboxStore:
         await self._later.move_due()
         await self._claims.prepare(idle=self._idle)
         rows: Sequence[OutboxRow] = []
-        if not (self._idle or self._trickle.is_on) or await self._anything_to_send(resting):
+        if not self._expects_few or await self._anything_to_send(resting):
             await self._trickle.let_rows_gather(lease)
             rows = await self._claim(relay, limit, lease, max(1, max_bytes), resting)
         self._idle = not rows
-        if self._engine.dialect.name == "sqlite":
+        if self._is_sqlite:
             self._trickle.note(rows, limit=limit, max_bytes=max_bytes)
         return rows
+
+    @property
+    def _expects_few(self) -> bool:
+        return self._idle or self._trickle.is_on
 
     async def _check_rights(self) -> None:
         """Raise NotPermitted if the user may not delete or change rows, ConfigurationError if the URL is wrong."""
@@ -100,10 +105,15 @@ class SqlOutboxStore:
         self, relay: str, limit: int, lease: timedelta, max_bytes: int, resting: Sequence[str]
     ) -> Sequence[OutboxRow]:
         """Lease buckets to a relay, and return their first rows to send, except those of ``resting`` topics."""
+        rows: Sequence[OutboxRow] = []
         async with self._relaying.connect() as connection:
             # A short transaction of its own, because other relays can lease no bucket before it ends
             async with connection.begin():
                 buckets = await self._claims.lease(connection, relay, lease.total_seconds(), resting)
+                if buckets and self._is_sqlite and self._expects_few:  # another transaction would cost more than that
+                    rows = await self._first_rows(connection, buckets, limit, max_bytes, resting)
+            if rows:
+                return rows
             if not buckets:
                 await self._check_leases(connection)
                 return []
