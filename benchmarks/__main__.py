@@ -1,7 +1,8 @@
 """Measures reliamq beside bare clients and peers, and writes docs/performance.md.
 
 Each part runs in a process of its own and keeps its result in build/benchmarks.  The page is written from the newest
-result of every part, so that one part can be repeated alone.  Nothing else should run on the machine.
+result of every part, so that one part can be repeated alone.  Nothing else should run on the machine, least of all
+the tests, which delete the topics of the servers.
 """
 
 from __future__ import annotations
@@ -88,4 +89,7 @@ def main() -> None:
 
 
 if __name__ == "__main__":
-    main()
+    try:
+        main()
+    except KeyboardInterrupt:
+        sys.exit("Interrupted. The parts that had finished are kept, and --page writes the page from them.")

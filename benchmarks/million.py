@@ -84,7 +84,7 @@ def measure(quick: bool = False) -> Figures:
             with running(name) as broker:
                 found = asyncio.run(on(broker, 20_000 if quick else MILLION, end - later * RESERVED_SECONDS))
         except Exception as error:  # the minutes that the other brokers took must not be lost
-            figures.absent[f"The backlog on {name}"] = cause_of(error)
+            figures.absent[f"reliamq on {name}"] = cause_of(error)
         else:
             figures |= {f"{broker.title}: {label}": [value] for label, value in found.items()}
             print(f"  {broker.title}: a backlog of {found['backlog']:,}", flush=True)

@@ -97,19 +97,20 @@ def _transactions(figures: Figures) -> Iterator[Sequence[str]]:
         yield (
             f"transactions, {how}",
             spread(figures[f"{how}: messages a second"]),
-            _multiples(figures, f"{how}: times "),
+            _listed(figures, f"{how}: times "),
         )
 
 
 def _pipeline(figures: Figures) -> Sequence[str]:
     ours = next((values for label, values in figures.items() if OURS in label), [])
-    return "pipeline on SQLite", spread(ours), _multiples(figures, "ratio of the pipeline to ")
+    rates = "<br>".join(filter(None, [spread(ours), _listed(figures, "orders a second: the pipeline", "the pipeline")]))
+    return "pipeline on SQLite", rates, _listed(figures, "ratio of the pipeline to ")
 
 
-def _multiples(figures: Figures, prefix: str) -> str:
-    """Return a cell that lists the ratios whose labels begin with a prefix."""
+def _listed(figures: Figures, prefix: str, instead: str = "") -> str:
+    """Return a cell that lists the values whose labels begin with a prefix.  instead: what stands in its place."""
     labels = [label for label in figures if label.startswith(prefix)]
-    return "<br>".join(f"{label.removeprefix(prefix)}: {spread(figures[label])}" for label in labels)
+    return "<br>".join(f"{instead}{label.removeprefix(prefix)}: {spread(figures[label])}" for label in labels)
 
 
 def _latency(results: Results) -> Iterator[str]:
@@ -168,8 +169,8 @@ def _versions(results: Results) -> Iterator[str]:
     versions = dict.fromkeys(
         f"{name}\N{NO-BREAK SPACE}{one}" for result in own for name, one in result.versions.items()
     )
-    absent = {peer: cause for result in own for peer, cause in result.absent.items()}
-    causes = " ".join(f"{peer} did not run: {cause}." for peer, cause in absent.items())
+    absent = [(part, *found) for part, result in results.items() for found in result.absent.items()]
+    causes = " ".join(f"{peer} did not run in the part `{part}`: {cause}." for part, peer, cause in absent)
     text = f"Versions: {', '.join(sorted(versions, key=str.lower))}. {causes}"
     yield _prose(text).replace("\N{NO-BREAK SPACE}", " ")
 

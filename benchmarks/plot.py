@@ -8,10 +8,8 @@ from collections.abc import Iterator, Mapping
 
 from benchmarks.figures import OURS, Figures
 
-WIDTH, LEFT, PANEL, GAP, TOP, ROW = 820, 96, 330, 44, 62, 44
-LOWEST, HIGHEST = 1, 6
-"""The axis runs between these powers of ten."""
-TICKS = ("10", "100", "1,000", "10,000", "100,000", "1,000,000")
+WIDTH, LEFT, PANEL, GAP, TOP, ROW = 850, 96, 330, 56, 62, 44
+CAPTION = "messages a second, on a logarithmic axis: the median, and a line from the lowest to the highest"
 MARKS = {
     OURS: ("reliamq", "#0072b2", "M-5 0a5 5 0 1 0 10 0a5 5 0 1 0 -10 0"),
     "bare": ("bare client", "#555555", "M-4 -4h8v8h-8z"),
@@ -31,7 +29,7 @@ def svg(brokers: Mapping[str, Figures]) -> str:
         *(_text(LEFT - 10, TOP + ROW * (row + 0.5) + 4, title, "end") for row, title in enumerate(brokers)),
         *_panel("publish", LEFT, brokers),
         *_panel("consume", LEFT + PANEL + GAP, brokers),
-        _text(LEFT + PANEL + GAP / 2, height - 8, "messages a second: the median, and a line from lowest to highest"),
+        _text(LEFT + PANEL + GAP / 2, height - 8, CAPTION),
     ]
     return "\n".join([*parts, "</svg>", ""])
 
@@ -41,17 +39,23 @@ def _panel(work: str, left: float, brokers: Mapping[str, Figures]) -> Iterator[s
     yield f'<g font-weight="bold" font-size="14">{_text(left + PANEL / 2, TOP - 10, work)}</g>'
     for row in range(0, len(brokers), 2):
         yield f'<rect x="{left}" y="{TOP + ROW * row}" width="{PANEL}" height="{ROW}" fill="#f3f3f3"/>'
-    for power, tick in enumerate(TICKS, LOWEST):
-        x = left + _offset(10**power)
-        yield f'<path d="M{x:.0f} {TOP}V{bottom}" stroke="#d0d0d0"/>{_text(x, bottom + 16, tick)}'
+    powers = _powers([rate for one in brokers.values() for name in MARKS for rate in one.get(f"{work}: {name}", [])])
+    for power in powers:
+        x = left + _offset(10**power, powers)
+        yield f'<path d="M{x:.0f} {TOP}V{bottom}" stroke="#d0d0d0"/>{_text(x, bottom + 16, f"{10**power:,}")}'
     for row, figures in enumerate(brokers.values()):
         for place, contestant in enumerate(MARKS, 1):
-            if rates := figures.get(f"{work}: {contestant}"):
-                yield _range(contestant, [left + _offset(rate) for rate in rates], TOP + ROW * (row + place / 4))
+            if xs := [left + _offset(rate, powers) for rate in figures.get(f"{work}: {contestant}", [])]:
+                yield _range(contestant, xs, TOP + ROW * (row + place / 4))
 
 
-def _offset(rate: float) -> float:
-    return PANEL * min(1, max(0, (math.log10(rate) - LOWEST) / (HIGHEST - LOWEST)))
+def _powers(rates: list[float]) -> range:
+    """Return the powers of ten on an axis that has room for all these rates."""
+    return range(int(math.log10(min(rates, default=1))), int(math.log10(max(rates, default=1))) + 2)
+
+
+def _offset(rate: float, powers: range) -> float:
+    return PANEL * (math.log10(rate) - powers[0]) / (powers[-1] - powers[0])
 
 
 def _range(contestant: str, xs: list[float], y: float) -> str:

@@ -69,7 +69,7 @@ async def test_a_peer_that_fails_is_named_with_the_cause_and_has_no_figure(tmp_p
     await figures.take("tasks", "Celery", fail)
 
     text = " ".join(written(tmp_path, tasks=figures).split())
-    assert "Celery did not run: ConnectionError: refused." in text
+    assert "Celery did not run in the part `tasks`: ConnectionError: refused." in text
     assert "Celery: 2" not in text
     with pytest.raises(ConnectionError):
         await figures.take("tasks", "reliamq", fail)
