@@ -48,7 +48,6 @@ async def five_behind(app: Reliamq, orders: Topic[Any], count: int) -> None:
 async def test_thousands_of_messages_without_a_handler_hold_up_no_others(
     broker: Broker, tmp_path: Path, topic: str
 ) -> None:
-    """``benchmarks.unwanted`` has the times."""
     app = make_app(broker, tmp_path, shares=1)
 
     await five_behind(app, app.topic(topic, Order, Noise, key=lambda one: one.account), 5000)

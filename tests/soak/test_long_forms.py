@@ -48,7 +48,7 @@ def test_a_broken_rule_is_caught_whatever_the_seed(rule: str, counter: str, seed
 
 def test_a_backlog_of_a_million_costs_no_memory(record_property: Note) -> None:
     """Its rates are not judged: they are a benchmark's business, `make bench`."""
-    judge_backlog("benchmarks.embedded", "50000", "1000000", record_property=record_property)
+    judge_backlog("benchmarks.million", "embedded", record_property=record_property)
 
 
 def judge_backlog(benchmark: str, *arguments: str, record_property: Note) -> None:

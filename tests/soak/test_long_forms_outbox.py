@@ -1,6 +1,6 @@
 """The long forms of the outbox: large tables, many relays, and relays, databases and brokers that are killed.
 
-``make soak`` runs them.  Rates are a benchmark's business: ``python -m benchmarks.outbox``.
+``make soak`` runs them.  Rates are a benchmark's business: ``python -m benchmarks.relay``.
 """
 
 from __future__ import annotations
