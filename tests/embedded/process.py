@@ -11,6 +11,7 @@ import json
 import os
 import sys
 import time
+import warnings
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -81,6 +82,8 @@ async def fork(url: str) -> None:
 
     async with backend.publisher():
         await send("before")
+        # The threads are the point here.  From Python 3.15 on, -W error makes this warning an exception
+        warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
         child = os.fork()
         if child == 0:
             asyncio.events._set_running_loop(None)  # the parent's loop is not the child's

@@ -69,7 +69,7 @@ class Backlog:
                 self._offer_behind(held.key, admit)
 
     def _offer_behind(self, key: bytes | None, admit: Callable[[Held], bool]) -> None:
-        while key in self._behind and admit(self._behind[key][0]):
+        while key is not None and key in self._behind and admit(self._behind[key][0]):
             self._next_of(key)
 
     def _next_of(self, key: bytes) -> Held:

@@ -18,19 +18,24 @@ from reliamq.spi import MissingExtra
 
 __all__ = ["open_engine", "open_sync_engine"]
 
+CONNECTIONS, KEPT = 15, 5
+"""How many connections to a server an engine has at most, and how many of them it keeps while nobody uses them."""
 _EXTRAS = {"postgresql": "postgres", "mysql": "mysql", "mariadb": "mysql"}
 """The extra of reliamq that brings the drivers of a database."""
 
 
 @asynccontextmanager
-async def open_engine(url: str) -> AsyncIterator[AsyncEngine]:
+async def open_engine(url: str, *, stays_busy: bool = False) -> AsyncIterator[AsyncEngine]:
     """Open an async engine for the URL and dispose of it at the end.
 
     If the URL names no driver, or a synchronous driver, an async driver is chosen.
+    stays_busy: keep all 15 connections once they are open, instead of five.  Many tasks that use an engine all the time
+        would close and open the other ten again and again.
     Raises ConfigurationError if the URL cannot be right, and MissingExtra if its driver is not installed.
     """
     threads = Threads()
-    engine = _create(create_async_engine, read_url(url, is_async=True), {"async_creator_fn": threads.connect})
+    for_files = {"async_creator_fn": threads.connect}
+    engine = _create(create_async_engine, read_url(url, is_async=True), for_files, stays_busy)
     event.listen(engine.sync_engine, "connect", threads.note_set_up)
     try:
         yield engine
@@ -39,20 +44,21 @@ async def open_engine(url: str) -> AsyncIterator[AsyncEngine]:
 
 
 @contextmanager
-def open_sync_engine(url: str) -> Iterator[Engine]:
-    """Open an engine with a synchronous driver and dispose of it at the end.  Raises the errors of ``open_engine``."""
-    engine = _create(create_engine, read_url(url, is_async=False), {})
+def open_sync_engine(url: str, *, stays_busy: bool = False) -> Iterator[Engine]:
+    """Open an engine with a synchronous driver and dispose of it at the end.  The rest is as for ``open_engine``."""
+    engine = _create(create_engine, read_url(url, is_async=False), {}, stays_busy)
     try:
         yield engine
     finally:
         engine.dispose()
 
 
-def _create(make: Any, url: URL, for_files: dict[str, Any]) -> Any:
+def _create(make: Any, url: URL, for_files: dict[str, Any], stays_busy: bool) -> Any:
     """Return an engine.  for_files: the arguments with which it connects if the database is a SQLite file."""
     try:
         if url.get_backend_name() != "sqlite":
-            engine = make(url, pool_pre_ping=True)
+            kept = CONNECTIONS if stays_busy else KEPT
+            engine = make(url, pool_pre_ping=True, pool_size=kept, max_overflow=CONNECTIONS - kept)
             for mend in (connect_clearly, leave_lost_servers, ping_briefly):
                 mend(getattr(engine, "sync_engine", engine))
             return engine

@@ -25,6 +25,7 @@ from reliamq.outbox.positions import CHUNK, Removal, still_there, these
 from reliamq.outbox.sent import SentRows
 from reliamq.outbox.standstill import end_if_it_stands_still
 from reliamq.outbox.table import BUCKETS, OutboxTables, add_missing_leases, outbox_tables
+from reliamq.outbox.waking import was_woken
 from reliamq.settings import DEFAULT_TABLES, TableSettings
 from reliamq.spi import CLAIM_BYTES, ConfigurationError, KeptWindow, OutboxRow, OutboxStatus, ParkedRow, Rejection
 
@@ -78,7 +79,9 @@ class SqlOutboxStore:
         await self._later.move_due()
         await self._claims.prepare(idle=self._idle)
         rows: Sequence[OutboxRow] = []
-        if not self._expects_few or await self._anything_to_send(resting):
+        # Right after a commit it would only cost time to ask first whether a row waits
+        has_news = was_woken(self._tables.settings) and self._idle and not resting
+        if has_news or not self._expects_few or await self._anything_to_send(resting):
             await self._trickle.let_rows_gather(lease)
             rows = await self._claim(relay, limit, lease, max(1, max_bytes), resting)
         self._idle = not rows

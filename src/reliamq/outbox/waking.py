@@ -13,7 +13,7 @@ from contextlib import contextmanager
 
 from reliamq.settings import TableSettings
 
-__all__ = ["Bell", "ringing", "wake_relays"]
+__all__ = ["Bell", "ringing", "wake_relays", "was_woken"]
 
 
 class Bell:
@@ -36,6 +36,7 @@ class Bell:
 
 
 _bells: set[Bell] = set()  # needs no lock, because adding, discarding and copying are atomic
+_woken: set[TableSettings | None] = set()
 if hasattr(os, "register_at_fork"):  # a forked child has none of its parent's relays
     os.register_at_fork(after_in_child=_bells.clear)
 
@@ -59,6 +60,14 @@ def wake_relays(tables: TableSettings | None = None) -> None:
     database failed looks only after its pause.
     tables: wake only the relays of the outbox with this prefix and schema; None: wake all.
     """
+    _woken.add(tables)
     for bell in _bells.copy():
         if tables is None or bell.tables in (None, tables):
             bell.ring()
+
+
+def was_woken(tables: TableSettings) -> bool:
+    """Return whether :func:`wake_relays` has named this outbox since the last call of this function."""
+    found = tables in _woken
+    _woken.discard(tables)
+    return found
