@@ -222,7 +222,7 @@ def instructions() -> dict[str, float]:
             f"--callgrind-out-file={folder}/n",
         ]
         command = ["valgrind", "--quiet", *options, sys.executable, "-m", "benchmarks.core", "--counted"]
-        subprocess.run(command, check=True, env=os.environ | {"PYTHONHASHSEED": "0"})  # noqa: S603
+        subprocess.run(command, check=True, env=os.environ | {"PYTHONHASHSEED": "0"})
         written = sorted(Path(folder).glob("n.*"), key=lambda path: int(path.suffix[1:]))
         counts = [_count_in(path) for path in written[1::2][-len(CONTESTANTS) :]]
     return {name: count / COUNTED for name, count in zip(CONTESTANTS, counts, strict=True)}
@@ -236,7 +236,7 @@ def be_counted() -> None:
     """Run under callgrind, which counts only from here on, because the imports would take it a minute."""
     for name in CONTESTANTS:
         run(name, CALLERS)  # the interpreter adapts to what it has run
-    subprocess.run(["callgrind_control", "--instr=on", str(os.getpid())], check=True, capture_output=True)  # noqa: S603, S607
+    subprocess.run(["callgrind_control", "--instr=on", str(os.getpid())], check=True, capture_output=True)  # noqa: S607
     for name in CONTESTANTS:
         run(name, COUNTED)
 
