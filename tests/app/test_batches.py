@@ -376,6 +376,28 @@ async def test_a_thread_whose_batch_was_cut_short_calls_the_handler_no_more_and_
     assert calls == [0, 1, 0, 1, 2, 3]
 
 
+async def test_a_thread_whose_worker_was_cancelled_calls_the_handler_no_more_and_commits_nothing(app: Reliamq) -> None:
+    """C8"""
+    calls, is_gone, has_ended = list[int](), threading.Event(), threading.Event()
+
+    def book(order: Order, delivery: Delivery, session: Session) -> None:
+        calls.append(order.number)
+        session.execute(BOOK, {"number": order.number})
+        if order.number == 0:
+            event.listen(session, "after_transaction_end", lambda _, ended: ended.parent or has_ended.set())
+            is_gone.wait(30)
+
+    await waiting(app, one_by_one(app, "plain", book), [Order(number=number) for number in range(4)])
+    with anyio.CancelScope() as scope:
+        async with working(app):
+            await eventually(lambda: calls == [0])
+            scope.cancel()
+    is_gone.set()
+    await eventually(has_ended.is_set)
+
+    assert (calls, await booked(app)) == ([0], [])
+
+
 async def test_middleware_runs_around_each_commit_so_single_messages_share_none(
     app: Reliamq, caplog: pytest.LogCaptureFixture
 ) -> None:

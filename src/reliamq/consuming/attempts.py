@@ -53,6 +53,7 @@ class Attempts:
         try:
             return await self._start_batch(batch, prepared, limit)
         except asyncio.CancelledError:
+            limit.expired = True  # also at a stop: a thread runs on, and must not call the handler for the rest
             if is_stopped():
                 raise
             logger.warning("a batch of %d messages was cut short; they run singly", len(batch))
