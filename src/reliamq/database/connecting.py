@@ -151,6 +151,8 @@ def leave_lost_servers(engine: Engine) -> None:
         descriptor = SOCKETS.get(type(driver).__module__.partition(".")[0])
         if descriptor is None:
             return
+        if engine.dialect.driver == "aiomysql":
+            _drop_writes_once_closed(driver._writer)
         with socket.socket(fileno=socket.dup(descriptor(driver))) as shared:  # the option of one is that of the other
             if shared.family not in (socket.AF_INET, socket.AF_INET6):
                 return
@@ -166,3 +168,10 @@ def leave_lost_servers(engine: Engine) -> None:
         # A newer connection is kept, because another new one would refuse writes too
         if time.monotonic() - context.connection.info[SINCE] >= NEW_SECONDS:
             context.is_disconnect = True
+
+
+def _drop_writes_once_closed(writer: Any) -> None:
+    """Make a stream drop what is written after a reset, as asyncio does, so that the next read tells of the reset."""
+    # uvloop raises RuntimeError there.  aiomysql lets that through, and nobody takes it for an error of the database
+    transport = writer.transport
+    writer.write = lambda data: None if transport.is_closing() else transport.write(data)
