@@ -6,6 +6,7 @@ import fcntl
 import sqlite3
 import subprocess
 import sys
+import threading
 from contextlib import closing
 from pathlib import Path
 
@@ -106,6 +107,38 @@ async def test_a_process_that_is_frozen_in_the_queue_keeps_nobody_from_writing(t
             await write(engine)
 
     await until(lambda: nobody_has_the_turn(tmp_path))
+
+
+@pytest.mark.anyio
+async def test_threads_do_not_pile_up_behind_a_process_that_is_frozen_in_the_queue(tmp_path: Path) -> None:
+    """Each one has a descriptor, and a process without descriptors can open no connection."""
+    with (tmp_path / "shop.db-lock").open("w") as frozen, open_sync_engine(f"sqlite:///{tmp_path}/shop.db") as engine:
+        fcntl.flock(frozen, fcntl.LOCK_EX)
+        before = set(threading.enumerate())
+        for _ in range(3):
+            with engine.begin():
+                pass
+        assert len(set(threading.enumerate()) - before) == 1
+
+        fcntl.flock(frozen, fcntl.LOCK_UN)
+        await until(lambda: nobody_has_the_turn(tmp_path))
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("rows", [1, 2])
+@pytest.mark.parametrize("returning", ["", "RETURNING text"])
+async def test_a_connection_that_is_given_up_keeps_no_lock_although_a_result_is_kept(
+    tmp_path: Path, rows: int, returning: str
+) -> None:
+    """A cancellation gives a connection up.  SQLite closes it only when no cursor has a statement any more."""
+    insert = text(f"INSERT INTO notes VALUES (:text) {returning}")
+    async with open_engine(f"sqlite:///{tmp_path}/shop.db") as engine, engine.connect() as connection:
+        await connection.execute(WRITE)
+        _kept = await connection.execute(insert, [{"text": "a"}] * rows)
+        await connection.invalidate()
+
+        with closing(sqlite3.connect(tmp_path / "shop.db", timeout=0)) as other:
+            other.execute("BEGIN IMMEDIATE")
 
 
 @pytest.mark.anyio

@@ -116,6 +116,11 @@ class _Cursor(aiosqlite.Cursor):
         self._is_finished = len(self._ahead) < ROWS_AHEAD
         return self
 
+    async def executemany(self, sql: str, parameters: Iterable[Iterable[Any]]) -> aiosqlite.Cursor:
+        # This cursor keeps its statement until it is closed.  Until then, even a closed connection keeps its locks
+        self._ahead, self._is_finished = [], False
+        return await super().executemany(sql, parameters)
+
     def _first_rows(self, sql: str, parameters: Any) -> list[Any]:
         return self._cursor.execute(sql, parameters).fetchmany(ROWS_AHEAD)
 

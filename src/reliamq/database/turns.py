@@ -34,6 +34,7 @@ class QueueingConnection(sqlite3.Connection):
     """
 
     _turn: Turn | None = None
+    _last_turn: Turn | None = None
 
     def execute(self, sql: str, parameters: Any = (), /) -> sqlite3.Cursor:
         if sql == BEGIN_WRITING and self._queue is not None:
@@ -65,6 +66,9 @@ class QueueingConnection(sqlite3.Connection):
         return f"{os.fsdecode(path)}-lock" if path and fcntl is not None else None
 
     def _wait_in(self, queue: str) -> None:
+        # A turn that ended before it came still has its thread.  Behind a frozen process such threads would pile up
+        if self._last_turn is not None and not self._last_turn.wait(QUEUE_SECONDS):
+            return
         try:
             self._turn = self._turn or Turn(queue)
         except (OSError, RuntimeError) as error:  # the second: no thread can be started
@@ -77,6 +81,7 @@ class QueueingConnection(sqlite3.Connection):
         turn, self._turn = self._turn, None
         if turn is not None:
             turn.end()
+            self._last_turn = turn
 
 
 class Turn:
@@ -92,9 +97,9 @@ class Turn:
         else:
             self._has_come.set()
 
-    def wait(self, seconds: float) -> None:
-        """Wait until the turn has come, but no longer than ``seconds``."""
-        self._has_come.wait(seconds)
+    def wait(self, seconds: float) -> bool:
+        """Wait until the turn has come, but no longer than ``seconds``.  Return whether it has come."""
+        return self._has_come.wait(seconds)
 
 
 class _Waiter(threading.Thread):
