@@ -11,6 +11,7 @@ from pathlib import Path
 import anyio
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.orm import Session
 
 from reliamq import Batch, CloudEvents, ConfigurationError, Delivery, Reliamq, ReliamqError, Settings, Topic, outbox
 from reliamq.database import open_sync_engine
@@ -146,6 +147,25 @@ async def test_a_batch_does_not_wait_for_more_messages_than_the_test_has() -> No
         await stage.settled()
 
     assert sorted(seen) == [1, 2]
+
+
+async def test_a_handler_of_one_message_commits_each_alone_and_nothing_blames_a_middleware(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    app, sessions = Reliamq(Settings()), []
+    orders = app.topic("orders", Order)
+
+    @app.handler(orders, group="books", effects="transaction", batch=Batch())
+    def book(order: Order, session: Session) -> None:
+        sessions.append(session)
+
+    async with run(app) as stage:
+        for number in (1, 2):
+            await stage.publish(orders, Order(number=number))
+        await stage.settled()
+
+    assert len(set(sessions)) == 2
+    assert "middleware" not in caplog.text
 
 
 async def test_a_value_can_be_replaced_again_while_handlers_run_and_by_any_object(

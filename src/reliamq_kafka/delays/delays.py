@@ -103,7 +103,7 @@ class Delays:
 
 
 def _name(one: Postponement) -> str:
-    return f"{one.topic} at {one.record.offset}"
+    return f"{one.topic} at {one.record.offset}" if one.record.offset >= 0 else f"a message of {one.topic}"
 
 
 def _size_back(record: Record) -> int:

@@ -45,8 +45,8 @@ class StagedSurroundings(Surroundings):
 
 def _hurried(handler: Handler) -> Handler:
     """Let a batch gather no longer than by default, because it does that in real time."""
-    if handler.batch is None:
-        return handler
+    if handler.batch is None or not handler.takes_list:  # the stage's middleware runs around each message's commit
+        return replace(handler, batch=None)
     return replace(handler, batch=replace(handler.batch, within=min(handler.batch.within, Batch().within)))
 
 
