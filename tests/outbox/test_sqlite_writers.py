@@ -141,6 +141,17 @@ async def test_a_connection_that_is_given_up_keeps_no_lock_although_a_result_is_
             other.execute("BEGIN IMMEDIATE")
 
 
+def test_a_connection_that_is_given_up_in_the_middle_of_a_statement_keeps_no_lock(tmp_path: Path) -> None:
+    """SQLAlchemy 2.0 does not close the cursor of a statement that is cancelled."""
+    with open_sync_engine(f"sqlite:///{tmp_path}/shop.db") as engine, engine.connect() as connection:
+        connection.execute(WRITE)
+        _unread = connection.execute(text("VALUES (1), (2), (3)"))
+        connection.invalidate()
+
+        with closing(sqlite3.connect(tmp_path / "shop.db", timeout=0)) as other:
+            other.execute("BEGIN IMMEDIATE")
+
+
 @pytest.mark.anyio
 async def test_a_writer_that_is_cancelled_while_it_waits_leaves_the_queue(tmp_path: Path) -> None:
     async with open_engine(f"sqlite:///{tmp_path}/shop.db") as engine:

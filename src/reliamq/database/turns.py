@@ -11,6 +11,7 @@ import os
 import sqlite3
 import threading
 import weakref
+from contextlib import suppress
 from functools import cached_property
 from typing import Any
 
@@ -53,6 +54,9 @@ class QueueingConnection(sqlite3.Connection):
 
     def close(self) -> None:
         try:
+            # Closing rolls back too, but only when the last cursor is gone, and a traceback may keep one for long
+            with suppress(sqlite3.Error):  # for example, it is closed already
+                super().rollback()
             super().close()
         finally:
             self._end_turn()
