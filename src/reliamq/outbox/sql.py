@@ -152,6 +152,8 @@ class SqlOutboxStore:
         self, relay: str, *, confirmed: Sequence[OutboxRow], rejected: Sequence[tuple[OutboxRow, Rejection]]
     ) -> None:
         """See :meth:`reliamq.spi.OutboxClaims.settle`."""
+        if not confirmed:  # the pause may have used up the relay's deadline, and would do so again and again
+            self._trickle.end()
         table = self._tables.message
         async with self._relaying.begin() as connection:
             replays = 0 if self._sent is None else await self._sent.hold(connection)

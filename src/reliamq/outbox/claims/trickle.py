@@ -35,9 +35,13 @@ class Trickle:
     def note(self, rows: Sequence[OutboxRow], *, limit: int, max_bytes: int) -> None:
         """Note what a claim has found.  limit, max_bytes: how much it could have taken."""
         if not 0 < len(rows) < min(limit, FEW_ROWS) or sum(len(one.message.body) for one in rows) >= max_bytes:
-            self._since = None
+            self.end()
         elif self._since is None:
             self._since = time.monotonic()
+
+    def end(self) -> None:
+        """Let the next claim begin without a pause."""
+        self._since = None
 
     async def let_rows_gather(self, lease: timedelta) -> None:
         """Pause if the last claim found a few rows.  lease: that of the next claim, whose time runs already."""
