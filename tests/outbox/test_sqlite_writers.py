@@ -185,3 +185,14 @@ async def test_a_writer_needs_no_queue_if_its_file_cannot_be_made(
         await write(engine)
 
     assert "without a queue" in caplog.text
+
+
+def test_a_process_whose_threads_may_be_no_real_ones_waits_in_no_queue(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(sys.modules, "gevent.monkey", sys)
+
+    with open_sync_engine(f"sqlite:///{tmp_path}/shop.db") as engine, engine.begin() as connection:
+        connection.execute(WRITE)
+
+    assert not (tmp_path / "shop.db-lock").exists()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import os
 import sqlite3
+import sys
 import threading
 import weakref
 from contextlib import suppress
@@ -67,7 +68,9 @@ class QueueingConnection(sqlite3.Connection):
         cursor = self.cursor()
         cursor.row_factory = None
         (_, _, path), *_ = cursor.execute("PRAGMA database_list").fetchall()
-        return f"{os.fsdecode(path)}-lock" if path and fcntl is not None else None
+        # With gevent or eventlet a thread may be no real one, and its wait in the kernel would stop the whole process
+        can_wait = fcntl is not None and sys.modules.keys().isdisjoint(("gevent.monkey", "eventlet.patcher"))
+        return f"{os.fsdecode(path)}-lock" if path and can_wait else None
 
     def _wait_in(self, queue: str) -> None:
         # A turn that ended before it came still has its thread.  Behind a frozen process such threads would pile up
