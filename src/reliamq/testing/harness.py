@@ -43,6 +43,8 @@ LEASE = timedelta(seconds=0.6)
 """A short lease, for tests in which a lease runs out."""
 PATIENCE = timedelta(seconds=20)
 """How long a test waits for messages that must come."""
+FOR_EACH = timedelta(seconds=0.05)
+"""How much longer a test waits for each message that it publishes."""
 MOMENT = timedelta(seconds=0.25)
 """How long a test waits to see that no message comes."""
 HOUR = timedelta(hours=1)
@@ -119,7 +121,8 @@ class Stage:
 
     async def publish(self, *messages: Message) -> None:
         """Send one batch.  The test fails if a message is not confirmed."""
-        outcomes = await self.send(*messages)
+        # A broker may store the messages of one key one after another, each with a flush of its disks
+        outcomes = await self.send(*messages, within=PATIENCE + len(messages) * FOR_EACH)
         assert [type(one) for one in outcomes] == [Confirmation] * len(messages), outcomes
 
     async def publish_by_a_process_that_is_killed(self, count: int) -> None:

@@ -52,7 +52,7 @@ class Stage:
         worker: StagedWorker,
         outbox: StagedOutbox | None,
     ) -> None:
-        self.app, self.patience = app, timedelta(seconds=60 if backend.capabilities.networked else 10)
+        self.app, self.patience = app, timedelta(seconds=60 if backend.capabilities.networked else 30)
         self._surroundings, self._backend, self._clock = surroundings, backend, clock
         self._ledger, self._worker, self._outbox = ledger, worker, outbox
 
