@@ -21,7 +21,7 @@ from benchmarks.results import Results
 
 ROOT = Path(__file__).parents[1]
 PARTS = (*NAMES, "relay", "tasks", "transactions", "pipeline", "latency", "switches", "core", "million")
-PATIENCE_SECONDS, CLEANING_SECONDS = 300, 30
+PATIENCE_SECONDS, CLEANING_SECONDS = 900, 30
 
 
 def arguments() -> argparse.Namespace:

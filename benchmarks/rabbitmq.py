@@ -31,7 +31,7 @@ QUORUM = {"x-queue-type": "quorum", "x-quorum-initial-group-size": 3}
 class Rabbitmq(Broker):
     """amqp_url: the first node, as other clients spell it."""
 
-    title, messages, seconds, keeps_messages = "RabbitMQ", 10_000, 45.0, False
+    title, messages, seconds, keeps_messages = "RabbitMQ", 5_000, 45.0, False
 
     def __init__(self, cluster: RabbitmqCluster) -> None:
         self._cluster, self._first_node = cluster, cluster.url.partition(",")[0]

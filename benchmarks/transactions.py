@@ -135,7 +135,7 @@ async def rates(url: str, rounds: int, part: int) -> dict[str, list[float]]:
 
 def measure(quick: bool = False) -> dict[str, list[float]]:
     with run_postgresql(fsync="on") as server, server.fresh_database() as url:
-        found = anyio.run(rates, url, *((1, 2) if quick else (5, 1)))
+        found = anyio.run(rates, url, *((1, 2) if quick else (3, 2)))
     figures = {f"{name}: messages a second": values for name, values in found.items()}
     for name in [name for name in found if name not in BY_HAND]:
         for other in BY_HAND:
