@@ -17,6 +17,8 @@ INTRODUCTION = """`make bench` wrote this page on {days}, on {machines}, shared 
 {pythons}. Contestants take turns, and ratios are taken within a round: they say more than rates do. A figure is the
 median of the rounds, with the lowest and the highest in brackets. The event loop is asyncio's; only the commands in the
 pipeline take uvloop, as they do wherever it is installed."""
+MACHINE = """Rates and milliseconds change severalfold with what else runs on the machine's host. To compare your own
+machine: `model_dump_json` of a model of four fields took {microseconds} µs in this run."""
 CONTEST = """256 callers publish a model of 250 bytes, and each waits for its confirmation. One worker with default
 settings and `effects="repeatable"` consumes it. The *bare client* writes the same bytes and headers, ready-made, just
 as safely; on SQLite and PostgreSQL its callers share a commit. It acknowledges in batches, after it has read them, and
@@ -48,6 +50,8 @@ def _head(results: Results) -> Iterator[str]:
     pythons = " and ".join(sorted({one.python for part, one in results.items() if not part.startswith("core-")}))
     yield "# Performance"
     yield _prose(INTRODUCTION.format(days=" to ".join(sorted({days[0], days[-1]})), machines=machines, pythons=pythons))
+    if dumps := results["core"].values.get("model_dump_json: µs"):
+        yield _prose(MACHINE.format(microseconds=_median(dumps)))
     rows = [(bar.what, bar.limits, bar.measured, bar.verdict) for bar in bars(results)]
     yield _table(("what we ask of reliamq", "bar", "measured", "verdict"), rows)
 
