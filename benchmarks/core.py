@@ -29,8 +29,8 @@ from pathlib import Path
 from typing import Any, cast
 
 import anyio
-from pydantic import BaseModel
 
+from benchmarks.orders import Order, order
 from reliamq import Reliamq, Topic
 from reliamq.handlers import Effects
 from reliamq.handlers.repeatable import RepeatableGuard
@@ -53,16 +53,9 @@ COUNTED = 5_000
 """So many messages run under callgrind."""
 
 
-class Order(BaseModel):
-    number: int
-    account: str
-    amount: int
-    text: str
-
-
-ORDERS = [Order(number=n, account=f"account-{n % 1000}", amount=n % 97, text="x" * 150) for n in range(MESSAGES)]
+ORDERS = [order(number) for number in range(MESSAGES)]
 WRITER = Topic("orders", Order, key=lambda order: order.account)
-DELIVERIES = [Delivery(WRITER.message(order), "g", "", number) for number, order in enumerate(ORDERS)]
+DELIVERIES = [Delivery(WRITER.message(one), "g", "", number) for number, one in enumerate(ORDERS)]
 GRANT = LeaseGrant(ProcessedId("orders", "g", "Order", "id"), 1, 30.0)
 
 
@@ -143,8 +136,8 @@ def now() -> float:
 
 async def dump(messages: int) -> float:
     orders, began = ORDERS[:messages], now()
-    for order in orders:
-        order.model_dump_json()
+    for one in orders:
+        one.model_dump_json()
     return now() - began
 
 
@@ -159,8 +152,8 @@ async def publish(messages: int) -> float:
     (app, topic), orders = application(NoBroker(0)), iter(ORDERS[:messages])
 
     async def call() -> None:
-        for order in orders:
-            await topic.publish(order)
+        for one in orders:
+            await topic.publish(one)
 
     async with app:
         began = now()

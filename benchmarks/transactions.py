@@ -23,7 +23,8 @@ from sqlalchemy import event, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from tests.servers.postgresql import run_postgresql
 
-from benchmarks.core import ORDERS, Order
+from benchmarks.core import ORDERS
+from benchmarks.orders import Order
 from reliamq import Batch, Reliamq
 from reliamq.database.urls import read_url
 from reliamq.settings import Settings

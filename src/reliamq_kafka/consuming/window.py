@@ -26,7 +26,7 @@ STRIDE = 1_000
 ROOM_RECORDS, ROOM_BYTES = 4_000, 16 * 1024 * 1024
 """If more than this waits to be delivered, nothing more is fetched until half of it has gone (C10)."""
 Fetched = Message | Record
-"""What a window keeps of a record: only its message if reliamq wrote it in the usual way, or else the record."""
+"""A window keeps only the message of a record that reliamq wrote in the usual way, and any other record whole."""
 
 
 @dataclass(frozen=True, slots=True)
