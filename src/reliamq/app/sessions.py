@@ -95,7 +95,7 @@ class Sessions:
         from reliamq.app.tenants.site import Database
 
         if self._database is None:
-            self._database = Database(database_of(self._settings, "a transaction"))
+            self._database = Database(database_of(self._settings, "a transaction"), stays_busy=True)
             self._stack.push_async_callback(self._database.close)
         return self._database
 
@@ -144,14 +144,7 @@ def _commit(session: Session) -> None:
 
 
 def _has_failed_on_postgresql(session: Session) -> bool:
-    from sqlalchemy.exc import DBAPIError
+    from reliamq.database import has_failed
 
-    if not session.in_transaction() or session.get_bind().dialect.name != "postgresql":
-        return False
-    try:
-        session.connection().exec_driver_sql("SELECT 1")
-    except DBAPIError as error:
-        if getattr(error.orig, "sqlstate", None) != "25P02":  # in_failed_sql_transaction
-            raise
-        return True
-    return False
+    is_open = session.in_transaction() and session.get_bind().dialect.name == "postgresql"
+    return is_open and has_failed(session.connection())

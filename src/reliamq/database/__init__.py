@@ -5,6 +5,7 @@ All times are those of the database's clock (O8).  The outbox and the idempotenc
 
 from reliamq.database.engines import open_engine as open_engine, open_sync_engine as open_sync_engine
 from reliamq.database.faults import (
+    has_failed as has_failed,
     is_about_values as is_about_values,
     is_retriable as is_retriable,
     lacks_table as lacks_table,

@@ -22,7 +22,7 @@ from reliamq.database.faults import codes_of
 from reliamq.database.urls import shown
 from reliamq.spi import ConfigurationError
 
-__all__ = ["connect_clearly", "leave_lost_servers", "ping_briefly"]
+__all__ = ["SOCKETS", "connect_clearly", "driver_of", "leave_lost_servers"]
 
 UNPREPARED: dict[str, dict[str, Any]] = {
     "psycopg": {"prepare_threshold": None},
@@ -54,6 +54,11 @@ SOCKETS: dict[str, Callable[[Any], int]] = {
 }
 """Functions that return the socket of a driver's connection.  Other drivers keep the time limits of the system."""
 OTHER_PROCESS = "SELECT 1 WHERE pg_backend_pid() <> "
+
+
+def driver_of(connection: Any) -> Any:
+    """Return the driver's own connection, which SQLAlchemy wraps if the driver is an async one."""
+    return getattr(connection, "driver_connection", connection)
 
 
 def connect_clearly(engine: Engine) -> None:
@@ -117,27 +122,11 @@ def _is_pooled(driver: str, connection: Any) -> bool:
     if driver not in UNPREPARED:
         return False
     cursor = connection.cursor()
-    plain = getattr(connection, "driver_connection", connection)
-    cursor.execute(f"{OTHER_PROCESS}{plain.info.backend_pid}")
+    cursor.execute(f"{OTHER_PROCESS}{driver_of(connection).info.backend_pid}")
     found = cursor.fetchone()
     cursor.close()
     connection.rollback()
     return found is not None
-
-
-def ping_briefly(engine: Engine) -> None:
-    """Make asyncpg test a connection from the pool in one round trip.  SQLAlchemy takes three, for each transaction."""
-    usual = engine.dialect.do_ping
-
-    def ping(connection: Any) -> bool:
-        try:  # what has no parameters is not prepared, so a pooler needs no transaction around it
-            connection.run_async(lambda plain: plain.execute("SELECT 1"))
-        except Exception:  # the usual way meets the error again, and raises it so that the pool understands it
-            return usual(connection)
-        return True
-
-    if engine.dialect.driver == "asyncpg":
-        setattr(engine.dialect, "do_ping", ping)  # noqa: B010  # SQLAlchemy has no event for it
 
 
 def leave_lost_servers(engine: Engine) -> None:
@@ -147,7 +136,7 @@ def leave_lost_servers(engine: Engine) -> None:
     @event.listens_for(engine, "connect")
     def connect(connection: Any, record: ConnectionPoolEntry) -> None:
         record.info[SINCE] = time.monotonic()
-        driver = getattr(connection, "driver_connection", connection)
+        driver = driver_of(connection)
         descriptor = SOCKETS.get(type(driver).__module__.partition(".")[0])
         if descriptor is None:
             return

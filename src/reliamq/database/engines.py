@@ -9,7 +9,8 @@ from typing import Any
 from sqlalchemy import URL, Engine, create_engine, event
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
-from reliamq.database.connecting import connect_clearly, leave_lost_servers, ping_briefly
+from reliamq.database.connecting import connect_clearly, leave_lost_servers
+from reliamq.database.pinging import ping_briefly, ping_sparingly
 from reliamq.database.sqlite import BUSY_SECONDS, wait_for_writers
 from reliamq.database.threaded import Threads
 from reliamq.database.urls import read_url
@@ -58,8 +59,9 @@ def _create(make: Any, url: URL, for_files: dict[str, Any], stays_busy: bool) ->
     try:
         if url.get_backend_name() != "sqlite":
             kept = CONNECTIONS if stays_busy else KEPT
-            engine = make(url, pool_pre_ping=True, pool_size=kept, max_overflow=CONNECTIONS - kept)
-            for mend in (connect_clearly, leave_lost_servers, ping_briefly):
+            # The connection that came back last goes out first: it needs no test, and has its statements prepared
+            engine = make(url, pool_pre_ping=True, pool_use_lifo=True, pool_size=kept, max_overflow=CONNECTIONS - kept)
+            for mend in (connect_clearly, leave_lost_servers, ping_briefly, ping_sparingly):
                 mend(getattr(engine, "sync_engine", engine))
             return engine
         if url.database in (None, "", ":memory:"):

@@ -9,18 +9,20 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from sqlalchemy import URL
+from sqlalchemy import URL, Connection
 from sqlalchemy.exc import DataError, DBAPIError
 
 from reliamq.database.urls import shown
 from reliamq.spi import ConfigurationError, NotPermitted
 
-__all__ = ["codes_of", "is_about_values", "is_busy", "is_retriable", "lacks_table", "lasting_faults"]
+__all__ = ["codes_of", "has_failed", "is_about_values", "is_busy", "is_retriable", "lacks_table", "lasting_faults"]
 
 RETRIABLE_STATES = {"40001", "40P01"}  # serialization failure, deadlock (PostgreSQL, appendix A)
 RETRIABLE_MYSQL = {1020, 1205, 1213}  # changed since it was read (MariaDB 11.6), lock wait timeout, deadlock
 DATA_STATES = "22"  # data exceptions (PostgreSQL, appendix A)
 UNDEFINED_TABLE = "42P01"  # PostgreSQL, appendix A
+IN_FAILED_TRANSACTION = "25P02"  # the same
+FINE = (0, 2)  # libpq's PQTRANS_IDLE and PQTRANS_INTRANS
 NO_SUCH_TABLE = 1146  # MySQL and MariaDB
 DENIED = {"42501", 1044, 1142, 1143}
 """The user lacks a right: PostgreSQL's insufficient_privilege; MySQL's codes for a database, a table, a column."""
@@ -67,6 +69,20 @@ def lacks_table(error: BaseException, table: str) -> bool:
     if isinstance(original, sqlite3.OperationalError):  # a plain SQLITE_ERROR: only the text tells
         return str(original).startswith("no such table")
     return not codes_of(original).isdisjoint({UNDEFINED_TABLE, NO_SUCH_TABLE})
+
+
+def has_failed(connection: Connection) -> bool:
+    """Return whether PostgreSQL has given up a connection's transaction, and would answer COMMIT with a rollback."""
+    info = getattr(connection.connection.driver_connection, "info", None)
+    if getattr(info, "transaction_status", None) in FINE:  # psycopg knows it without a round trip
+        return False
+    try:
+        connection.exec_driver_sql("SELECT 1")
+    except DBAPIError as error:
+        if IN_FAILED_TRANSACTION not in codes_of(error.orig):
+            raise
+        return True
+    return False
 
 
 @contextmanager

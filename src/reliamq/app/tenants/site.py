@@ -26,23 +26,27 @@ class Database:
     """The engines of one database, which are made at their first use.
 
     url: None if neither the tenant nor the settings name a database.  turns: is held for work in the background.
-    tenants: how many tenants the database has.
+    tenants: how many tenants the database has.  stays_busy: as for :func:`reliamq.database.open_engine`.
     """
 
-    def __init__(self, url: str | None) -> None:
+    def __init__(self, url: str | None, *, stays_busy: bool = False) -> None:
         self.url, self.turns, self.tenants = url, asyncio.Semaphore(TURNS), 0
-        self._stack = AsyncExitStack()
+        self._stack, self._stays_busy = AsyncExitStack(), stays_busy
         self._engine: AsyncEngine | None = None
         self._sync_engine: Engine | None = None
 
     async def engine(self) -> AsyncEngine:
         """Return the async engine.  Raises the errors of :func:`reliamq.database.open_engine`."""
-        self._engine = self._engine or await self._stack.enter_async_context(open_engine(self._known_url()))
+        if self._engine is None:
+            opening = open_engine(self._known_url(), stays_busy=self._stays_busy)
+            self._engine = await self._stack.enter_async_context(opening)
         return self._engine
 
     def sync_engine(self) -> Engine:
         """Return the engine for threads.  Raises the errors of :meth:`engine`."""
-        self._sync_engine = self._sync_engine or self._stack.enter_context(open_sync_engine(self._known_url()))
+        if self._sync_engine is None:
+            opening = open_sync_engine(self._known_url(), stays_busy=self._stays_busy)
+            self._sync_engine = self._stack.enter_context(opening)
         return self._sync_engine
 
     async def close(self) -> None:
