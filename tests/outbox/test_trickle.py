@@ -1,9 +1,8 @@
-"""On SQLite a relay lets a trickle of rows gather, and that keeps no row from being sent."""
+"""Rows that come all the time, but only a few at once, wait neither for other keys nor for a pause."""
 
 from __future__ import annotations
 
 from datetime import timedelta
-from pathlib import Path
 
 import anyio
 import pytest
@@ -16,11 +15,29 @@ from .conftest import Recorder, add, running, until
 pytestmark = pytest.mark.anyio
 
 
-@pytest.fixture
-def database(tmp_path: Path) -> str:
-    return f"sqlite:///{tmp_path}/shop.db"
+async def test_a_key_that_was_just_served_does_not_wait_behind_every_new_one(
+    engine: AsyncEngine, store: SqlOutboxStore
+) -> None:
+    for number in range(5):
+        new = await add(engine, ("anna", number), *((f"account-{number}-{one}", 0) for one in range(3 * number)))
+        rows = await store.claim("one", limit=1000, lease=timedelta(seconds=30))
+        await store.settle("one", confirmed=rows, rejected=())
+
+        assert sorted(one.message.id for one in rows) == sorted(new)
 
 
+async def test_a_backlog_that_follows_a_trickle_is_shared_again(engine: AsyncEngine, store: SqlOutboxStore) -> None:
+    lease = timedelta(seconds=30)
+    await add(engine, ("anna", 1))
+    await store.settle("one", confirmed=await store.claim("one", limit=50, lease=lease), rejected=())
+    await add(engine, *((f"account-{one}", 0) for one in range(300)))
+    await store.settle("one", confirmed=await store.claim("one", limit=50, lease=lease), rejected=())
+
+    assert await store.claim("one", limit=50, lease=lease)
+    assert await SqlOutboxStore(engine).claim("another", limit=50, lease=lease)
+
+
+@pytest.mark.parametrize("database", ["sqlite"], indirect=True)
 async def test_a_relay_whose_deadline_is_shorter_than_the_pause_sends_all_the_same(
     engine: AsyncEngine, store: SqlOutboxStore
 ) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from functools import cache
 from typing import Any
 
 from sqlalchemy import BigInteger, ColumnElement, Delete, Select, Table, any_, bindparam, select
@@ -13,7 +14,7 @@ from sqlalchemy.ext.compiler import compiles
 from reliamq.database import MYSQL
 from reliamq.spi import OutboxRow
 
-__all__ = ["CHUNK", "Removal", "by_position", "still_there", "these"]
+__all__ = ["CHUNK", "Removal", "by_position", "remove", "still_there", "these"]
 
 CHUNK = 400  # values in one IN list: below every database's limit
 # For a list of positions, MySQL and MariaDB often read a small table whole.  A DELETE would then wait for every row
@@ -23,12 +24,37 @@ BY_PRIMARY_KEY = "FORCE INDEX (PRIMARY)"
 
 def these(connection: AsyncConnection, table: Table, positions: Iterable[int]) -> Iterator[ColumnElement[bool]]:
     """Yield SQL conditions that find the rows at these positions.  Use each condition in a statement of its own."""
+    return (_among(table, connection.dialect.name, part) for part in _parts(connection, positions))
+
+
+def _parts(connection: AsyncConnection, positions: Iterable[int]) -> Iterator[list[int]]:
+    """Yield as many positions at a time as one statement takes."""
     wanted = sorted(positions)
-    if wanted and connection.dialect.name == "postgresql":  # one parameter: drivers are slow to parse hundreds
-        yield table.c.position == any_(bindparam("positions", wanted, ARRAY(BigInteger)))
-        return
-    for start in range(0, len(wanted), CHUNK):
-        yield table.c.position.in_(wanted[start : start + CHUNK])
+    step = max(1, len(wanted)) if connection.dialect.name == "postgresql" else CHUNK
+    return (wanted[start : start + step] for start in range(0, len(wanted), step))
+
+
+def _among(table: Table, dialect: str, positions: Sequence[int] = ()) -> ColumnElement[bool]:
+    """Return the condition that a row is at one of the positions, which the parameter ``positions`` can replace."""
+    if dialect == "postgresql":  # one parameter: drivers are slow to parse hundreds
+        return table.c.position == any_(bindparam("positions", positions, ARRAY(BigInteger)))
+    return table.c.position.in_(bindparam("positions", positions, expanding=True))
+
+
+async def remove(connection: AsyncConnection, table: Table, positions: Iterable[int]) -> None:
+    """Delete the rows at these positions."""
+    for part in _parts(connection, positions):
+        await connection.execute(_removal(table, connection.dialect.name), {"positions": part})
+
+
+@cache  # making a statement costs more than the database's work for a few rows
+def _removal(table: Table, dialect: str) -> Delete:
+    return Removal(table).where(_among(table, dialect))
+
+
+@cache
+def _ids(table: Table, dialect: str) -> Select[Any]:
+    return by_position(select(table.c.position, table.c.message_id), table).where(_among(table, dialect))
 
 
 def by_position(rows: Select[Any], table: Table) -> Select[Any]:
@@ -50,9 +76,9 @@ async def still_there(connection: AsyncConnection, table: Table, claimed: Sequen
 
 
 async def _same(connection: AsyncConnection, table: Table, claimed: Sequence[OutboxRow]) -> Sequence[OutboxRow]:
-    there, rows = set[tuple[Any, ...]](), select(table.c.position, table.c.message_id)
-    for chosen in these(connection, table, [one.position for one in claimed]):
-        found = await connection.execute(by_position(rows, table).where(chosen))
+    there = set[tuple[Any, ...]]()
+    for part in _parts(connection, [one.position for one in claimed]):
+        found = await connection.execute(_ids(table, connection.dialect.name), {"positions": part})
         there |= {tuple(one) for one in found}
     return [one for one in claimed if (one.position, one.message.id) in there]
 

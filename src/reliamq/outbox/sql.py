@@ -21,7 +21,7 @@ from reliamq.outbox.claims import claims_on
 from reliamq.outbox.claims.rows import outbox_row, rows_of
 from reliamq.outbox.claims.trickle import Trickle
 from reliamq.outbox.later import LaterRows
-from reliamq.outbox.positions import CHUNK, Removal, still_there, these
+from reliamq.outbox.positions import CHUNK, remove, still_there
 from reliamq.outbox.sent import SentRows
 from reliamq.outbox.standstill import end_if_it_stands_still
 from reliamq.outbox.table import BUCKETS, OutboxTables, add_missing_leases, outbox_tables
@@ -53,8 +53,8 @@ class SqlOutboxStore:
         tables: TableSettings = DEFAULT_TABLES,
         has_tenants: bool = False,
     ) -> None:
-        self._is_sqlite = engine.dialect.name == "sqlite"
-        if not self._is_sqlite:
+        is_sqlite = engine.dialect.name == "sqlite"
+        if not is_sqlite:
             # At a stricter level, which is MySQL's default, the claim of one relay would make others fail or wait
             engine = engine.execution_options(isolation_level="READ COMMITTED")
         self._engine, self._max_attempts = engine, max_attempts
@@ -63,8 +63,8 @@ class SqlOutboxStore:
         self._tables = outbox_tables(tables)
         self._rows, self._row = rows_of(self._tables), self._tables.message.c
         self._sent = SentRows(engine, self._tables, keep) if keep else None
-        self._trickle = Trickle()
-        self._claims, self._idle, self._replays = claims_on(engine, self._rows, self._trickle), True, 0
+        self._trickle = Trickle(pauses=is_sqlite)
+        self._claims, self._idle, self._replays = claims_on(engine, self._rows), True, 0
         self._later, self._checked = LaterRows(engine, tables, has_tenants=has_tenants), False
 
     # --- sending ---------------------------------------------------------------------------------------------------
@@ -85,8 +85,7 @@ class SqlOutboxStore:
             await self._trickle.let_rows_gather(lease)
             rows = await self._claim(relay, limit, lease, max(1, max_bytes), resting)
         self._idle = not rows
-        if self._is_sqlite:
-            self._trickle.note(rows, limit=limit, max_bytes=max_bytes)
+        self._trickle.note(rows, limit=limit, max_bytes=max_bytes)
         return rows
 
     @property
@@ -109,11 +108,12 @@ class SqlOutboxStore:
     ) -> Sequence[OutboxRow]:
         """Lease buckets to a relay, and return their first rows to send, except those of ``resting`` topics."""
         rows: Sequence[OutboxRow] = []
+        seconds, shares = lease.total_seconds(), not self._trickle.is_on
         async with self._relaying.connect() as connection:
             # A short transaction of its own, because other relays can lease no bucket before it ends
             async with connection.begin():
-                buckets = await self._claims.lease(connection, relay, lease.total_seconds(), resting)
-                if buckets and self._is_sqlite and self._expects_few:  # another transaction would cost more than that
+                buckets = await self._claims.lease(connection, relay, seconds, resting, shares=shares)
+                if buckets and self._expects_few:  # another transaction would cost more than reading them here
                     rows = await self._first_rows(connection, buckets, limit, max_bytes, resting)
             if rows:
                 return rows
@@ -121,7 +121,9 @@ class SqlOutboxStore:
                 await self._check_leases(connection)
                 return []
             await connection.execution_options(**{READING: True})
-            rows = await self._first_rows(connection, buckets, limit, max_bytes, resting)
+            async with connection.begin():  # see ``_anything_to_send``
+                await self._claims.plan_reading(connection)
+                rows = await self._first_rows(connection, buckets, limit, max_bytes, resting)
         if not rows:  # another relay has sent them just now, and nobody should wait for a lease on empty buckets
             await self.settle(relay, confirmed=(), rejected=())
         return rows
@@ -145,14 +147,18 @@ class SqlOutboxStore:
         return [outbox_row(one, replays) for one in found]
 
     async def _anything_to_send(self, resting: Sequence[str]) -> bool:
-        async with self._reading.connect() as connection:  # no write lock, because idle relays ask many times a second
+        # No write lock, because idle relays ask many times a second.  It ends with a commit, because at a rollback
+        # psycopg forgets all prepared statements, and PostgreSQL takes longer to plan a claim than to run it
+        async with self._reading.begin() as connection:
             return await self._claims.anything(connection, resting)
 
     async def settle(
         self, relay: str, *, confirmed: Sequence[OutboxRow], rejected: Sequence[tuple[OutboxRow, Rejection]]
     ) -> None:
         """See :meth:`reliamq.spi.OutboxClaims.settle`."""
-        if not confirmed:  # the pause may have used up the relay's deadline, and would do so again and again
+        if confirmed:
+            await self._trickle.let_handlers_write()
+        else:  # the pause may have used up the relay's deadline, and would do so again and again
             self._trickle.end()
         table = self._tables.message
         async with self._relaying.begin() as connection:
@@ -160,8 +166,7 @@ class SqlOutboxStore:
             await self._claims.plan_settlement(connection)
             confirmed = await still_there(connection, table, confirmed)
             if self._sent is None:
-                for chosen in these(connection, table, [one.position for one in confirmed]):
-                    await connection.execute(Removal(table).where(chosen))
+                await remove(connection, table, [one.position for one in confirmed])
             else:
                 await self._sent.take_over(connection, confirmed, replays)
             for one, rejection in rejected:

@@ -16,7 +16,6 @@ from reliamq.outbox.claims.mysql import MysqlClaims
 from reliamq.outbox.claims.postgresql import PostgresqlClaims
 from reliamq.outbox.claims.rows import Rows
 from reliamq.outbox.claims.sqlite import SqliteClaims
-from reliamq.outbox.claims.trickle import Trickle
 
 __all__ = ["Claims", "claims_on"]
 
@@ -32,6 +31,10 @@ class Claims(Protocol):
         """After rows were put back into the outbox, make the next claim read each bucket from its beginning."""
         ...
 
+    async def plan_reading(self, connection: AsyncConnection) -> None:
+        """Prepare a transaction of its own for :meth:`first_rows`.  That of :meth:`lease` is prepared already."""
+        ...
+
     async def plan_settlement(self, connection: AsyncConnection) -> None:
         """Until the transaction ends, make the database find rows by an index, and not read the whole table."""
         ...
@@ -41,11 +44,12 @@ class Claims(Protocol):
         ...
 
     async def lease(
-        self, connection: AsyncConnection, relay: str, seconds: float, resting: Sequence[str]
+        self, connection: AsyncConnection, relay: str, seconds: float, resting: Sequence[str], *, shares: bool
     ) -> Sequence[int]:
-        """Lease to a relay half of the free buckets that have rows to send (all in a trickle); return their numbers.
+        """Lease to a relay the free buckets that have rows to send, and return their numbers.
 
         seconds: how long the lease lasts.  resting: topics whose rows do not count.
+        shares: take only the half that has been free longest, so that other relays find some too.
         """
         ...
 
@@ -60,8 +64,8 @@ class Claims(Protocol):
         ...
 
 
-def claims_on(engine: AsyncEngine, rows: Rows, trickle: Trickle) -> Claims:
+def claims_on(engine: AsyncEngine, rows: Rows) -> Claims:
     """Return the queries that are written for the engine's database."""
     if engine.dialect.name == "postgresql":
         return PostgresqlClaims(engine, rows)
-    return MysqlClaims(rows) if engine.dialect.name in MYSQL else SqliteClaims(rows, trickle)
+    return MysqlClaims(rows) if engine.dialect.name in MYSQL else SqliteClaims(rows)

@@ -35,6 +35,9 @@ class PlainClaims(ABC):
     def forget(self) -> None:  # noqa: B027
         """Do nothing, because these claims read each bucket from its beginning anyway."""
 
+    async def plan_reading(self, connection: AsyncConnection) -> None:  # noqa: B027
+        """Do nothing, because the queries are written so that these databases use the index."""
+
     async def plan_settlement(self, connection: AsyncConnection) -> None:  # noqa: B027
         """Do nothing: SQLite uses the index by itself, and the statements have a hint for MySQL."""
 
@@ -43,17 +46,14 @@ class PlainClaims(ABC):
         return await connection.scalar(_anything(self._rows, bool(resting)), resting_parameters(resting)) is not None
 
     async def lease(
-        self, connection: AsyncConnection, relay: str, seconds: float, resting: Sequence[str]
+        self, connection: AsyncConnection, relay: str, seconds: float, resting: Sequence[str], *, shares: bool
     ) -> Sequence[int]:
         """See :meth:`reliamq.outbox.claims.Claims.lease`."""
-        taken = self.part_of(await self.free_buckets(connection, relay, resting))
+        free = await self.free_buckets(connection, relay, resting)
+        taken = free[: (len(free) + 1) // 2] if shares else free
         if taken:
             await connection.execute(self._lease, {"buckets": taken, "relay": relay, "seconds": seconds})
         return taken
-
-    def part_of(self, free: Sequence[int]) -> Sequence[int]:
-        """Return the free buckets that one relay takes."""
-        return free[: (len(free) + 1) // 2]  # so that other relays find some too
 
     @abstractmethod
     async def free_buckets(self, connection: AsyncConnection, relay: str, resting: Sequence[str]) -> Sequence[int]:

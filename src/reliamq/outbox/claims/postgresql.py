@@ -42,6 +42,10 @@ class PostgresqlClaims:
         """See :meth:`reliamq.outbox.claims.Claims.forget`."""
         self._floors.forget()
 
+    async def plan_reading(self, connection: AsyncConnection) -> None:
+        """See :meth:`reliamq.outbox.claims.Claims.plan_reading`."""
+        await by_index(connection)
+
     async def plan_settlement(self, connection: AsyncConnection) -> None:
         """See :meth:`reliamq.outbox.claims.Claims.plan_settlement`."""
         # PostgreSQL keeps a plan that it made for a small table, even after the table has grown
@@ -54,19 +58,18 @@ class PostgresqlClaims:
         return await connection.scalar(_anything(self._rows, bool(resting)), parameters) is not None
 
     async def lease(
-        self, connection: AsyncConnection, relay: str, seconds: float, resting: Sequence[str]
+        self, connection: AsyncConnection, relay: str, seconds: float, resting: Sequence[str], *, shares: bool
     ) -> Sequence[int]:
         """See :meth:`reliamq.outbox.claims.Claims.lease`."""
         await connection.execute(_FOR_A_LEASE)
         parameters = {"relay": relay, "seconds": seconds, "floors": self._floors.positions}
-        statement = _lease(self._rows, bool(resting))
+        statement = _lease(self._rows, bool(resting), shares)
         return (await connection.scalars(statement, {**parameters, **resting_parameters(resting)})).all()
 
     async def first_rows(
         self, connection: AsyncConnection, buckets: Sequence[int], limit: int, max_bytes: int, resting: Sequence[str]
     ) -> Sequence[Sequence[Any]]:
         """See :meth:`reliamq.outbox.claims.Claims.first_rows`."""
-        await by_index(connection)
         parameters = {"buckets": buckets, "floors": self._floors.positions, "share": share_of(buckets, limit)}
         most = {"limit": limit, "max_bytes": max_bytes, **resting_parameters(resting)}
         question = _first_rows(self._rows, bool(resting))
@@ -113,16 +116,15 @@ def _first_rows(rows: Rows, some_rest: bool) -> Select[Any]:
 
 
 @cache
-def _lease(rows: Rows, some_rest: bool) -> ReturningUpdate[int]:
-    """Return the statement that leases half of the free buckets with rows to send, and returns their numbers.
+def _lease(rows: Rows, some_rest: bool, shares: bool) -> ReturningUpdate[int]:
+    """Return the statement that leases the free buckets with rows to send, and returns their numbers.
 
-    some_rest: True leaves out rows of resting topics.
+    some_rest: True leaves out rows of resting topics.  shares: True takes only half of the buckets.
     """
     has_rows = _first(rows, rows.lease_of.bucket, some_rest).limit(1).scalar_subquery().is_not(None)
     free = rows.free_buckets(has_rows).add_columns(rows.idle_since.label("since")).cte("free")
-    # Half of them, so that other relays find some too
     half = select((func.count() + 1) // 2).select_from(free).scalar_subquery()
-    chosen = select(free.c.bucket).order_by(free.c.since).limit(half)
+    chosen = select(free.c.bucket).order_by(free.c.since).limit(half if shares else BUCKETS)
     return rows.lease(rows.lease_of.bucket.in_(chosen)).returning(rows.lease_of.bucket)
 
 

@@ -11,7 +11,6 @@ from sqlalchemy.ext.asyncio import AsyncConnection
 
 from reliamq.outbox.claims.plain import PlainClaims
 from reliamq.outbox.claims.rows import Rows, resting_parameters
-from reliamq.outbox.claims.trickle import Trickle
 
 __all__ = ["SqliteClaims"]
 
@@ -19,13 +18,8 @@ __all__ = ["SqliteClaims"]
 class SqliteClaims(PlainClaims):
     """See :class:`reliamq.outbox.claims.Claims`."""
 
-    def __init__(self, rows: Rows, trickle: Trickle) -> None:
+    def __init__(self, rows: Rows) -> None:
         super().__init__(rows, _first)
-        self._trickle = trickle
-
-    def part_of(self, free: Sequence[int]) -> Sequence[int]:
-        """See :meth:`PlainClaims.part_of`.  A trickle is not worth sharing."""
-        return free if self._trickle.is_on else super().part_of(free)
 
     async def free_buckets(self, connection: AsyncConnection, relay: str, resting: Sequence[str]) -> Sequence[int]:
         """See :meth:`PlainClaims.free_buckets`."""
