@@ -15,18 +15,12 @@ from nats.errors import Error
 
 from reliamq.parts.closing import start_whole
 from reliamq.spi import BrokerUnavailable, ConfigurationError, NotPermitted
+from reliamq_nats.private import OwnClient
 from reliamq_nats.settings import NatsSettings
 
 ANSWER_SECONDS = 5.0
 NO_STREAM, NO_MESSAGE = 10059, 10037
 Request = tuple[str, bytes, dict[str, str] | None]  # a subject, a payload and headers
-
-
-class _LenientClient(Client):
-    """Reads subjects that are no UTF-8.  Other programs may write them, and the client would stop reading for good."""
-
-    def _build_message(self, sid: int, subject: bytes, *rest: Any) -> Any:
-        return super()._build_message(sid, subject.decode(errors="backslashreplace").encode(), *rest)
 
 
 class Connection:
@@ -52,7 +46,7 @@ class Connection:
         async with self._connecting:
             servers = random.sample(self._settings.servers, len(self._settings.servers))
             while servers and not self.client.is_connected:
-                server, client = servers.pop(), _LenientClient()
+                server, client = servers.pop(), OwnClient()
                 with suppress(*[BrokerUnavailable] if servers else []), self.reaching():  # the last one's error counts
                     await start_whole(self._connect(client, server), client.close, self.url)
                     self.client = client

@@ -3,12 +3,13 @@
 import asyncio
 import json
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from typing import Any
-from urllib.parse import quote, unquote, unquote_to_bytes
+from urllib.parse import quote, quote_from_bytes, unquote, unquote_to_bytes
 
 from nats.aio.msg import Msg
+from pydantic_core import from_json
 
 from reliamq.logkit import Record, Refused
 from reliamq.parts.pause import wait_for_event
@@ -18,14 +19,22 @@ from reliamq_nats.connection import Connection
 ATTRIBUTE, KEY, NEXT = "ce-", "ce-partitionkey", "$JS.API.CONSUMER.MSG.NEXT"
 BATCH, ATTEMPTS, NANOSECONDS = 500, 10, 10**9
 FULL, TOO_LARGE = re.compile("maximum (bytes|messages)|insufficient|resource limits"), re.compile("exceeds maximum")
-_quoted = lru_cache(maxsize=1000)(quote)
 _is_plain = re.compile("[!#$&->@-~]*").fullmatch  # others are percent-encoded; "=?" would mislead a mail parser
 
 
 def headers_of(record: Record) -> dict[str, str]:
-    pairs = record.attributes.items()
-    headers = {ATTRIBUTE + _quoted(name, safe=""): text if _is_plain(text) else quote(text) for name, text in pairs}
-    return headers if record.key is None else {**headers, KEY: quote(record.key)}
+    texts: Iterable[str] = record.attributes.values()
+    if not _is_plain("".join(texts)):
+        texts = [text if _is_plain(text) else quote(text) for text in texts]
+    headers = dict(zip(_names_of(*record.attributes), texts, strict=True))
+    if record.key is not None:
+        headers[KEY] = quote_from_bytes(record.key)
+    return headers
+
+
+@lru_cache(maxsize=1000)
+def _names_of(*attributes: str) -> Sequence[str]:
+    return [ATTRIBUTE + quote(name, safe="") for name in attributes]
 
 
 class Reader:
@@ -117,7 +126,7 @@ def position_in(answer: Msg | Exception) -> int | Exception:
         return answer
     if not answer.data:
         return Refused(RejectionReason.UNAVAILABLE, "no server takes messages for the topic's stream now")
-    if "error" not in (reply := json.loads(answer.data)):
+    if "error" not in (reply := from_json(answer.data)):
         return int(reply["seq"])
     said = f"JetStream says: {reply['error'].get('description')}"
     if FULL.search(said):

@@ -1,0 +1,30 @@
+"""Everything that uses private parts of nats-py, so that an upgrade of the client is checked in one place."""
+
+import re
+from typing import Any
+
+from nats.aio.client import Client
+
+_are_clean = re.compile(r"(?:[A-Za-z0-9%_.~-]+: [!-~]*\r\n)+").fullmatch
+
+
+class OwnClient(Client):
+    """The client, made to read every subject, and to write the usual headers faster."""
+
+    def _build_message(self, sid: int, subject: bytes, *rest: Any) -> Any:
+        # Other programs may write subjects that are no UTF-8, and the client would stop reading for good
+        return super()._build_message(sid, subject.decode(errors="backslashreplace").encode(), *rest)
+
+    async def _send_publish(
+        self, subject: str, reply: str, payload: bytes, payload_size: int, headers: dict[str, Any] | None
+    ) -> None:
+        # The client checks and cleans one header after another, which takes a fifth of the time of publishing
+        lines = "".join([f"{name}: {text}\r\n" for name, text in headers.items()]) if headers else ""
+        if not headers or not subject or not _are_clean(lines) or lines.count("\n") != len(headers):
+            await super()._send_publish(subject, reply, payload, payload_size, headers)
+            return
+        block = f"NATS/1.0\r\n{lines}\r\n"
+        head = f"HPUB {subject} {reply} {len(block)} {len(block) + payload_size}\r\n{block}"
+        await self._send_command(b"".join((head.encode(), payload, b"\r\n")))
+        if self._flush_queue is not None and self._flush_queue.empty():
+            await self._flush_pending()
