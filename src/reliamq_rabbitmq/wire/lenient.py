@@ -122,11 +122,13 @@ def _readable_header(payload: bytes) -> bytes:
 
 def _is_plain(payload: bytes) -> bool:
     """Return whether the properties of a message are so simple that aiormq can surely decode them."""
-    if _flags.unpack_from(payload, FLAGS)[0] != OUR_FLAGS or not payload[PROPERTIES:].isascii():
+    if _flags.unpack_from(payload, FLAGS)[0] != OUR_FLAGS:
         return False
-    place = PROPERTIES + 1 + payload[PROPERTIES]  # behind the media type
-    end = place + 4 + _long.unpack_from(payload, place)[0]
-    place += 4
+    table = PROPERTIES + 1 + payload[PROPERTIES]  # behind the media type
+    place = table + 4  # behind the length of the headers, whose bytes are no text
+    end = place + _long.unpack_from(payload, table)[0]
+    if not payload[PROPERTIES:table].isascii() or not payload[place:].isascii():
+        return False
     while place < end:
         place += 1 + payload[place]  # behind the name
         kind, size = _value_head.unpack_from(payload, place)
