@@ -56,7 +56,7 @@ def measured(part: str, python: str, file: Path, quick: bool) -> bool:
         print(f"{python} cannot be started: {error}")
         return False
     try:
-        return process.wait(PATIENCE_SECONDS + (million.SECONDS if part == "million" else 0)) == 0
+        return process.wait(million.SECONDS * len(NAMES) if part == "million" else PATIENCE_SECONDS) == 0
     except subprocess.TimeoutExpired as error:
         print(f"{part} has not finished within {error.timeout} s")
         _end(process)

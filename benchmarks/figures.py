@@ -79,14 +79,14 @@ class Figures(dict[str, list[float]]):
         return f"{line}   reliamq is {spread(ratios)} of it" if ratios else line
 
 
-def cause_of(error: BaseException) -> str:
-    """Return one line that says why a peer did not run."""
+def cause_of(error: BaseException, seconds: float = PATIENCE_SECONDS) -> str:
+    """Return one line that says why a peer did not run.  seconds: how long it was given."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     if isinstance(error, ModuleNotFoundError):
         return "it is not installed"
     if isinstance(error, TimeoutError):
-        return f"it did not finish within {PATIENCE_SECONDS:g} s"
+        return f"it did not finish within {seconds:g} s"
     return " ".join(f"{type(error).__name__}: {error}".split())[:200]
 
 

@@ -1,10 +1,11 @@
 """Rates and memory with a backlog of a million messages, beside those with ten thousand, on every broker.
 
-A new process publishes and consumes 10,000 messages five times.  Then it publishes a million, or as many as its time
-allows; the rates are those of the last 100,000 published and the first 100,000 consumed.  Memory is its peak RSS.
+A new process publishes and consumes 10,000 messages five times, and then lets the backlog of another topic grow.  Three
+times it publishes the last 100,000 of the million, publishes and consumes 10,000 on the first topic, and consumes the
+first 100,000 of the million.  Memory is its peak RSS after the first five rounds, and at the end.  It takes a quarter
+of an hour; what grows is limited, such as SQLite's cache and the records that wait for each partition.
 
-The variable ``MILLION_SECONDS`` gives all brokers together more time than 440 seconds.
-``python -m benchmarks.million BROKER`` has no limit of time, and consumes the whole million.
+``python -m benchmarks.million BROKER`` measures one broker.
 """
 
 from __future__ import annotations
@@ -12,25 +13,20 @@ from __future__ import annotations
 import argparse
 import asyncio
 import gc
-import math
-import os
 import resource
-import statistics
 import sys
-import time
+from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 from benchmarks import ours
 from benchmarks.broker import NAMES, Broker, running
 from benchmarks.figures import Figures, cause_of
-from benchmarks.measuring import WARMING, Reading, call_side_by_side, in_own_process
+from benchmarks.measuring import in_own_process
 
-FEW, MILLION, STEPS, SMALL_ROUNDS = 10_000, 1_000_000, 10, 5
-FASTEST_FIRST = ("redis", "kafka", "postgresql", "embedded", "rabbitmq", "nats")
-SECONDS = float(os.environ.get("MILLION_SECONDS", 440))
-"""No broker is filled after this time; consuming and removing the last backlog follow."""
-RESERVED_SECONDS = 60.0
-"""A slow broker leaves so much time for each one after it."""
+FEW, MILLION, STEPS, SMALL_ROUNDS, TURNS = 10_000, 1_000_000, 10, 5, 3
+SECONDS = 1800.0
+"""So long may one broker take."""
 
 
 def peak_mebibytes() -> float:
@@ -40,68 +36,50 @@ def peak_mebibytes() -> float:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 2**20
 
 
-async def fill(url: str, topic: str, step: int, until: float) -> list[Reading]:
-    """Publish ten steps of messages, or as many as fit before the moment ``until``; return the reading of each."""
-    async with ours.publishing(url, topic) as send:
-        steps = [await call_side_by_side(step, send)]
-        while len(steps) < STEPS and time.time() + step / steps[-1].rate < until:
-            steps.append(await call_side_by_side(step, send))
-    return steps
-
-
-async def grow(url: str, topic: str, messages: int, until: float) -> dict[str, float]:
-    """Return the figures of one broker.  If there is no limit of time, the whole backlog is consumed."""
-    step = messages // STEPS
-    await ours.round_trip(url, topic, WARMING)
+async def grow(url: str, topic: str, messages: int) -> Figures:
+    """Return the figures of one broker with a backlog of so many messages."""
+    figures, step = Figures({"backlog": [messages]}), messages // STEPS
+    small = partial(ours.round_trip, url, f"{topic}-small", min(FEW, step))
+    await small()
     gc.freeze()  # as ``reliamq run`` does
-    small = [await ours.round_trip(url, topic, min(FEW, step)) for _ in range(SMALL_ROUNDS if step > FEW else 1)]
-    before, steps = peak_mebibytes(), await fill(url, topic, step, until)
-    consumed = await ours.consume(url, topic, step if until < math.inf else messages)
-    return {
-        "backlog": len(steps) * step,
-        "publish, small": statistics.median(published.rate for published, _ in small),
-        "publish, large": steps[-1].rate,
-        "consume, small": statistics.median(consumed.rate for _, consumed in small),
-        "consume, large": consumed.rate,
-        "MiB, small": before,
-        "MiB, large": peak_mebibytes(),
-    }
-
-
-def _grow_alone(url: str, topic: str, messages: int, until: float) -> dict[str, float]:
-    return asyncio.run(grow(url, topic, messages, until))
-
-
-async def on(broker: Broker, messages: int, until: float) -> dict[str, float]:
-    async with broker.fresh_name() as topic:
-        return await in_own_process(_grow_alone, broker.url, topic, messages, until)
-
-
-def measure(quick: bool = False) -> Figures:
-    figures, end = Figures(), time.time() + SECONDS
-    for later, name in zip(reversed(range(len(FASTEST_FIRST))), FASTEST_FIRST, strict=True):
-        try:
-            with running(name) as broker:
-                found = asyncio.run(on(broker, 20_000 if quick else MILLION, end - later * RESERVED_SECONDS))
-        except Exception as error:  # the minutes that the other brokers took must not be lost
-            figures.absent[f"reliamq on {name}"] = cause_of(error)
-        else:
-            figures |= {f"{broker.title}: {label}": [value] for label, value in found.items()}
-            print(f"  {broker.title}: a backlog of {found['backlog']:,}", flush=True)
+    for _ in range(SMALL_ROUNDS - 1 if step > FEW else 0):
+        await small()
+    figures.add("MiB, small", peak_mebibytes())
+    await ours.publish(url, topic, messages - step)
+    for _ in range(TURNS if step > FEW else 1):
+        figures.add("publish, large", (await ours.publish(url, topic, step)).rate)
+        published, consumed = await small()
+        figures.add("publish, small", published.rate)
+        figures.add("consume, small", consumed.rate)
+        figures.add("consume, large", (await ours.consume(url, topic, step)).rate)
+    figures.add("MiB, large", peak_mebibytes())
     return figures
 
 
-def main() -> None:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.million", description=__doc__)
-    parser.add_argument("broker", choices=NAMES)
-    parser.add_argument("messages", nargs="?", type=int, default=MILLION)
-    given = parser.parse_args()
-    with running(given.broker) as broker:
-        found = asyncio.run(on(broker, max(STEPS * WARMING, given.messages), math.inf))
-    for work in ("publish", "consume"):
-        print(f"{work} {found[f'{work}, small']:,.0f} → {found[f'{work}, large']:,.0f} a second")
-    print(f"memory {found['MiB, small']:.0f} → {found['MiB, large']:.0f} MiB")
+def _grow_alone(url: str, topic: str, messages: int) -> dict[str, list[float]]:
+    return dict(asyncio.run(grow(url, topic, messages)))
+
+
+async def on(broker: Broker, messages: int) -> dict[str, list[float]]:
+    async with broker.fresh_name() as topic, asyncio.timeout(SECONDS):
+        return await in_own_process(_grow_alone, broker.url, topic, messages)
+
+
+def measure(quick: bool = False, names: Sequence[str] = NAMES) -> Figures:
+    figures = Figures()
+    for name in names:
+        try:
+            with running(name) as broker:
+                found = asyncio.run(on(broker, 20_000 if quick else MILLION))
+        except Exception as error:  # the minutes that the other brokers took must not be lost
+            figures.absent[f"reliamq on {name}"] = cause_of(error, SECONDS)
+        else:
+            figures |= {f"{broker.title}: {label}": values for label, values in found.items()}
+            print(f"  {broker.title} is done", flush=True)
+    return figures
 
 
 if __name__ == "__main__":
-    main()
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.million", description=__doc__)
+    parser.add_argument("broker", choices=NAMES)
+    measure(names=[parser.parse_args().broker]).show()

@@ -128,14 +128,14 @@ def _latency(results: Results) -> Iterator[str]:
 def _backlogs(results: Results) -> Iterator[str]:
     figures = results["million"].figures
     rows = [_backlog_row(title, figures) for title in TITLES.values() if f"{title}: backlog" in figures]
-    head = ("", "backlog reached", "publish, a second", "consume, a second", "memory, MiB")
+    head = ("", "backlog", "publish, a second", "consume, a second", "memory, MiB")
     yield from _section("From ten thousand messages to a million", results["million"], _table(head, rows))
 
 
 def _backlog_row(title: str, figures: Figures) -> Sequence[str]:
     def change(what: str) -> str:
-        (small,), (large,) = figures[f"{title}: {what}, small"], figures[f"{title}: {what}, large"]
-        return f"{rounded(small)} → {rounded(large)}: {rounded(large / small)}"
+        small, large = f"{title}: {what}, small", f"{title}: {what}, large"
+        return f"{_median(figures[small])} → {_median(figures[large])}: {spread(figures.ratios(large, small))}"
 
     return title, spread(figures[f"{title}: backlog"]), change("publish"), change("consume"), change("MiB")
 

@@ -20,7 +20,7 @@ SCHEMA_VERSION = 1
 OLDEST_SQLITE = (3, 35, 0)  # UPDATE … RETURNING
 
 _PAGE_BYTES = 8192  # measured: a third faster than 4096 for rows of a few hundred bytes
-_CACHE_KIBIBYTES = 32_768
+_CACHE_KIBIBYTES = 8_192  # messages are written and read at the ends of the tables, so more brings nothing
 _CHECKPOINT_PAGES = 4_000  # 32 MB of WAL: fewer, longer checkpoints
 _RESERVE_BYTES = 4 << 20  # for a full broker: delivering and settling take space before they free any
 _SCRATCH_TABLES = (  # in memory, for this connection alone: sets that one statement hands to the next

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from collections.abc import Callable, Mapping
 
 import pytest
 
+from benchmarks import million
 from tests.proving.test_prove import BROKEN, prove
 
 pytestmark = pytest.mark.slow
@@ -48,16 +47,14 @@ def test_a_broken_rule_is_caught_whatever_the_seed(rule: str, counter: str, seed
 
 def test_a_backlog_of_a_million_costs_no_memory(record_property: Note) -> None:
     """Its rates are not judged: they are a benchmark's business, `make bench`."""
-    judge_backlog("benchmarks.million", "embedded", record_property=record_property)
+    judge_backlog("embedded", record_property)
 
 
-def judge_backlog(benchmark: str, *arguments: str, record_property: Note) -> None:
-    """Run a benchmark that says "memory BEFORE → AFTER MiB" of a worker."""
-    done = subprocess.run(
-        [sys.executable, "-m", benchmark, *arguments], capture_output=True, text=True, timeout=3600, check=True
-    )
+def judge_backlog(broker: str, record_property: Note) -> None:
+    """Let the benchmark fill a broker with a million messages, and judge the memory of its process."""
+    figures = million.measure(names=[broker])
 
-    memory = done.stdout.partition("memory ")[2].split()
-    before, after = int(memory[0]), int(memory[2])
-    record_property("said", " ".join(done.stdout.split()))
-    assert after < before * 1.5 + 50, done.stdout
+    assert not figures.absent
+    (before,), (after,) = (values for label, values in figures.items() if "MiB" in label)
+    record_property("said", f"memory {before:.0f} → {after:.0f} MiB")
+    assert after < before * 1.5

@@ -64,4 +64,4 @@ async def test_a_storm_of_a_minute(kafka: KafkaCluster, tmp_path: Path) -> None:
 
 
 def test_a_backlog_of_a_million_costs_no_memory(kafka: KafkaCluster, record_property: Note) -> None:
-    judge_backlog("benchmarks.million", "kafka", record_property=record_property)
+    judge_backlog("kafka", record_property)

@@ -12,6 +12,7 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Hashable, Iterable, Sequence
 from datetime import timedelta
+from operator import attrgetter
 
 import anyio
 from anyio.abc import TaskGroup
@@ -34,6 +35,7 @@ __all__ = ["ConfirmingPublisher"]
 
 EXPIRY_CHECK_SECONDS = 0.05
 GRACE_SECONDS = 1.0  # in which the publisher itself says that a message is late
+EXPIRES = attrgetter("expires")
 
 
 class ConfirmingPublisher:
@@ -165,14 +167,15 @@ class ConfirmingPublisher:
         while queue:
             batch = [queue.popleft() for _ in range(min(len(queue), self._batch))]
             # After their deadline, callers could not hear whether their messages are stored
-            self._end_late(batch, now)
-            if batch := [waiting for waiting in batch if not waiting.outcome.done()]:
+            if self._end_late(batch, now):
+                batch = [waiting for waiting in batch if not waiting.outcome.done()]
+            if batch:
                 return batch
         return []
 
     async def _send(self, batch: list[InFlight]) -> list[InFlight]:
         """Send a batch, and return the messages that must be sent again, in order."""
-        deadline = max(waiting.expires for waiting in batch)
+        deadline = max(map(EXPIRES, batch))
         messages = [waiting.message for waiting in batch]
         for waiting in batch:
             waiting.refused = None  # it is sent again and may be stored
