@@ -6,14 +6,24 @@ from typing import Any
 from nats.aio.client import Client
 
 _are_clean = re.compile(r"(?:[A-Za-z0-9%_.~-]+: [!-~]*\r\n)+").fullmatch
+"""Tells lines of headers in which the client would change nothing, as reliamq's own are."""
 
 
 class OwnClient(Client):
-    """The client, made to read every subject, and to write the usual headers faster."""
+    """The client, made to read every subject, and to read and write the usual headers faster."""
 
     def _build_message(self, sid: int, subject: bytes, *rest: Any) -> Any:
         # Other programs may write subjects that are no UTF-8, and the client would stop reading for good
         return super()._build_message(sid, subject.decode(errors="backslashreplace").encode(), *rest)
+
+    @staticmethod
+    def _parse_header_lines(raw: bytes) -> dict[str, str]:
+        # The client looks at each character of each name, which takes a fifth of the time of consuming
+        lines = raw.decode("latin-1").removesuffix("\r\n")
+        if not _are_clean(lines):
+            return Client._parse_header_lines(raw)
+        parts = lines.replace(": ", "\r\n").split("\r\n")
+        return dict(zip(parts[:-1:2], parts[1::2], strict=True))
 
     async def _send_publish(
         self, subject: str, reply: str, payload: bytes, payload_size: int, headers: dict[str, Any] | None

@@ -32,7 +32,7 @@ def headers_of(record: Record) -> dict[str, str]:
     return headers
 
 
-@lru_cache(maxsize=1000)
+@lru_cache(maxsize=64)
 def _names_of(*attributes: str) -> Sequence[str]:
     return [ATTRIBUTE + quote(name, safe="") for name in attributes]
 
@@ -114,10 +114,16 @@ def _without_gap(messages: list[Msg], delivered: int) -> tuple[dict[int, Msg], s
 def _record_of(message: Msg, share: int, position: int) -> Record:
     headers = message.headers or {}
     key = headers.pop(KEY, None)
-    attributes = {name.removeprefix(ATTRIBUTE): text for name, text in headers.items()}
-    if "%" in "".join([*attributes, *attributes.values()]):
-        attributes = {unquote(name): unquote(text) for name, text in attributes.items()}
+    texts: Iterable[str] = headers.values()
+    if "%" in "".join(texts):
+        texts = map(unquote, texts)
+    attributes = dict(zip(_attributes_of(*headers), texts, strict=True))
     return Record(share, None if key is None else unquote_to_bytes(key), attributes, message.data, position)
+
+
+@lru_cache(maxsize=64)  # few, because other programs may write names of any length
+def _attributes_of(*names: str) -> Sequence[str]:
+    return [unquote(name.removeprefix(ATTRIBUTE)) for name in names]
 
 
 def position_in(answer: Msg | Exception) -> int | Exception:
