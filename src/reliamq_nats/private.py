@@ -29,7 +29,7 @@ class OwnClient(Client):
         self, subject: str, reply: str, payload: bytes, payload_size: int, headers: dict[str, Any] | None
     ) -> None:
         # The client checks and cleans one header after another, which takes a fifth of the time of publishing
-        lines = "".join([f"{name}: {text}\r\n" for name, text in headers.items()]) if headers else ""
+        lines = "\r\n".join(map(": ".join, headers.items())) + "\r\n" if headers else ""
         if not headers or not subject or not _are_clean(lines) or lines.count("\n") != len(headers):
             await super()._send_publish(subject, reply, payload, payload_size, headers)
             return

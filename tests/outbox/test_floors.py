@@ -37,7 +37,6 @@ LEASE, ACCOUNTS = timedelta(seconds=30), 300
 def _eager(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each claim looks where rows begin, and none from the beginning."""
     monkeypatch.setattr(floors, "LOOK_SECONDS", 0.0)
-    monkeypatch.setattr(floors, "FEW_POSITIONS", 0)
     monkeypatch.setattr(floors, "WHOLE_SECONDS", 1e9)
 
 

@@ -57,9 +57,12 @@ async def test_so_is_a_connection_of_a_synchronous_driver(engine: AsyncEngine, s
         assert number_of(connection) != number
 
 
-@pytest.mark.parametrize("database", ["psycopg", "asyncpg"], indirect=True)
-@pytest.mark.parametrize(("recent_seconds", "is_tested"), [(60, False), (0, True)])
-async def test_only_a_connection_that_has_rested_costs_a_round_trip(
+@pytest.mark.parametrize(
+    ("database", "recent_seconds", "is_tested"),
+    [("psycopg", 60, False), ("psycopg", 0, True), ("asyncpg", 60, True)],
+    indirect=["database"],
+)
+async def test_a_round_trip_is_spared_only_right_after_a_use_and_where_the_socket_would_tell_of_an_end(
     engine: AsyncEngine, sync_engine: Engine, monkeypatch: pytest.MonkeyPatch, recent_seconds: int, is_tested: bool
 ) -> None:
     monkeypatch.setattr(pinging, "RECENT_SECONDS", recent_seconds)

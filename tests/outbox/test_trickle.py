@@ -6,9 +6,11 @@ from datetime import timedelta
 
 import anyio
 import pytest
+from sqlalchemy import Engine, event, text
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.outbox import Relay, SqlOutboxStore
+from reliamq.outbox.table import BUCKETS
 
 from .conftest import Recorder, add, running, until
 
@@ -35,6 +37,23 @@ async def test_a_backlog_that_follows_a_trickle_is_shared_again(engine: AsyncEng
 
     assert await store.claim("one", limit=50, lease=lease)
     assert await SqlOutboxStore(engine).claim("another", limit=50, lease=lease)
+
+
+@pytest.mark.parametrize("database", ["psycopg"], indirect=True)
+async def test_even_a_lone_row_is_read_without_a_lock_that_a_frozen_relay_would_keep(
+    engine: AsyncEngine, sync_engine: Engine, store: SqlOutboxStore
+) -> None:
+    await add(engine, ("anna", 1))
+    unlocked = []
+
+    @event.listens_for(engine.sync_engine, "before_cursor_execute")
+    def look(_connection: object, _cursor: object, statement: str, *_: object) -> None:
+        if ".body" in statement:
+            with sync_engine.connect() as other:
+                unlocked.append(len(other.execute(text("TABLE reliamq_outbox_lease FOR UPDATE SKIP LOCKED")).all()))
+
+    assert await store.claim("one", limit=1000, lease=timedelta(seconds=30))
+    assert unlocked == [BUCKETS]
 
 
 @pytest.mark.parametrize("database", ["sqlite"], indirect=True)

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+from enum import Enum
 
-from hypothesis import given, strategies as st
+from hypothesis import example, given, strategies as st
 from nats.aio.client import Client
 from nats.errors import BadHeaderError
 
 from reliamq_nats.private import OwnClient
 
-TRICKY = st.lists(st.sampled_from(["a", "ce-id", ":", ": ", " ", "\t", "\r", "\n", "\r\n", "%", "é", "\x85"])).map(
-    "".join
-)
-HEADERS = st.dictionaries(st.sampled_from(["ce-id", "ce-type", "a%20b"]) | TRICKY, st.just("a:b") | TRICKY, max_size=4)
+PIECES = ["a", "ce-id", ":", ": ", " ", "\t", "\r", "\n", "\r\n", "%", "é", "\x85"]
+TRICKY = st.lists(st.sampled_from(PIECES)).map("".join)
+Priority = Enum("Priority", {"HIGH": "high"}, type=str)  # it is text, but formats as its name
+NAMES, TEXTS = st.sampled_from(["ce-id", "ce-type", "a%20b"]), st.sampled_from(["a:b", Priority.HIGH])
+HEADERS = st.dictionaries(NAMES | TRICKY, TEXTS | TRICKY, max_size=4)
 
 
 def written(kind: type[Client], headers: dict[str, str] | None) -> list[bytes] | str:
@@ -25,6 +27,7 @@ def written(kind: type[Client], headers: dict[str, str] | None) -> list[bytes] |
     return client._pending
 
 
+@example({"priority": Priority.HIGH})
 @given(st.none() | HEADERS)
 def test_headers_are_written_as_the_client_writes_them(headers: dict[str, str] | None) -> None:
     assert written(OwnClient, headers) == written(Client, headers)

@@ -20,6 +20,8 @@ __all__ = ["ping_briefly", "ping_sparingly"]
 
 RECENT_SECONDS = 1.0
 """No firewall forgets a connection so soon after its use, and a server that ends it says so on the socket."""
+SPARED = {"psycopg": SOCKETS["psycopg"], "psycopg_async": SOCKETS["psycopg"], "pymysql": SOCKETS["pymysql"]}
+"""The drivers that leave on the socket what comes between two statements.  For others the event loop reads it away."""
 
 
 def ping_briefly(engine: Engine) -> None:
@@ -39,7 +41,7 @@ def ping_briefly(engine: Engine) -> None:
 
 def ping_sparingly(engine: Engine) -> None:
     """Leave out the test of a connection that was used a moment ago, unless something has come on its socket since."""
-    socket_of = SOCKETS.get(engine.dialect.driver.removesuffix("_async"))
+    socket_of = SPARED.get(engine.dialect.driver)
     if socket_of is None or not hasattr(select, "poll"):  # Windows lacks it
         return
     usual, returned = engine.dialect.do_ping, WeakKeyDictionary[Any, float]()

@@ -53,8 +53,8 @@ class SqlOutboxStore:
         tables: TableSettings = DEFAULT_TABLES,
         has_tenants: bool = False,
     ) -> None:
-        is_sqlite = engine.dialect.name == "sqlite"
-        if not is_sqlite:
+        self._is_sqlite = engine.dialect.name == "sqlite"
+        if not self._is_sqlite:
             # At a stricter level, which is MySQL's default, the claim of one relay would make others fail or wait
             engine = engine.execution_options(isolation_level="READ COMMITTED")
         self._engine, self._max_attempts = engine, max_attempts
@@ -63,7 +63,7 @@ class SqlOutboxStore:
         self._tables = outbox_tables(tables)
         self._rows, self._row = rows_of(self._tables), self._tables.message.c
         self._sent = SentRows(engine, self._tables, keep) if keep else None
-        self._trickle = Trickle(pauses=is_sqlite)
+        self._trickle = Trickle(pauses=self._is_sqlite)
         self._claims, self._idle, self._replays = claims_on(engine, self._rows), True, 0
         self._later, self._checked = LaterRows(engine, tables, has_tenants=has_tenants), False
 
@@ -90,7 +90,7 @@ class SqlOutboxStore:
 
     @property
     def _expects_few(self) -> bool:
-        return self._idle or self._trickle.is_on
+        return self._idle or (self._is_sqlite and self._trickle.is_on)
 
     async def _check_rights(self) -> None:
         """Raise NotPermitted if the user may not delete or change rows, ConfigurationError if the URL is wrong."""
@@ -113,7 +113,9 @@ class SqlOutboxStore:
             # A short transaction of its own, because other relays can lease no bucket before it ends
             async with connection.begin():
                 buckets = await self._claims.lease(connection, relay, seconds, resting, shares=shares)
-                if buckets and self._expects_few:  # another transaction would cost more than reading them here
+                # Another transaction costs more than a few rows.  But a server that cannot get a large answer to a
+                # frozen relay would keep these locks for ever
+                if buckets and self._is_sqlite and self._expects_few:
                     rows = await self._first_rows(connection, buckets, limit, max_bytes, resting)
             if rows:
                 return rows
@@ -121,9 +123,7 @@ class SqlOutboxStore:
                 await self._check_leases(connection)
                 return []
             await connection.execution_options(**{READING: True})
-            async with connection.begin():  # see ``_anything_to_send``
-                await self._claims.plan_reading(connection)
-                rows = await self._first_rows(connection, buckets, limit, max_bytes, resting)
+            rows = await self._first_rows(connection, buckets, limit, max_bytes, resting)
         if not rows:  # another relay has sent them just now, and nobody should wait for a lease on empty buckets
             await self.settle(relay, confirmed=(), rejected=())
         return rows
@@ -147,9 +147,7 @@ class SqlOutboxStore:
         return [outbox_row(one, replays) for one in found]
 
     async def _anything_to_send(self, resting: Sequence[str]) -> bool:
-        # No write lock, because idle relays ask many times a second.  It ends with a commit, because at a rollback
-        # psycopg forgets all prepared statements, and PostgreSQL takes longer to plan a claim than to run it
-        async with self._reading.begin() as connection:
+        async with self._reading.connect() as connection:  # no write lock, because idle relays ask many times a second
             return await self._claims.anything(connection, resting)
 
     async def settle(

@@ -135,4 +135,4 @@ def _is_plain(payload: bytes) -> bool:
         if kind not in TEXT_OR_BYTES:
             return False
         place += 5 + size
-    return True
+    return place == end < len(payload)

@@ -31,10 +31,6 @@ class Claims(Protocol):
         """After rows were put back into the outbox, make the next claim read each bucket from its beginning."""
         ...
 
-    async def plan_reading(self, connection: AsyncConnection) -> None:
-        """Prepare a transaction of its own for :meth:`first_rows`.  That of :meth:`lease` is prepared already."""
-        ...
-
     async def plan_settlement(self, connection: AsyncConnection) -> None:
         """Until the transaction ends, make the database find rows by an index, and not read the whole table."""
         ...

@@ -45,8 +45,6 @@ __all__ = ["Floors", "floor_of"]
 
 LOOK_SECONDS, WHOLE_SECONDS = 0.2, 5.0
 """How often a relay raises floors while it sends rows, and how often it looks for rows from the beginning."""
-FEW_POSITIONS = 100
-"""Until a relay has come so far since its last look, reading the removed rows again costs less than another look."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +63,7 @@ class Floors:
         self._looked_at, self._whole_at = float("-inf"), time.monotonic()
         self._server: datetime | None = None
         self._looking = False
-        self._last = self._last_at_look = 0
+        self._last = 0
         self._mark: Mark | None = None
         self.positions = [0] * BUCKETS
 
@@ -82,11 +80,11 @@ class Floors:
 
         idle: True if the last claim found no row; then this asks less often.
         """
-        now, can_wait = time.monotonic(), idle or 0 <= self._last - self._last_at_look < FEW_POSITIONS
+        now = time.monotonic()
         # Only one look runs at a time, because each needs the mark that the last one has left
-        if self._looking or now < self._looked_at + (WHOLE_SECONDS if can_wait else LOOK_SECONDS):
+        if self._looking or now < self._looked_at + (WHOLE_SECONDS if idle else LOOK_SECONDS):
             return
-        self._looked_at, self._last_at_look, self._looking = now, self._last, True
+        self._looked_at, self._looking = now, True
         try:
             async with self._engine.connect() as connection:
                 # This level shows the rows of transactions that have just ended

@@ -35,9 +35,6 @@ class PlainClaims(ABC):
     def forget(self) -> None:  # noqa: B027
         """Do nothing, because these claims read each bucket from its beginning anyway."""
 
-    async def plan_reading(self, connection: AsyncConnection) -> None:  # noqa: B027
-        """Do nothing, because the queries are written so that these databases use the index."""
-
     async def plan_settlement(self, connection: AsyncConnection) -> None:  # noqa: B027
         """Do nothing: SQLite uses the index by itself, and the statements have a hint for MySQL."""
 

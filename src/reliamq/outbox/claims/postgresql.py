@@ -42,10 +42,6 @@ class PostgresqlClaims:
         """See :meth:`reliamq.outbox.claims.Claims.forget`."""
         self._floors.forget()
 
-    async def plan_reading(self, connection: AsyncConnection) -> None:
-        """See :meth:`reliamq.outbox.claims.Claims.plan_reading`."""
-        await by_index(connection)
-
     async def plan_settlement(self, connection: AsyncConnection) -> None:
         """See :meth:`reliamq.outbox.claims.Claims.plan_settlement`."""
         # PostgreSQL keeps a plan that it made for a small table, even after the table has grown
@@ -70,6 +66,7 @@ class PostgresqlClaims:
         self, connection: AsyncConnection, buckets: Sequence[int], limit: int, max_bytes: int, resting: Sequence[str]
     ) -> Sequence[Sequence[Any]]:
         """See :meth:`reliamq.outbox.claims.Claims.first_rows`."""
+        await by_index(connection)
         parameters = {"buckets": buckets, "floors": self._floors.positions, "share": share_of(buckets, limit)}
         most = {"limit": limit, "max_bytes": max_bytes, **resting_parameters(resting)}
         question = _first_rows(self._rows, bool(resting))
