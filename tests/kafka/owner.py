@@ -65,8 +65,15 @@ class KafkaOwner:
 
     async def settings(self) -> object:
         async with self.admin() as admin:
-            (answer,) = await admin.describe_configs([ConfigResource(ConfigResourceType.TOPIC, self.topic)])
-            (described,) = await admin.describe_topics([self.topic])
+            with anyio.fail_after(60):
+                while not all(found := await self._settings(admin)):  # Kafka does not tell
+                    await anyio.sleep(0.05)
+        return found
+
+    async def _settings(self, admin: AIOKafkaAdminClient) -> tuple[dict[str, str], dict[int, list[int]]]:
+        """Either is empty if the broker that answers has not heard of the new topic yet."""
+        (answer,) = await admin.describe_configs([ConfigResource(ConfigResourceType.TOPIC, self.topic)])
+        (described,) = await admin.describe_topics([self.topic])
         replicas = {part["partition"]: part["replicas"] for part in described["partitions"]}
         return {name: value for name, value, *_ in answer.resources[0][-1]}, replicas
 
