@@ -73,7 +73,8 @@ docs: $(VENV)/.installed-dev
 	$(BIN)/mkdocs build --strict --quiet --site-dir build/site
 
 # Beside bare clients and peers, which have an environment of their own; writes docs/performance.md.  The servers are
-# started anew, because what tests leave there slows them down.  Some parts alone: make bench PARTS="kafka redis"
+# started anew, because what tests leave there slows them down.  It takes half an hour, most of it for the million.
+# Some parts alone: make bench PARTS="kafka redis"
 BENCH := build/bench
 bench: $(VENV)/.installed-dev $(BENCH)/.installed
 	$(BIN)/python -m tests.servers stop

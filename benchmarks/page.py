@@ -24,7 +24,8 @@ settings and `effects="repeatable"` consumes it. The *bare client* writes the sa
 as safely; on SQLite and PostgreSQL its callers share a commit. It acknowledges in batches, after it has read them, and
 decodes nothing. The *second* one validates the model, which every handler needs; to publish on Redis, it lets all
 callers share one pipeline and one `WAIT`. FastStream has its safest setting, which on Redis waits for no replica.
-On RabbitMQ everybody has one queue; reliamq has four by default."""
+On RabbitMQ everybody has one queue; reliamq has four by default. The others publish straight to their queue. reliamq
+publishes through the exchanges that bring a message to every group, and the nodes' routing then limits its rate."""
 LATENCY = {
     "idle, to the handler, ms": "idle, median from commit to the handler's start, ms",
     "idle, to the effect, ms": IDLE,
