@@ -19,6 +19,8 @@ from reliamq.database import now_seconds, open_engine
 from reliamq.outbox import OutboxMessage, Relay, SqlOutboxStore
 from reliamq.outbox.resting import Resting
 from reliamq.outbox.table import OutboxLease, columns_of
+from reliamq.outbox.waking import was_woken
+from reliamq.settings import DEFAULT_TABLES
 from reliamq.spi import (
     BrokerUnavailable,
     Confirmation,
@@ -290,6 +292,7 @@ async def test_a_claim_goes_by_its_index_also_when_one_bucket_holds_everything(
     engine: AsyncEngine, store: SqlOutboxStore, resting: Sequence[str]
 ) -> None:
     await add(engine, *(("hot", number) for number in range(3_000)))
+    was_woken(DEFAULT_TABLES)  # as if another process had added them, so that the claim asks all its questions
     asked: list[tuple[str, Any]] = []
 
     @event.listens_for(engine.sync_engine, "before_cursor_execute")

@@ -137,11 +137,12 @@ class Shop:
 async def _next(connection: AsyncConnection, account: str) -> int:
     """Count an order of the account; whoever counts another one waits for this transaction."""
     mine = accounts.c.name == account
+    last = select(accounts.c.last).where(mine)
+    # An UPDATE that finds no row locks a gap on MariaDB, and two processes with new accounts would deadlock
+    if account not in (*SHARED, "soon") and await connection.scalar(last) is None:
+        await connection.execute(insert(accounts).values(name=account, last=0))
     await connection.execute(update(accounts).where(mine).values(last=accounts.c.last + 1))
-    last = await connection.scalar(select(accounts.c.last).where(mine))
-    if last is None:
-        await connection.execute(insert(accounts).values(name=account, last=1))
-    return last or 1
+    return (await connection.execute(last)).scalar_one()
 
 
 def _effect(order: Order, delivery: Delivery) -> dict[str, object]:
