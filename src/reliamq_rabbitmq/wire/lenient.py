@@ -126,7 +126,7 @@ def _is_plain(payload: bytes) -> bool:
         return False
     table = PROPERTIES + 1 + payload[PROPERTIES]  # behind the media type
     place = table + 4  # behind the length of the headers, whose bytes are no text
-    end = place + _long.unpack_from(payload, table)[0]
+    end: int = place + _long.unpack_from(payload, table)[0]
     if not payload[PROPERTIES:table].isascii() or not payload[place:].isascii():
         return False
     while place < end:
