@@ -5,7 +5,7 @@ times it publishes the last 100,000 of the million, publishes and consumes 10,00
 first 100,000 of the million.  Memory is its peak RSS after the first five rounds, and at the end.  It takes a quarter
 of an hour; what grows is limited, such as SQLite's cache and the records that wait for each partition.
 
-``python -m benchmarks.million BROKER`` measures one broker.
+``python -m benchmarks.million BROKER`` measures one broker, and consumes the whole million before it takes the memory.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ def peak_mebibytes() -> float:
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 2**20
 
 
-async def grow(url: str, topic: str, messages: int) -> Figures:
-    """Return the figures of one broker with a backlog of so many messages."""
+async def grow(url: str, topic: str, messages: int, drains: bool) -> Figures:
+    """Return the figures of one broker with a backlog of so many messages.  drains: consume all of them at the end."""
     figures, step = Figures({"backlog": [messages]}), messages // STEPS
     small = partial(ours.round_trip, url, f"{topic}-small", min(FEW, step))
     await small()
@@ -52,25 +52,27 @@ async def grow(url: str, topic: str, messages: int) -> Figures:
         figures.add("publish, small", published.rate)
         figures.add("consume, small", consumed.rate)
         figures.add("consume, large", (await ours.consume(url, topic, step)).rate)
+    if drains:
+        await ours.consume(url, topic, messages - step)
     figures.add("MiB, large", peak_mebibytes())
     return figures
 
 
-def _grow_alone(url: str, topic: str, messages: int) -> dict[str, list[float]]:
-    return dict(asyncio.run(grow(url, topic, messages)))
+def _grow_alone(url: str, topic: str, messages: int, drains: bool) -> dict[str, list[float]]:
+    return dict(asyncio.run(grow(url, topic, messages, drains)))
 
 
-async def on(broker: Broker, messages: int) -> dict[str, list[float]]:
+async def on(broker: Broker, messages: int, drains: bool) -> dict[str, list[float]]:
     async with broker.fresh_name() as topic, asyncio.timeout(SECONDS):
-        return await in_own_process(_grow_alone, broker.url, topic, messages)
+        return await in_own_process(_grow_alone, broker.url, topic, messages, drains)
 
 
-def measure(quick: bool = False, names: Sequence[str] = NAMES) -> Figures:
+def measure(quick: bool = False, names: Sequence[str] = NAMES, *, drains: bool = False) -> Figures:
     figures = Figures()
     for name in names:
         try:
             with running(name) as broker:
-                found = asyncio.run(on(broker, 20_000 if quick else MILLION))
+                found = asyncio.run(on(broker, 20_000 if quick else MILLION, drains))
         except Exception as error:  # the minutes that the other brokers took must not be lost
             figures.absent[f"reliamq on {name}"] = cause_of(error, SECONDS)
         else:
@@ -82,4 +84,4 @@ def measure(quick: bool = False, names: Sequence[str] = NAMES) -> Figures:
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(prog="python -m benchmarks.million", description=__doc__)
     parser.add_argument("broker", choices=NAMES)
-    measure(names=[parser.parse_args().broker]).show()
+    measure(names=[parser.parse_args().broker], drains=True).show()

@@ -52,7 +52,7 @@ def test_a_backlog_of_a_million_costs_no_memory(record_property: Note) -> None:
 
 def judge_backlog(broker: str, record_property: Note) -> None:
     """Let the benchmark fill a broker with a million messages, and judge the memory of its process."""
-    figures = million.measure(names=[broker])
+    figures = million.measure(names=[broker], drains=True)
 
     assert not figures.absent
     (before,), (after,) = (values for label, values in figures.items() if "MiB" in label)

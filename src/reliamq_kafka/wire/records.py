@@ -148,27 +148,21 @@ def usual_message(topic: str, record: Record) -> Message | None:
     if (a, b, c, d, e, f) != ALWAYS_WRITTEN or not is_whole or not time.endswith(b"+00:00"):
         return None
     try:
-        message_type, publisher, content_type = _texts_of_kind(kind, source, media)
         return Message(
             topic,
             body,
             name.decode(),
-            message_type,
-            publisher,
+            kind.decode(),
+            source.decode(),
             datetime.fromisoformat(time.decode("ascii")),
             record.key,
-            content_type,
+            media.decode(),
             None if sequence is None else int(sequence.decode()),
             None,
             NO_HEADERS,
         )
     except ValueError:  # message_of decides what becomes of it
         return None
-
-
-@lru_cache(maxsize=64)  # so the thousands of messages that wait in memory share these texts
-def _texts_of_kind(kind: bytes, source: bytes, media: bytes) -> tuple[str, str, str]:
-    return kind.decode(), source.decode(), media.decode()
 
 
 def message_of(
