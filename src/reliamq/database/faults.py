@@ -16,13 +16,14 @@ from reliamq.database.urls import shown
 from reliamq.spi import ConfigurationError, NotPermitted
 
 __all__ = ["codes_of", "has_failed", "is_about_values", "is_busy", "is_retriable", "lacks_table", "lasting_faults"]
+__all__ += ["IN_TRANSACTION", "known_status"]
 
 RETRIABLE_STATES = {"40001", "40P01"}  # serialization failure, deadlock (PostgreSQL, appendix A)
 RETRIABLE_MYSQL = {1020, 1205, 1213}  # changed since it was read (MariaDB 11.6), lock wait timeout, deadlock
 DATA_STATES = "22"  # data exceptions (PostgreSQL, appendix A)
 UNDEFINED_TABLE = "42P01"  # PostgreSQL, appendix A
 IN_FAILED_TRANSACTION = "25P02"  # the same
-FINE = (0, 2)  # libpq's PQTRANS_IDLE and PQTRANS_INTRANS
+IDLE, IN_TRANSACTION = 0, 2  # libpq's PQTRANS_IDLE and PQTRANS_INTRANS; 3 is a failed transaction
 NO_SUCH_TABLE = 1146  # MySQL and MariaDB
 DENIED = {"42501", 1044, 1142, 1143}
 """The user lacks a right: PostgreSQL's insufficient_privilege; MySQL's codes for a database, a table, a column."""
@@ -71,10 +72,14 @@ def lacks_table(error: BaseException, table: str) -> bool:
     return not codes_of(original).isdisjoint({UNDEFINED_TABLE, NO_SUCH_TABLE})
 
 
+def known_status(connection: Connection) -> int | None:
+    """Return libpq's status of a connection's transaction; None if only a round trip would tell, as with asyncpg."""
+    return getattr(getattr(connection.connection.driver_connection, "info", None), "transaction_status", None)
+
+
 def has_failed(connection: Connection) -> bool:
     """Return whether PostgreSQL has given up a connection's transaction, and would answer COMMIT with a rollback."""
-    info = getattr(connection.connection.driver_connection, "info", None)
-    if getattr(info, "transaction_status", None) in FINE:  # psycopg knows it without a round trip
+    if known_status(connection) in (IDLE, IN_TRANSACTION):
         return False
     try:
         connection.exec_driver_sql("SELECT 1")

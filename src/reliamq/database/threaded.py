@@ -19,6 +19,7 @@ from aiosqlite.context import contextmanager
 from sqlalchemy import QueuePool
 from sqlalchemy.ext.asyncio import AsyncEngine
 
+from reliamq.database.connecting import driver_of
 from reliamq.parts.closing import start_whole
 
 __all__ = ["Threads"]
@@ -46,7 +47,7 @@ class Threads:
 
     def note_set_up(self, connection: Any, _record: object) -> None:
         """Leave a connection to the pool.  This is the last listener of the engine's event ``connect``."""
-        self._not_set_up.discard(getattr(connection, "driver_connection", connection))
+        self._not_set_up.discard(driver_of(connection))
 
     async def dispose_of(self, engine: AsyncEngine) -> None:
         """Dispose of the engine, and wait for the end of its threads, except those of connections that stay in use."""

@@ -38,6 +38,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
 from reliamq.database import MYSQL, is_about_values, now_seconds
+from reliamq.database.faults import IN_TRANSACTION, known_status
 from reliamq.idempotency.cleaning import Marks
 from reliamq.idempotency.fence import ends_transaction
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE, LateThreads, run_noting_its_end
@@ -50,7 +51,6 @@ __all__ = ["TransactionGuard"]
 
 Mark: TypeAlias = dict[str, str | float]
 IS_BATCH = "reliamq_is_batch"  # a key in ``Session.info``
-IN_TRANSACTION = 2  # libpq's PQTRANS_INTRANS; 0 is no transaction, 3 a failed one
 
 
 class TransactionGuard:
@@ -316,8 +316,7 @@ def _is_open(connection: Connection, table: Table, identity: ProcessedId) -> boo
     if connection.dialect.name == "sqlite":  # it ends a transaction by itself after some errors
         return bool(driver.in_transaction)
     if connection.dialect.name == "postgresql":  # after a failed statement it answers COMMIT with a silent rollback
-        status = getattr(getattr(driver, "info", None), "transaction_status", None)  # psycopg knows it by itself
-        if status is not None:
-            return bool(status == IN_TRANSACTION)
+        if (status := known_status(connection)) is not None:
+            return status == IN_TRANSACTION
         connection.execute(text("SELECT 1"))  # raises in a transaction that failed
     return True
