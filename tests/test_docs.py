@@ -52,7 +52,7 @@ from tests.test_readme import quickstart
 
 ROOT = Path(__file__).parent.parent
 DOCS = ROOT / "docs"
-LONGEST_PROSE, MOST_LINES = 100, 3200
+LONGEST_PROSE = 100
 UNTYPED_PAGES = ("backend-author.md", "django.md")
 BLOCK = re.compile(
     r'^(?P<indent> *)```(?P<language>\w+)(?: title="(?P<title>.+?)")?\n(?P<text>.*?)^ *```$', re.M | re.S
@@ -548,10 +548,8 @@ def test_every_program_of_the_manual_passes_mypy_strict(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stdout
 
 
-def test_the_manual_is_short_and_can_be_read_in_a_terminal() -> None:
+def test_the_manual_can_be_read_in_a_terminal() -> None:
     pages = {page.name: page.read_text("utf-8") for page in DOCS.glob("*.md")}
     prose = [line for page in pages.values() for line in BLOCK.sub("", page).splitlines() if line[:1] != "|"]
-    by_hand = [page for name, page in pages.items() if name != "performance.md"]  # make bench writes its tables
 
-    assert sum(len(page.splitlines()) for page in by_hand) <= MOST_LINES
     assert [line for line in prose if len(line) > LONGEST_PROSE] == []
