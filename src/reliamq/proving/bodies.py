@@ -6,14 +6,13 @@ The processes read the copy, so the source may be a pipe, and nobody can change 
 from __future__ import annotations
 
 import codecs
-import json
 import sys
 from collections.abc import Iterable, Iterator
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
-from reliamq.proving.scenario import MAX_ACCOUNT_CHARACTERS, Order, account_of, order_topic
+from reliamq.proving.scenario import MAX_ACCOUNT_CHARACTERS, Order, account_of, load_body, order_topic
 from reliamq.spi import ConfigurationError, DeliveryError, PublishError
 
 __all__ = ["copy_bodies"]
@@ -73,7 +72,7 @@ def _check(order: int, line: bytes, keys: int) -> None:
 
 def _body(line: bytes) -> dict[str, Any]:
     try:
-        body = json.loads(line.decode())
+        body = load_body(line)
     except UnicodeDecodeError as error:
         raise ValueError(f"not valid UTF-8: {error.reason} at byte {error.start + 1}") from error
     except (ValueError, RecursionError) as error:

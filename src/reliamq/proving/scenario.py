@@ -7,6 +7,7 @@ new balance in one transaction.  Nothing makes the effects unique in the databas
 from __future__ import annotations
 
 import json
+import math
 import random
 from collections.abc import Iterator, Sequence
 from datetime import timedelta
@@ -26,6 +27,7 @@ from reliamq.proving.plan import Plan
 from reliamq.settings import OutboxSettings, RelaySettings, WorkerSettings, load_settings
 from reliamq.spi import Backend, ConfigurationError, Delivery
 from reliamq.topics import Topic
+from reliamq.topics.exact_json import ExactFloat
 
 GROUP = "accounting"
 RETRY = Backoff(attempts=50, first=timedelta(milliseconds=50), ceiling=timedelta(seconds=1))
@@ -133,12 +135,22 @@ def orders_of(plan: Plan) -> Iterator[Planned]:
     if plan.bodies is not None:
         with plan.bodies.open("rb") as lines:
             for order, line in enumerate(lines):
-                body = json.loads(line)
+                body = load_body(line)
                 yield Planned(order, account_of(order, body, plan.keys), body)
         return
     draw, names = random.Random(plan.seed), _names(plan.keys)  # noqa: S311  # repeatable, not secret
     for order in count() if plan.messages is None else range(plan.messages):
         yield Planned(order, draw.choice(names), None)
+
+
+def load_body(line: bytes) -> Any:
+    """Parse a line of `--input`. A number that a float would round is kept as a string."""
+    return json.loads(line.decode(), parse_float=_float_or_literal)
+
+
+def _float_or_literal(literal: str) -> float | str:
+    number = ExactFloat(literal)
+    return literal if number.is_lossy and math.isfinite(number) else float(number)
 
 
 def _names(keys: int) -> Sequence[str]:

@@ -9,10 +9,9 @@ from codecs import BOM_UTF8
 from dataclasses import replace
 from typing import Any
 
-from pydantic_core import from_json, to_json
-
 from reliamq.spi import Message, message_from_attributes
 from reliamq.spi.messages import JSON, why_unreadable
+from reliamq.topics.exact_json import dump_exact, load_exact
 
 __all__ = ["as_utf8", "json_in", "structured_event"]
 
@@ -35,7 +34,7 @@ def as_utf8(body: bytes) -> bytes:
 def json_in(body: bytes) -> Any:
     """Return the value that a body has as JSON.  Raises ValueError that says where the JSON is wrong."""
     try:
-        return from_json(as_utf8(body))
+        return load_exact(as_utf8(body))
     except ValueError as error:
         raise ValueError(f"its body is no JSON: {error}") from error
 
@@ -69,10 +68,10 @@ def _data_of(envelope: dict[str, Any]) -> bytes:
     """Remove the data from the envelope of an event, and return it as a body.  No data is an empty object."""
     data, encoded = envelope.pop("data", None), envelope.pop("data_base64", None)
     try:
-        return to_json({} if data is None else data) if encoded is None else b64decode(encoded, validate=True)
+        return dump_exact({} if data is None else data) if encoded is None else b64decode(encoded, validate=True)
     except (binascii.Error, TypeError) as error:
         raise ValueError(f"its CloudEvent has a data_base64 that is no Base64: {error}") from error
 
 
 def _text_of(value: object) -> str:
-    return value if isinstance(value, str) else to_json(value).decode()
+    return value if isinstance(value, str) else dump_exact(value).decode()

@@ -13,6 +13,7 @@ from pydantic.fields import FieldInfo
 from pydantic_core import PydanticSerializationError
 
 from reliamq.spi.arguments import need
+from reliamq.topics.decimals import Validate, with_exact_decimals
 from reliamq.topics.round_trip import Traits, first_loss
 
 __all__ = ["Kind", "check_type", "type_name"]
@@ -42,7 +43,18 @@ def check_type(what: str, name: object) -> None:
 class Kind:
     """Writes models of one pydantic class as JSON, and reads them.  name: the type of messages with such a model."""
 
-    __slots__ = ("_adapter", "_by_alias", "_fields", "_never_none", "_sound", "_to_json", "_traits", "model", "name")
+    __slots__ = (
+        "_adapter",
+        "_by_alias",
+        "_fields",
+        "_never_none",
+        "_sound",
+        "_to_json",
+        "_traits",
+        "_validate",
+        "model",
+        "name",
+    )
 
     def __init__(self, model: type[BaseModel]) -> None:
         self.model, self.name = model, type_name(model)
@@ -53,6 +65,7 @@ class Kind:
         self._never_none = tuple(name for name, field in model.model_fields.items() if not _may_be_none(field))
         self._sound: dict[tuple[type, ...], int] = {}  # how many "null" their JSON has; a NaN adds one
         self._traits: Traits | None = None
+        self._validate: Validate = self._validate_first
 
     @property
     def writes_aliases(self) -> bool:
@@ -112,9 +125,19 @@ class Kind:
     def read(self, body: bytes) -> BaseModel:
         """Read a model from JSON, its fields by name or alias.  Raises ValueError that names the first wrong field."""
         try:
-            return self._adapter.validator.validate_json(body, by_alias=True, by_name=True)  # type: ignore[no-any-return]
+            return self._validate(body)
         except ValidationError as error:
             raise ValueError(_first_fault(error)) from error
+
+    def _validate_first(self, body: bytes) -> BaseModel:
+        """Build the validation function on first use, when the model's forward references can be resolved."""
+        validate_json = self._adapter.validator.validate_json
+
+        def validate(body: bytes) -> Any:
+            return validate_json(body, by_alias=True, by_name=True)
+
+        self._validate = with_exact_decimals(validate, self._adapter.core_schema)
+        return self._validate(body)
 
 
 def _first_fault(error: ValidationError) -> str:

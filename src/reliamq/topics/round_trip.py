@@ -8,7 +8,7 @@ from typing import Any
 
 from pydantic import BaseModel, Secret, SecretBytes, SecretStr
 
-__all__ = ["Traits", "first_loss"]
+__all__ = ["Traits", "first_loss", "schema_nodes"]
 
 RISKY_TYPES = frozenset({"json", "generator", "callable", "union"})
 """``Json`` does not read what it writes, and a union may read a value as another of its members."""
@@ -26,7 +26,7 @@ class Traits:
     """
 
     def __init__(self, schema: Mapping[str, Any]) -> None:
-        nodes = list(_nodes(schema))
+        nodes = list(schema_nodes(schema))
         types = {node["type"] for node in nodes if isinstance(node.get("type"), str)}
         extra = {node.get("extra_fields_behavior") for node in nodes}
         refused = "allow" in extra or ("forbid" in extra and "computed-field" in types)
@@ -35,15 +35,16 @@ class Traits:
         self.classes = {node["cls"] for node in nodes if node.get("type") in ("model", "dataclass")}
 
 
-def _nodes(schema: object) -> Iterator[Mapping[str, Any]]:
+def schema_nodes(schema: object) -> Iterator[Mapping[str, Any]]:
     """Yield all mappings in a core schema of pydantic, at any depth."""
     if isinstance(schema, Mapping):  # the schema of a model with defer_build is no dict
         yield schema
-        # Default values and metadata may hold anything
-        schema = [part for name, part in schema.items() if name not in ("default", "metadata", "expected")]
+        # Default values and metadata may hold anything. A mapping of fields may use the same names for schemas.
+        skipped = ("default", "metadata", "expected") if isinstance(schema.get("type"), str) else ()
+        schema = [part for name, part in schema.items() if name not in skipped]
     if isinstance(schema, list | tuple):
         for part in schema:
-            yield from _nodes(part)
+            yield from schema_nodes(part)
 
 
 def _is_risky(node: Mapping[str, Any]) -> bool:

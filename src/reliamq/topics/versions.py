@@ -9,11 +9,11 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 from pydantic import BaseModel
-from pydantic_core import to_json
 
 from reliamq.spi import ConfigurationError, Message
 from reliamq.spi.arguments import need, shown
 from reliamq.topics.bodies import json_in
+from reliamq.topics.exact_json import dump_exact
 from reliamq.topics.kinds import check_type, type_name
 
 __all__ = ["Upcast", "Upcasts", "message"]
@@ -61,7 +61,7 @@ class Upcasts(dict[str, Upcast]):
             while name in self and name not in applied:  # the new type may have an upcast of its own
                 applied.add(name)
                 name, body = _type_and_body(name, self[name](body))
-            return replace(old, type=name, body=to_json(body))
+            return replace(old, type=name, body=dump_exact(body))
         except Exception as error:  # the user's function
             raise ValueError(f"the upcast of type '{name}' failed: {type(error).__name__}: {error}") from error
 

@@ -1,0 +1,1 @@
+"""Topics: encoding and decoding of message bodies."""
