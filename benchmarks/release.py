@@ -10,7 +10,7 @@ import argparse
 import asyncio
 import logging
 
-from tests.upgrade.released import RELEASED, environment
+from tests.upgrade.released import LATEST_RELEASE, environment
 
 from benchmarks.broker import running
 from benchmarks.figures import CPU, spread
@@ -21,7 +21,7 @@ MESSAGES, SECONDS = {"embedded": 10_000, "kafka": 20_000, "rabbitmq": 8_000, "re
 
 
 def show(name: str, quick: bool) -> None:
-    ways = {version: Way(environment=environment(version)) for version in ("today", "released")}
+    ways = {version: Way(environment=environment(version)) for version in ("today", LATEST_RELEASE)}
     with running(name) as broker:
         figures = asyncio.run(compare(broker, ways, *((2_000, 0) if quick else (MESSAGES[name], SECONDS))))
     for work in (f"{one} on {broker.title}" for one in WORKS):
@@ -38,7 +38,7 @@ def main() -> None:
     if unknown := set(given.brokers) - MESSAGES.keys():
         parser.error(f"the release has no broker {', '.join(sorted(unknown))}")
     logging.disable()
-    print(f"{'':22} {'today, a second':28} {f'of {RELEASED[:7]}':20} the same by CPU", flush=True)
+    print(f"{'':22} {'today, a second':28} {f'of {LATEST_RELEASE}':20} the same by CPU", flush=True)
     for name in given.brokers or MESSAGES:
         show(name, given.quick)
 

@@ -28,7 +28,9 @@ GROUPS = ("books", "mail", "archive")
 """Their effects are in the database, elsewhere, and in the database."""
 SHARED = tuple(f"shared {number}" for number in range(3))
 """Accounts for which every process places orders."""
-VERSION = "today" if Path(reliamq.__file__).is_relative_to(TODAY) else "released"
+PACKAGE = Path(reliamq.__file__).parent
+VERSION = "today" if PACKAGE.is_relative_to(TODAY) else PACKAGE.parents[1].name
+"""``today``, or the commit after which the folder of a released source is named."""
 LATE = timedelta(seconds=float(os.environ.get("UPGRADE_LATE", 31)))
 """What waits for longer than 30 s leaves its place in the topic."""
 SOON = timedelta(seconds=3)

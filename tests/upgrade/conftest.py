@@ -12,13 +12,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
+from _pytest.mark.structures import ParameterSet
 from sqlalchemy import insert, select
 
 from reliamq.database import open_sync_engine
 from tests.databases import MARIADB, database_url
 from tests.upgrade.application import SHARED, accounts, effects, tables
 from tests.upgrade.process import HAS_LEFT
-from tests.upgrade.released import environment
+from tests.upgrade.released import FIRST_RELEASE, LATEST_RELEASE, RELEASES, environment
 
 LEASE_SECONDS = 6
 """Others take over from a killed process after it; a busy machine needs some of it for every step."""
@@ -153,18 +154,40 @@ BROKERS = {
     "kafka": "?partitions=4&session_timeout_seconds=6&rebalance_timeout_seconds=10",
     "rabbitmq": "?lanes=4",
     "redis": "?lanes=4&member_timeout_seconds=3",
+    "nats": "?shares=4&member_timeout_seconds=3",
+    "postgresql": "?shares=4&member_timeout_seconds=3",
 }
 """The settings of each: a share for each of the four processes that may run, and killed members are known soon."""
+LATER_BROKERS = ("nats", "postgresql")
+"""The brokers that the first release does not have."""
 
 
-@pytest.fixture(
-    params=[
-        *[pytest.param((name, "sqlite"), marks=pytest.mark.xdist_group(name), id=name) for name in BROKERS],
-        pytest.param(("embedded", "sqlite"), marks=pytest.mark.slow, id="embedded-sqlite"),  # both are in the others
-        pytest.param(("embedded", "psycopg"), id="embedded-postgresql"),
-        pytest.param(("embedded", *MARIADB.values), marks=[*MARIADB.marks, pytest.mark.slow], id="embedded-mariadb"),
-    ]
-)
+def case(release: str, broker: str, driver: str = "sqlite", *, slow: bool = False) -> ParameterSet:
+    """Return the parameters ``release`` and ``surroundings`` of one test."""
+    marks = [pytest.mark.slow] if slow else []
+    if broker in BROKERS:
+        marks.append(pytest.mark.xdist_group(broker))
+    if driver in MARIADB.values:
+        marks.extend(MARIADB.marks)
+
+    return pytest.param(release, (broker, driver), marks=marks, id=f"{release}-{broker}-{driver}")
+
+
+def brokers_of(release: str) -> list[str]:
+    """Return the networked brokers that a release has."""
+    return [broker for broker in BROKERS if release != FIRST_RELEASE or broker not in LATER_BROKERS]
+
+
+CASES = [
+    # Each broker runs against the release that introduced its format; ``make soak`` runs all other pairs
+    *[case(FIRST_RELEASE, broker) for broker in brokers_of(FIRST_RELEASE)],
+    *[case(LATEST_RELEASE, broker, slow=broker not in LATER_BROKERS) for broker in BROKERS],
+    *[case(release, "embedded", "psycopg") for release in RELEASES],
+    *[case(release, "embedded", driver, slow=True) for release in RELEASES for driver in ("sqlite", "aiomysql")],
+]
+
+
+@pytest.fixture
 def surroundings(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Surroundings]:
     broker, driver = request.param
     url = f"embedded:///{tmp_path}/broker.db"

@@ -6,6 +6,7 @@ settings and flags their defaults.
 
 from __future__ import annotations
 
+import ast
 import inspect
 import json
 import pkgutil
@@ -16,24 +17,33 @@ from datetime import timedelta
 from enum import Enum
 from importlib import import_module
 from importlib.util import find_spec
+from pathlib import Path
 from types import ModuleType
 from typing import Any, get_origin
 
+import django.conf
 import typer
 from pydantic import BaseModel
 
+import reliamq
 from reliamq.cli.main import main
 
-MODULES = (
-    *("reliamq", "reliamq.app", "reliamq.backends", "reliamq.database", "reliamq.handlers", "reliamq.idempotency"),
-    *("reliamq.outbox", "reliamq.settings", "reliamq.spi", "reliamq.testing", "reliamq.topics"),
-)
+CORE_MODULES = """
+    app asgi asyncapi backends database django django.application django.outbox django.task_backend fastapi handlers
+    idempotency litestar logkit outbox schedules settings spi starlette sync telemetry testing topics ui web
+    parts.attempts parts.backend parts.chains parts.closing parts.connecting parts.dead_letters parts.holding
+    parts.paging parts.pause parts.presence parts.rules parts.settings parts.shares parts.watermark parts.window
+"""
+MODULES = ("reliamq", *(f"reliamq.{name}" for name in CORE_MODULES.split()), "reliamq_postgresql.tables")
+"""Every module that docs/compatibility.md or docs/api promises. An older release lacks some of them."""
 WITH_THEIR_MODULES = ("reliamq.spi", "reliamq.testing")
 EMBEDDED = "reliamq.embedded" if find_spec("reliamq.embedded") else "reliamq_embedded"
 """Where the embedded broker was when it was released, or where it is."""
 BACKENDS = {
     "embedded": (f"{EMBEDDED}.settings", "EmbeddedSettings"),
     "kafka": ("reliamq_kafka.settings", "KafkaSettings"),
+    "nats": ("reliamq_nats.settings", "NatsSettings"),
+    "postgresql": ("reliamq_postgresql.settings", "PostgresqlSettings"),
     "rabbitmq": ("reliamq_rabbitmq.settings", "RabbitmqSettings"),
     "redis": ("reliamq_redis.settings", "RedisSettings"),
 }
@@ -44,12 +54,38 @@ Described = dict[str, Any]
 
 def names() -> Iterator[tuple[str, Described]]:
     """The names of all public modules."""
-    for name in MODULES:
-        yield from _names_of(import_module(name))
+    if has_module("reliamq.django"):
+        _configure_django()
+    for name in filter(has_module, MODULES):
+        if name == "reliamq.django.task_backend" and find_spec("django.tasks") is None:
+            yield from _names_in_source(name)
+        else:
+            yield from _names_of(import_module(name))
     for package in WITH_THEIR_MODULES:
         module = import_module(package)
         for found in pkgutil.walk_packages(module.__path__, f"{package}."):
             yield from _names_of(import_module(found.name))
+
+
+def has_module(name: str) -> bool:
+    """Return whether this version has a module. Backends of today's installation do not count for a release."""
+    root = Path(reliamq.__file__).parents[1]
+    paths = [folder.joinpath(*name.split(".")) for folder in (root, root.with_name("backends"))]
+    return any(path.is_dir() or path.with_suffix(".py").exists() for path in paths)
+
+
+def _configure_django() -> None:
+    databases = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "unused.db"}}
+    django.conf.settings.configure(INSTALLED_APPS=["reliamq.django"], DATABASES=databases)
+    django.setup()
+    import_module("reliamq.django.outbox")  # listed in the package's ``__all__``, and loaded on demand
+
+
+def _names_in_source(name: str) -> Iterator[tuple[str, Described]]:
+    """The exported names of a module that needs a newer Django than this Python has."""
+    source = Path(find_spec(name).origin).read_text("utf-8")
+    for exported in ast.literal_eval(re.search(r"^__all__ = (.+)$", source, re.MULTILINE)[1]):
+        yield f"{name}.{exported}", {"kind": "value"}
 
 
 def _names_of(module: ModuleType) -> Iterator[tuple[str, Described]]:
@@ -122,7 +158,8 @@ def settings() -> Iterator[tuple[str, Described]]:
     """Every setting, sections too."""
     yield from _fields("setting ", import_module("reliamq.settings").Settings)
     for backend, (module, name) in BACKENDS.items():
-        yield from _fields(f"setting backends.{backend}.", getattr(import_module(module), name))
+        if has_module(module):
+            yield from _fields(f"setting backends.{backend}.", getattr(import_module(module), name))
 
 
 def _fields(prefix: str, model: type[BaseModel]) -> Iterator[tuple[str, Described]]:
@@ -140,6 +177,24 @@ def _limit(rules: Sequence[object], names: Sequence[str]) -> float | None:
     for found in (getattr(rule, name) for rule in rules for name in names if hasattr(rule, name)):
         return found.total_seconds() if isinstance(found, timedelta) else float(found)
     return None
+
+
+def metrics() -> Iterator[tuple[str, Described]]:
+    """Every metric with its kind, and the names of labels."""
+    if has_module("reliamq.telemetry"):
+        module = import_module("reliamq.telemetry.names")
+        for value in vars(module).values():
+            if isinstance(value, module.Metric):
+                yield f"metric {value.in_prometheus}", {"kind": value.kind}
+            elif isinstance(value, str) and re.fullmatch(r"(messaging|error|reliamq)\.[\w.]+", value):
+                yield f"label {value}", {"kind": "label"}
+
+
+def routes() -> Iterator[tuple[str, Described]]:
+    """Every route of the dashboard."""
+    if has_module("reliamq.ui"):
+        for route in import_module("reliamq.ui.routes").ROUTES:
+            yield f"route {route.method} {route.path}", {"kind": "route"}
 
 
 def commands(*path: str) -> Iterator[tuple[str, Described]]:
@@ -178,4 +233,4 @@ def _asked_for_help(path: tuple[str, ...]) -> Any:
 
 if __name__ == "__main__":
     printed, sys.stdout = sys.stdout, sys.stderr  # what help prints does not belong to it
-    json.dump(dict([*names(), *settings(), *commands()]), printed, indent=1)
+    json.dump(dict([*names(), *settings(), *metrics(), *routes(), *commands()]), printed, indent=1)

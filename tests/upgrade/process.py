@@ -22,6 +22,7 @@ import anyio
 from reliamq.database import open_engine
 from reliamq.topics import Topic
 from tests.upgrade.application import GROUPS, LATE, SHARED, VERSION, Order, Shop
+from tests.upgrade.released import FIRST_RELEASE
 
 __all__ = ["ENOUGH", "HAS_LEFT"]
 
@@ -104,7 +105,7 @@ async def place_until_enough(shop: Shop) -> None:
 def leave_early() -> None:
     """Let retries of more than a second leave their place in the topic, as those of more than half a minute do.
 
-    For the released version, whose source does not change any more.
+    For the first release, whose source does not change any more.
     """
     for backend in ("kafka", "rabbitmq", "redis"):
         vars(import_module(f"reliamq_{backend}.consuming.subscription"))["LONG"] = timedelta(seconds=1)
@@ -124,6 +125,6 @@ async def main(topic: str, process: str, role: str, before: str = "") -> None:
 if __name__ == "__main__":
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(name)s %(message)s")
     logging.getLogger("aiokafka").setLevel(logging.WARNING)
-    if VERSION == "released" and LATE < LONG_FROM:
+    if VERSION == FIRST_RELEASE and LATE < LONG_FROM:
         leave_early()
     anyio.run(main, *sys.argv[1:])

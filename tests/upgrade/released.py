@@ -1,6 +1,6 @@
-"""The source of the released version, and processes that run it or today's.
+"""The source of each released version, and processes that run it or today's.
 
-Both run in this environment: the same Python, the same clients.  Python finds ``reliamq`` in the first folder of its
+All run in this environment: the same Python, the same clients.  Python finds ``reliamq`` in the first folder of its
 path that has it, and the backends by the entry points of the distribution beside it.
 """
 
@@ -17,45 +17,52 @@ from pathlib import Path
 
 from filelock import FileLock
 
-__all__ = ["TODAY", "environment", "run_module"]
+__all__ = ["FIRST_RELEASE", "LATEST_RELEASE", "RELEASES", "TODAY", "environment", "run_module"]
 
-RELEASED = "fd2880cc8db3e857a93deee22bda1d59e78bdc48"
-"""The commit that people run.  What it offered and stored is what today's version has to go on with."""
+RELEASES = ("fd2880c", "7c8bdf0")
+"""The released commits, oldest first. Today's version must keep their interfaces and read their data."""
+FIRST_RELEASE = RELEASES[0]
+LATEST_RELEASE = RELEASES[-1]
 ROOT = Path(__file__).parents[2]
 TODAY = ROOT / "src"
 
 
 def environment(version: str) -> dict[str, str]:
-    """The environment of a process of that version: ``released``, ``today``, or ``released backends`` in today's."""
-    released = _released_source()
-    path = {
-        "released": (released / "src", released / "backends"),
-        "today": (TODAY,),
-        "released backends": (released / "backends", TODAY),
-    }[version]
+    """Return the environment of a process that runs a version.
+
+    Args:
+        version: ``today``, a commit, or ``COMMIT backends`` for that commit's backends under today's core.
+    """
+    commit, _, only_backends = version.partition(" ")
+    if version == "today":
+        path = [TODAY]
+    else:
+        source = _released_source(commit)
+        path = [source / "backends", TODAY] if only_backends else [source / "src", source / "backends"]
+
     return {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, (*path, ROOT)))}
 
 
-def _released_source() -> Path:
+def _released_source(commit: str) -> Path:
     """The folder of the released version, taken from git when it is asked for first."""
-    folder = ROOT / "build" / "released" / RELEASED[:12]
+    folder = ROOT / "build" / "released" / commit
     folder.parent.mkdir(parents=True, exist_ok=True)
     with FileLock(f"{folder}.lock"):  # several test processes may want it at once
         if not folder.exists():
             unfinished = folder.with_suffix(".unfinished")
             shutil.rmtree(unfinished, ignore_errors=True)
-            _unpack(unfinished)
+            _unpack(commit, unfinished)
             unfinished.rename(folder)
     return folder
 
 
-def _unpack(folder: Path) -> None:
-    command = [shutil.which("git") or "git", "-C", str(ROOT), "archive", RELEASED, "src", "pyproject.toml"]
+def _unpack(commit: str, folder: Path) -> None:
+    command = [shutil.which("git") or "git", "-C", str(ROOT), "archive", commit, "src", "pyproject.toml"]
     archive = subprocess.run(command, capture_output=True)
     if archive.returncode:
         reason = archive.stderr.decode(errors="replace").strip()
         raise RuntimeError(
-            f"git cannot give the released source, commit {RELEASED[:7]}, which tests/upgrade runs beside today's "
+            f"git cannot give the released source, commit {commit}, which tests/upgrade runs beside today's "
             f"({reason}); a clone without its history gets it by: git fetch --unshallow"
         )
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:

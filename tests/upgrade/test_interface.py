@@ -5,11 +5,13 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Mapping, Sequence
+from functools import cache
 from typing import Any
 
 import pytest
 
-from tests.upgrade.released import run_module
+from tests.upgrade.interface import MODULES, WITH_THEIR_MODULES, has_module
+from tests.upgrade.released import RELEASES, ROOT, run_module
 
 Described = Mapping[str, Any]
 BY_POSITION = ("POSITIONAL_ONLY", "POSITIONAL_OR_KEYWORD")
@@ -19,11 +21,28 @@ CHANGED = {"reliamq prove --deadline": "still 60, but 10 where a rule is broken 
 """Defaults that look otherwise or are others on purpose, by name, with the reason."""
 
 
-@pytest.mark.timeout(700)
-def test_everything_that_was_released_is_still_offered() -> None:
-    released, today = (json.loads(run_module(version, "tests.upgrade.interface")) for version in ("released", "today"))
+@cache
+def interface_of(version: str) -> Mapping[str, Described]:
+    return json.loads(run_module(version, "tests.upgrade.interface"))
 
-    assert list(breaks(released, today)) == []
+
+@pytest.mark.timeout(700)
+@pytest.mark.parametrize("release", RELEASES)
+def test_everything_that_was_released_is_still_offered(release: str) -> None:
+    assert list(breaks(interface_of(release), interface_of("today"))) == []
+
+
+def test_the_comparison_covers_every_module_that_the_docs_promise() -> None:
+    paragraph = (ROOT / "docs" / "compatibility.md").read_text("utf-8").split("The public modules are")[1]
+    listed = re.findall(r"`([\w.]+)`", paragraph.split("\n\n")[0])
+    promised = {name if name.startswith("reliamq") else f"reliamq.{name}" for name in listed}
+    for page in (ROOT / "docs" / "api").glob("*.md"):
+        for name in re.findall(r"^::: (\S+)", page.read_text("utf-8"), re.MULTILINE):
+            is_module = has_module(name) and name.islower()
+            promised.add(name if is_module else name.rpartition(".")[0])
+
+    assert {name for name in promised if not name.startswith(WITH_THEIR_MODULES)} <= set(MODULES)
+    assert all(map(has_module, MODULES))
 
 
 def breaks(released: Mapping[str, Described], today: Mapping[str, Described]) -> Iterator[str]:

@@ -14,6 +14,7 @@ from reliamq.topics import Topic
 from tests.databases import MARIADB
 from tests.upgrade.application import Order, accounts
 from tests.upgrade.conftest import Surroundings
+from tests.upgrade.released import FIRST_RELEASE
 from tests.upgrade.test_upgrade import check, finish, missing
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(3600)]
@@ -45,7 +46,7 @@ def test_a_released_relay_leaves_later_messages_waiting_and_shares_the_work_with
     surroundings: Surroundings,
 ) -> None:
     """O3 O9"""
-    old = surroundings.start("released", "old", "serves")
+    old = surroundings.start(FIRST_RELEASE, "old", "serves")
     old.wait_until_it_works()
     together = [surroundings.start("today", f"new-{number}", "serves") for number in range(3)]  # each lacks two tables
     for process in together:

@@ -7,8 +7,6 @@ import pytest
 from tests.upgrade import released
 
 
-def test_a_clone_without_the_released_commit_is_told_how_to_get_it(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(released, "RELEASED", "0" * 40)
-
+def test_a_clone_without_the_released_commit_is_told_how_to_get_it() -> None:
     with pytest.raises(RuntimeError, match="git fetch --unshallow"):
-        released.environment("released")
+        released.environment("0" * 40)

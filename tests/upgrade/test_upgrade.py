@@ -8,26 +8,23 @@ from collections.abc import Collection, Mapping
 import pytest
 
 from tests.upgrade.application import GROUPS
-from tests.upgrade.conftest import BROKERS, Running, Surroundings
+from tests.upgrade.conftest import CASES, Running, Surroundings, brokers_of, case
 from tests.upgrade.process import ENOUGH
+from tests.upgrade.released import FIRST_RELEASE, LATEST_RELEASE, RELEASES
 
 pytestmark = pytest.mark.timeout(3600)
 GAVE_WAY = ("late", "dead")
 """Accounts whose first order comes behind the others."""
 
 
-@pytest.mark.parametrize(
-    ("one", "other", "late_seconds"),
-    [
-        pytest.param("released", "today", 4, id="upgrade"),
-        pytest.param("today", "released", 31, id="rollback", marks=pytest.mark.slow),
-    ],
-)
+@pytest.mark.parametrize(("release", "surroundings"), CASES, indirect=["surroundings"])
+@pytest.mark.parametrize("direction", ["upgrade", pytest.param("rollback", marks=pytest.mark.slow)])
 def test_each_version_finishes_what_the_other_has_stored_and_both_share_the_work(
-    surroundings: Surroundings, one: str, other: str, late_seconds: float
+    surroundings: Surroundings, release: str, direction: str
 ) -> None:
     """The second takes over from the first, the first takes over again, and then the second joins it."""
-    surroundings.late_seconds = late_seconds
+    one, other = (release, "today") if direction == "upgrade" else ("today", release)
+    surroundings.late_seconds = 4 if direction == "upgrade" else 31
     first = surroundings.start(one, "first", "leaves")
     first.wait_until_it_has_left_its_work()
     first.stop()
@@ -52,13 +49,16 @@ def test_each_version_finishes_what_the_other_has_stored_and_both_share_the_work
 
 
 @pytest.mark.slow
-def test_every_process_is_replaced_by_the_new_version_and_again_by_the_old_one(surroundings: Surroundings) -> None:
+@pytest.mark.parametrize(("release", "surroundings"), CASES, indirect=["surroundings"])
+def test_every_process_is_replaced_by_the_new_version_and_again_by_the_old_one(
+    surroundings: Surroundings, release: str
+) -> None:
     running: list[Running] = []
     for number in range(3):  # one after another: at once they cannot create the tables on MariaDB
-        running.append(surroundings.start("released", f"old-{number}", "serves"))
+        running.append(surroundings.start(release, f"old-{number}", "serves"))
         running[-1].wait_until_it_works()
     killed = []
-    for version in ("today", "released"):
+    for version in ("today", release):
         for number in range(3):
             successor = surroundings.start(version, f"{version}-{number}", "serves")
             successor.wait_until_it_works()
@@ -75,25 +75,22 @@ def test_every_process_is_replaced_by_the_new_version_and_again_by_the_old_one(s
 
 
 @pytest.mark.parametrize(
-    "surroundings",
+    ("release", "surroundings"),
     [
-        pytest.param(
-            (name, "sqlite"),
-            id=name,
-            marks=[pytest.mark.xdist_group(name), *([] if name == "redis" else [pytest.mark.slow])],
-        )
-        for name in BROKERS
+        case(release, broker, slow=(release, broker) not in {(FIRST_RELEASE, "redis"), (LATEST_RELEASE, "nats")})
+        for release in RELEASES
+        for broker in brokers_of(release)
     ],
-    indirect=True,
+    indirect=["surroundings"],
 )
 def test_a_backend_that_was_written_for_the_released_contracts_works_in_todays_application(
-    surroundings: Surroundings,
+    surroundings: Surroundings, release: str
 ) -> None:
     """The released backends are such ones."""
-    first = surroundings.start("released backends", "first", "leaves")
+    first = surroundings.start(f"{release} backends", "first", "leaves")
     first.wait_until_it_has_left_its_work()
     first.stop()
-    last = surroundings.start("released backends", "last", "serves", first)
+    last = surroundings.start(f"{release} backends", "last", "serves", first)
     finish(surroundings, last)
 
     check(surroundings)
