@@ -1,24 +1,67 @@
 """The rules that a PostgreSQL server must keep, and the statement that reads their values."""
 
+from collections.abc import Mapping
+
 from reliamq.parts.rules import Rule
 from reliamq.spi import Durability, Severity
 
 SET, RISKS, REPLICATED = "ALTER SYSTEM SET {} = on; SELECT pg_reload_conf()", Severity.RISKS, Durability.REPLICATED
 NO_STANDBY = "A commit is confirmed before a standby has it, so a failover can lose it."
+STANDBY_NAMES = "synchronous_standby_names"
+STANDBYS = "synchronous standbys"
+OFF_AT_NEON = "off at Neon"
+
+
+def _neon_rule(setting: str) -> Rule:
+    """Return the rule for a setting that Neon turns off because its storage layer provides the durability."""
+    return Rule(
+        setting,
+        lambda value: value != OFF_AT_NEON,
+        "Neon says that a commit waits for a majority of its safekeepers. reliamq cannot verify that.",
+        "Nothing needs to change.",
+        Severity.UNSEEN,
+        required=f"on, or {OFF_AT_NEON}",
+    )
+
+
 RULES = (
+    _neon_rule("fsync"),
     Rule("fsync", "on", "A power cut loses commits.", SET.format("fsync")),
+    _neon_rule("full_page_writes"),
     Rule("full_page_writes", "on", "A power cut can damage the tables.", SET.format("full_page_writes"), RISKS),
     Rule("unlogged tables", "none", "A crash empties them.", "ALTER TABLE … SET LOGGED for {found}"),
     Rule("autovacuum", "on", "Removed messages keep their room.", SET.format("autovacuum"), Severity.NOTE),
-    Rule("synchronous_standby_names", "set", NO_STANDBY, "Name a standby there.", needed_for=REPLICATED),
-    Rule("connected standbys", 1, "Every commit waits for one.", "Start a standby.", RISKS, REPLICATED),
+    Rule(STANDBY_NAMES, "set", NO_STANDBY, "Name a standby there.", needed_for=REPLICATED),
+    Rule(
+        STANDBYS,
+        1,
+        "No message is confirmed until one is connected. Asynchronous standbys do not count.",
+        f"Start a standby whose application_name is in {STANDBY_NAMES}.",
+        RISKS,
+        REPLICATED,
+    ),
 )
 
 VALUES = """
 SELECT current_setting('fsync') AS fsync, current_setting('full_page_writes') AS full_page_writes,
   current_setting('autovacuum') AS autovacuum,
   CASE current_setting('synchronous_standby_names') WHEN '' THEN 'empty' ELSE 'set' END AS synchronous_standby_names,
-  (SELECT count(*) FROM pg_stat_replication) AS "connected standbys",
+  (SELECT count(*) FROM pg_stat_replication WHERE sync_state IN ('sync', 'quorum')) AS "synchronous standbys",
+  EXISTS (SELECT FROM pg_stat_replication WHERE sync_state IS NULL) AS has_hidden_standbys,
+  coalesce(current_setting('neon.tenant_id', true), '') <> '' AS is_neon,
   (SELECT coalesce(string_agg(relname, ', '), 'none') FROM pg_class WHERE relpersistence = 'u'
     AND relname ~ '^reliamq_(share|record|note)$' AND pg_table_is_visible(oid)) AS "unlogged tables"
 """
+
+
+def values_of(row: Mapping[str, object]) -> Mapping[str, object]:
+    """Return the values that the rules check, from the result of ``VALUES``."""
+    values = dict(row)
+
+    if values.pop("is_neon"):
+        values |= {name: OFF_AT_NEON for name in ("fsync", "full_page_writes") if values[name] == "off"}
+
+    if values.pop("has_hidden_standbys") and values[STANDBY_NAMES] == "set" and not values[STANDBYS]:
+        values[STANDBYS] = LookupError("GRANT pg_read_all_stats to this user, so that it can read pg_stat_replication.")
+
+    return values

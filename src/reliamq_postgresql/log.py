@@ -12,7 +12,7 @@ from reliamq.parts.paging import PAGE
 from reliamq.spi import BrokerUnavailable, RejectionReason
 from reliamq_postgresql import audit, statements
 from reliamq_postgresql.news import News
-from reliamq_postgresql.pool import Pool, Unanswered
+from reliamq_postgresql.pool import Pool, Replication, Unanswered
 
 TRIM_AT_ONCE = 5_000  # so that no transaction is long
 
@@ -22,8 +22,8 @@ class PostgresqlLog:
 
     atomic, largest = True, 64 * 2**20
 
-    def __init__(self, url: str, dsns: Sequence[str], connections: int) -> None:
-        self._pool = Pool(url, dsns, connections)
+    def __init__(self, url: str, dsns: Sequence[str], connections: int, replication: Replication) -> None:
+        self._pool = Pool(url, dsns, connections, replication)
         self._news = News(self._pool)
 
     async def create(self, topics: Sequence[str]) -> None:
@@ -33,7 +33,7 @@ class PostgresqlLog:
             await self._pool.run(script())
 
     async def inspect(self, topic: str) -> Mapping[str, Mapping[str, object]]:
-        return {f"server {self._pool.url}": dict((await self._pool.run(audit.VALUES))[0])}
+        return {f"server {self._pool.url}": audit.values_of((await self._pool.run(audit.VALUES))[0])}
 
     async def append(self, topic: str, records: Sequence[Record]) -> Sequence[int | Exception]:
         began, shares = time.monotonic(), [record.share for record in records]
@@ -42,8 +42,9 @@ class PostgresqlLog:
             later[index] = added[shares[index]]
             added[shares[index]] += 1
         columns = zip(*[(one.key, json.dumps(one.attributes), one.body) for one in records], strict=True)
+        values = topic, [*added], [*added.values()], shares, later, *columns
         try:
-            rows = await self._pool.run(statements.APPEND, topic, [*added], [*added.values()], shares, later, *columns)
+            rows = await self._pool.run(statements.APPEND, *values, durable=True)
         except Unanswered as error:
             return [error] * len(records)
         except BrokerUnavailable as error:
@@ -97,7 +98,7 @@ class PostgresqlLog:
 
     async def write(self, notes: Sequence[Note]) -> Sequence[int | None]:
         columns = [one.place for one in notes], [one.content for one in notes], [one.revision for one in notes]
-        revisions = {row[0]: row[1] for row in await self._pool.run(statements.WRITE, *columns)}
+        revisions = {row[0]: row[1] for row in await self._pool.run(statements.WRITE, *columns, durable=True)}
         return [revisions.get(note.place) for note in notes]
 
     async def aclose(self) -> None:

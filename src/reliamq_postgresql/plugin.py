@@ -3,10 +3,11 @@
 from collections.abc import Mapping
 from functools import partial
 
-from reliamq.logkit import LogBackend
 from reliamq.spi import Backend, Capabilities, Durability, hookimpl
 from reliamq_postgresql.audit import RULES
+from reliamq_postgresql.backend import PostgresqlBackend
 from reliamq_postgresql.log import PostgresqlLog
+from reliamq_postgresql.pool import Replication
 from reliamq_postgresql.settings import read_settings
 
 # By default, messages need to be only as safe as the other data in the database
@@ -24,5 +25,6 @@ def reliamq_schemes() -> Mapping[str, Capabilities]:
 @hookimpl
 def reliamq_backend(url: str, settings: Mapping[str, object]) -> Backend:
     shown, dsns, own = read_settings(url, settings)
-    make_log = partial(PostgresqlLog, shown, dsns, own.connections)
-    return LogBackend("postgresql", shown, CAPABILITIES, make_log, RULES, own)
+    replication = Replication()
+    make_log = partial(PostgresqlLog, shown, dsns, own.connections, replication)
+    return PostgresqlBackend("postgresql", shown, CAPABILITIES, make_log, RULES, own, replication=replication)

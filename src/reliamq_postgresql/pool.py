@@ -1,9 +1,14 @@
 """Runs statements on a few shared connections, and says whether a statement that failed may have been committed."""
 
 import asyncio
+import logging
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from datetime import datetime
 from functools import partial
+from math import inf
 from typing import Any
 
 import asyncpg
@@ -11,32 +16,54 @@ import asyncpg
 from reliamq.parts.closing import start_whole
 from reliamq.spi import BrokerUnavailable, ConfigurationError, NotPermitted
 
+logger = logging.getLogger("reliamq.postgresql")
+WARNING_INTERVAL_SECONDS = 60.0
 CONNECT_SECONDS, ANSWER_SECONDS, CLOSE_SECONDS = 5.0, 10.0, 2.0
 FAILURES = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError)
 WRONG_NAME = (asyncpg.InvalidCatalogNameError, asyncpg.UndefinedObjectError, FileNotFoundError)
 WRONG_URL = (*WRONG_NAME, asyncpg.InvalidAuthorizationSpecificationError, ValueError)  # also an untrusted certificate
 # A plan that was made for an empty table is kept, and must not read a whole backlog later
 BY_INDEX = "SET enable_seqscan=off; SET enable_bitmapscan=off; SET jit=off; SET plan_cache_mode=force_generic_plan"
+# The statements rely on row locks. At a stricter level, concurrent writers would roll each other back.
+READ_COMMITTED = "SET default_transaction_isolation = 'read committed'"
+SESSION = "SELECT pg_backend_pid(), current_setting('default_transaction_isolation')"
+REPLICATION = "SELECT current_setting('synchronous_standby_names') <> '', pg_conf_load_time(), clock_timestamp()"
+NOT_REPLICATED = (
+    "synchronous_standby_names is empty, so the write would not be replicated; restore the synchronous standby, "
+    'or set durability = "fsynced"'
+)
 
 
 class Unanswered(BrokerUnavailable):
     """A statement was sent, and nobody knows whether it is committed."""
 
 
+@dataclass
+class Replication:
+    """Whether a write counts as stored only after it has waited for a synchronous standby."""
+
+    required: bool = False
+
+
 class Line:
     """Wraps one connection.  direct: no pool such as PgBouncer is in between, so it can prepare and listen."""
 
-    def __init__(self) -> None:
+    def __init__(self, log_warning: Callable[[str], None]) -> None:
         self.connection: Any = None
+        self._log_warning = log_warning
+        self._needs_transaction = False
         self.direct, self._warned, self._prepared = False, False, dict[str, Any]()
 
     async def open(self, dsn: str, hear: Callable[..., None] | None) -> None:
         async with asyncio.timeout(CONNECT_SECONDS):
             self.connection = await asyncpg.connect(dsn, statement_cache_size=0, target_session_attrs="primary")
             self.connection.add_log_listener(self._hear)
-            self.direct = await self.connection.fetchval("SELECT pg_backend_pid()") == self.connection.get_server_pid()
+            process_id, isolation = await self.connection.fetchrow(SESSION)
+            self.direct = process_id == self.connection.get_server_pid()
+            # Behind a pooler a session setting would leak to other clients, so each transaction names its level
+            self._needs_transaction = not self.direct and isolation != "read committed"
             if self.direct:
-                await self.connection.execute(BY_INDEX)
+                await self.connection.execute(f"{BY_INDEX}; {READ_COMMITTED}")
             if self.direct and hear is not None:
                 await self.connection.add_listener("reliamq_broker", hear)
 
@@ -48,26 +75,71 @@ class Line:
                     await self.connection.close()
 
     def _hear(self, _: object, notice: Any) -> None:
-        # If somebody cancels a commit that waits for a standby, PostgreSQL reports success, with this warning
-        self._warned |= notice.severity_en == "WARNING"
+        if notice.severity_en != "WARNING":
+            return
+
+        # If somebody cancels a commit that waits for a standby, PostgreSQL reports success, with a warning.
+        # That warning has no SQLSTATE of its own and its text may be translated, so the source file identifies it.
+        if notice.server_source_filename == "syncrep.c" or "synchronous replication" in notice.message:
+            self._warned = True
+        else:
+            self._log_warning(notice.message)
 
     async def run(self, statement: str, *values: object) -> list[Any]:
+        self._warned = False
+        if self._needs_transaction:
+            await self.connection.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
+            rows = await self._fetch(statement, *values)  # after an error the pool closes the connection
+            await self.connection.execute("COMMIT")
+        else:
+            rows = await self._fetch(statement, *values)
+
+        if self._warned:
+            raise ConnectionError("the wait for replication was cancelled; a synchronous standby may lack it")
+        return rows
+
+    async def _fetch(self, statement: str, *values: object) -> list[Any]:
         if self.direct and statement not in self._prepared:
             self._prepared[statement] = await self.connection.prepare(statement, name=f"reliamq_{len(self._prepared)}")
-        self._warned = False
         fetch = self._prepared[statement].fetch if self.direct else partial(self.connection.fetch, statement)
-        rows = await fetch(*values)
-        if self._warned:
-            raise ConnectionError("the commit came with a warning; a synchronous standby may lack it")
-        return list(rows)
+        return list(await fetch(*values))
+
+    async def synchronous_at(self) -> datetime | None:
+        """Return the server's time if synchronous replication is on, and None if it is off."""
+        ((is_on, _, now),) = await self._fetch(REPLICATION)
+        return now if is_on else None
+
+    async def verify_synchronous_since(self, since: datetime) -> None:
+        """Raise ConnectionError unless synchronous replication was on all the time since ``since``.
+
+        Emptying ``synchronous_standby_names`` releases waiting commits without a warning. The setting may have been
+        restored since, so any reload of the configuration leaves the commit in doubt.
+        """
+        try:
+            ((is_on, loaded_at, _),) = await self._fetch(REPLICATION)
+        except asyncpg.PostgresError as error:  # it must not be taken for a rollback of the write
+            raise ConnectionError(f"cannot verify that the commit was replicated: {error}") from error
+
+        if not is_on or loaded_at > since:
+            raise ConnectionError("the server reloaded its configuration during the commit; a standby may lack it")
 
 
 class Pool:
     """Opens up to ``size`` connections as they are needed.  url: for errors.  dsns: for the client, with secrets."""
 
-    def __init__(self, url: str, dsns: Sequence[str], size: int) -> None:
+    def __init__(self, url: str, dsns: Sequence[str], size: int, replication: Replication) -> None:
         self.url, self._dsns, self._turns = url, list(dsns), asyncio.Semaphore(size)
         self._idle, self._closing = list[Line](), set[asyncio.Task[None]]()
+        self._replication = replication
+        self._listener: Line | None = None
+        self._warned_at = -inf
+
+    def _log_warning(self, message: str) -> None:
+        """Log a warning of the server. Some come with every transaction, so they are rate limited."""
+        now = time.monotonic()
+        if now - self._warned_at >= WARNING_INTERVAL_SECONDS:
+            self._warned_at = now
+            logger.warning("%s: the server warns: %s", self.url, message)
 
     @contextmanager
     def _reaching(self, unknown: type[BrokerUnavailable], wrong: tuple[type[Exception], ...] = ()) -> Iterator[None]:
@@ -87,19 +159,23 @@ class Pool:
         """Open a connection to the primary.  hear: is called with each notification.  Raises as :meth:`run` does."""
         dsns = list(self._dsns)
         while True:
-            line, dsn = Line(), dsns.pop(0)
+            line, dsn = Line(self._log_warning), dsns.pop(0)
             try:
                 with self._reaching(BrokerUnavailable, WRONG_URL):
                     await start_whole(line.open(dsn, hear), line.close, self.url)
+                if hear is not None:
+                    self._listener = line
                 return line
             except Exception as error:
                 self.discard(line)
                 self._dsns.sort(key=dsn.__eq__)  # a silent first host takes all the time, so it is tried last now
-                if not dsns or not isinstance(error.__cause__, TimeoutError):
+                # asyncpg gives up at a host that is silent, or that answers with an error such as "too many clients"
+                host_failed = isinstance(error.__cause__, TimeoutError | asyncpg.PostgresError)
+                if not dsns or not host_failed or not isinstance(error, BrokerUnavailable):
                     raise
 
-    async def run(self, statement: str, *values: object) -> list[Any]:
-        """Run a statement, and return its rows.
+    async def run(self, statement: str, *values: object, durable: bool = False) -> list[Any]:
+        """Run a statement, and return its rows.  durable: it is a write that must be replicated, if that is required.
 
         Raises Unanswered.  After any other BrokerUnavailable, or a ConfigurationError, the statement had no effect.
         Cancelled: it may be committed.
@@ -110,12 +186,35 @@ class Pool:
             try:
                 with self._reaching(Unanswered):
                     async with asyncio.timeout(ANSWER_SECONDS):
-                        rows = await line.run(statement, *values)
-            except BaseException:
+                        if durable and self._replication.required:
+                            rows = await self._run_replicated(line, statement, *values)
+                        else:
+                            rows = await line.run(statement, *values)
+            except BaseException as error:
                 self.discard(line)
+                if isinstance(error.__cause__, TimeoutError):
+                    self._discard_unused()
                 raise
             self._idle.append(line)
             return rows
+
+    async def _run_replicated(self, line: Line, statement: str, *values: object) -> list[Any]:
+        began = await line.synchronous_at()
+        if began is None:
+            raise BrokerUnavailable(self.url, NOT_REPLICATED)
+
+        rows = await line.run(statement, *values)
+        await line.verify_synchronous_since(began)
+        return rows
+
+    def _discard_unused(self) -> None:
+        """Close the idle and listening connections, which cannot notice that their host has gone silent."""
+        while self._idle:
+            self.discard(self._idle.pop())
+
+        if self._listener is not None:
+            self.discard(self._listener)
+            self._listener = None
 
     def discard(self, line: Line) -> None:
         """Close a connection in the background."""

@@ -9,8 +9,10 @@ from pydantic import Field
 from reliamq.logkit import LogSettings
 from reliamq.parts.connecting import read_url
 from reliamq.parts.settings import ShareCount
+from reliamq_postgresql.security import UNSUPPORTED, check_security
 
-NEEDLESS = re.compile("connect_timeout|keepalives.*|gssencmode|ssl")  # the client does not know them, or as sslmode
+# The client does not know these, or knows them as sslmode. check_security has refused the values that matter.
+NEEDLESS = re.compile("|".join(["connect_timeout", "keepalives.*", "ssl", *UNSUPPORTED]))
 
 
 class PostgresqlSettings(LogSettings):
@@ -28,11 +30,19 @@ def read_settings(url: str, section: Mapping[str, object]) -> tuple[str, list[st
     with_host = re.sub(r"^([^/]*//(?:[^/?]*@)?)(?=/|\?|$)", r"\1localhost", url)  # a local socket needs no host
     parts = read_url(with_host, default_port=5432)
     shown = f"{parts.plain}/{parts.path or ''}"
+    check_security(shown, parts.query)
+
     own = {name: value for name, value in parts.query.items() if name in PostgresqlSettings.model_fields}
     rest = {"user": parts.username, "password": parts.password, "dbname": parts.path, "sslmode": parts.query.get("ssl")}
     rest |= {name: value for name, value in parts.query.items() if name not in own and not NEEDLESS.fullmatch(name)}
-    named = ",".join(parse_qs(url.partition("?")[2]).get("host", ()))
+    repeated = parse_qs(url.partition("?")[2])
+    named = ",".join(repeated.get("host", ()))
     hosts = (named or (parts.plain.partition("://")[2] if with_host == url else "")).split(",")
-    orders = [{**rest, "host": ",".join(hosts[first:] + hosts[:first])} for first in range(len(hosts))]
+    ports = ",".join(repeated.get("port", ())).split(",")
+    orders = [{**rest, "host": _rotated(hosts, first), "port": _rotated(ports, first)} for first in range(len(hosts))]
     dsns = [f"postgresql://?{urlencode({name: value for name, value in one.items() if value})}" for one in orders]
     return shown, dsns, PostgresqlSettings.checked("PostgreSQL", shown, {**section, **own})
+
+
+def _rotated(items: list[str], first: int) -> str:
+    return ",".join(items[first:] + items[:first])

@@ -104,12 +104,14 @@ class LogStorage:
         audit, known = Audit(spec.durability), await declared(self._log, spec.name)
         things = await self._log.inspect(name_of(spec.name))
         rules = [rule for rule in self._rules if rule.needed_for <= max(spec.durability, Durability.FSYNCED)]
+        not_needed = {rule.setting for rule in self._rules} - {rule.setting for rule in rules}
         audit.check([LARGEST], {"the broker": {LARGEST.setting: self._log.largest}})
         for subject, values in things.items():
             unseen = {name: error for name, error in values.items() if isinstance(error, Exception)}
             audit.check(rules, {subject: {name: values[name] for name in values.keys() - unseen}})
             for name, error in unseen.items():
-                audit.unseen(subject, name, "not told", str(error))
+                if name not in not_needed:
+                    audit.unseen(subject, name, "not told", str(error))
         if known is None:
             return [*audit.findings, Finding(Severity.RISKS, f"topic {spec.name}", *MISSING)]
         for group in spec.groups:
