@@ -5,14 +5,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
 from typing import Any
-from urllib.parse import unquote
 
 from nats.aio.msg import Msg
 
 from reliamq.logkit import Record, Refused
 from reliamq.spi import Message, RejectionReason, cloudevent_attributes, message_from_attributes
+from reliamq.spi.messages import structured_content_type
 from reliamq_nats.connection import Request
-from reliamq_nats.records import ATTRIBUTE, NANOSECONDS, headers_of, numbers_of
+from reliamq_nats.records import ATTRIBUTE, NANOSECONDS, decode_value, headers_of, numbers_of
 
 SUBJECT = "subject"
 FIELDS = frozenset({"specversion", "id", "type", "source", "time", "datacontenttype", "sequence", "partitionkey"})
@@ -29,7 +29,7 @@ def message_of(topic: str, stored: Msg, *, plain: bool) -> Message:
     key, headers = stored.subject.encode(), stored.headers or {}
     raw = Message(topic, stored.data, place, "", "nats", time, key, "application/octet-stream", headers=headers)
     try:
-        return raw if plain else _event_in(raw)
+        return raw if plain or structured_content_type(headers) else _event_in(raw)
     except (KeyError, ValueError):  # it may be a structured event; otherwise its dead letter says what is wrong
         return raw
 
@@ -37,7 +37,7 @@ def message_of(topic: str, stored: Msg, *, plain: bool) -> Message:
 def _event_in(raw: Message) -> Message:
     """Return the binary CloudEvent in a message.  Raises KeyError or ValueError if it is none."""
     marked = {name: name[len(ATTRIBUTE) :].lower() for name in raw.headers if name.lower().startswith(ATTRIBUTE)}
-    attributes = {marked[name]: unquote(raw.headers[name]) for name in marked}
+    attributes = {marked[name]: decode_value(raw.headers[name]) for name in marked}
     fields = {name: attributes.pop(name) for name in FIELDS & attributes.keys()}
     headers = {name: text for name, text in raw.headers.items() if name not in marked} | attributes
     key = fields.get("partitionkey", "").encode() or raw.key
@@ -85,4 +85,9 @@ def _headers_of(message: Message, *, plain: bool) -> dict[str, str]:
         if not (_is_name(name) and _is_value(text)):
             allowed = "a name is one ASCII word, and a value is one line without spaces at its ends"
             raise ValueError(f"NATS cannot carry its header {name!r}: {allowed}")
-    return headers if plain else headers | headers_of(Record(0, message.key, cloudevent_attributes(message), b""))
+    if plain:
+        return headers
+
+    # A header forwarded from a structured event would make readers take this binary event for an envelope
+    headers = {name: text for name, text in headers.items() if not structured_content_type({name: text})}
+    return headers | headers_of(Record(0, message.key, cloudevent_attributes(message), b""))

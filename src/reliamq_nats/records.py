@@ -14,12 +14,16 @@ from pydantic_core import from_json
 from reliamq.logkit import Record, Refused
 from reliamq.parts.pause import wait_for_event
 from reliamq.spi import BrokerUnavailable, RejectionReason
+from reliamq.spi.messages import is_structured
 from reliamq_nats.connection import Connection
 
 ATTRIBUTE, KEY, NEXT = "ce-", "ce-partitionkey", "$JS.API.CONSUMER.MSG.NEXT"
 BATCH, ATTEMPTS, NANOSECONDS = 500, 10, 10**9
 FULL, TOO_LARGE = re.compile("maximum (bytes|messages)|insufficient|resource limits"), re.compile("exceeds maximum")
 _is_plain = re.compile("[!#$&->@-~]*").fullmatch  # others are percent-encoded; "=?" would mislead a mail parser
+NOT_ATTRIBUTES = ("header-", "reliamq-")
+"""The user's headers and reliamq's own get no prefix, because their names are not valid for CloudEvents attributes."""
+_QUOTED_STRING = re.compile(r'"((?:[^"\\]|\\.)*)"')
 
 
 def headers_of(record: Record) -> dict[str, str]:
@@ -34,7 +38,17 @@ def headers_of(record: Record) -> dict[str, str]:
 
 @lru_cache(maxsize=64)
 def _names_of(*attributes: str) -> Sequence[str]:
-    return [ATTRIBUTE + quote(name, safe="") for name in attributes]
+    return [("" if name.startswith(NOT_ATTRIBUTES) else ATTRIBUTE) + quote(name, safe="") for name in attributes]
+
+
+def decode_value(text: str) -> str:
+    """Decode a header value as the CloudEvents binding specifies: first the double quotes, then percent-encoding."""
+    return unquote(_without_quotes(text))
+
+
+def _without_quotes(text: str) -> str:
+    quoted = _QUOTED_STRING.fullmatch(text) if text.startswith('"') else None
+    return text if quoted is None else re.sub(r"\\(.)", r"\1", quoted[1])
 
 
 class Reader:
@@ -115,15 +129,23 @@ def _record_of(message: Msg, share: int, position: int) -> Record:
     headers = message.headers or {}
     key = headers.pop(KEY, None)
     texts: Iterable[str] = headers.values()
-    if "%" in "".join(texts):
-        texts = map(unquote, texts)
+    joined = "".join(texts)
+    if "%" in joined or '"' in joined:
+        texts = map(decode_value, texts)
+
     attributes = dict(zip(_attributes_of(*headers), texts, strict=True))
-    return Record(share, None if key is None else unquote_to_bytes(key), attributes, message.data, position)
+    if "content-type" in attributes and is_structured(attributes["content-type"]):
+        attributes["datacontenttype"] = attributes["content-type"]
+
+    key_bytes = None if key is None else unquote_to_bytes(_without_quotes(key))
+    return Record(share, key_bytes, attributes, message.data, position)
 
 
 @lru_cache(maxsize=64)  # few, because other programs may write names of any length
 def _attributes_of(*names: str) -> Sequence[str]:
-    return [unquote(name.removeprefix(ATTRIBUTE)) for name in names]
+    return [
+        "content-type" if name.lower() == "content-type" else unquote(name.removeprefix(ATTRIBUTE)) for name in names
+    ]
 
 
 def position_in(answer: Msg | Exception) -> int | Exception:

@@ -100,10 +100,10 @@ def test_a_retry_policy_out_of_range_names_its_field(arguments: dict[str, float]
         Backoff(**arguments)  # type: ignore[arg-type]
 
 
-def test_a_key_that_is_neither_text_nor_bytes_is_refused(app: Reliamq) -> None:
-    orders = app.topic("orders", Order, key=lambda order: order.number)  # type: ignore[arg-type,return-value]
+def test_a_key_of_an_unsupported_type_is_refused(app: Reliamq) -> None:
+    orders = app.topic("orders", Order, key=lambda order: order.number / 2)  # type: ignore[arg-type,return-value]
 
-    with pytest.raises(InvalidMessage, match="key must be text or bytes, not int 5"):
+    with pytest.raises(InvalidMessage, match="key must be text, bytes, an integer or a UUID, not float 2"):
         orders.message(Order(number=5))
 
 

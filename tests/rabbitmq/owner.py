@@ -31,7 +31,9 @@ class RabbitmqOwner:
 
     async def write(self, records: Sequence[Record]) -> None:
         for one in records:
-            message = aio_pika.Message(one.body, headers=dict(one.headers), delivery_mode=2)
+            headers = dict(one.headers)
+            content_type = headers.pop("content-type", None)
+            message = aio_pika.Message(one.body, headers=headers, content_type=content_type, delivery_mode=2)
             await self.exchange.publish(message, one.key)
 
     async def read(self) -> Sequence[Record]:

@@ -187,7 +187,7 @@ def test_headers_are_text_to_text(headers: Any, said: str) -> None:
 @pytest.mark.parametrize(
     ("key", "said"),
     [
-        (lambda order: order.number, "key must be text or bytes, not int 1"),
+        (lambda order: True, "key must be text, bytes, an integer or a UUID, not bool True"),
         (lambda order: "\udcff", "key is no text that UTF-8 can hold"),
         (lambda order: order.colour, "the topic's key function failed: AttributeError: .*colour"),
         (lambda: "no parameter", "the topic's key function failed: TypeError"),

@@ -26,6 +26,7 @@ from reliamq.consuming.unknown import UnknownTypes
 from reliamq.handlers import Backoff, Batch, Handler
 from reliamq.parts.clock import Clock
 from reliamq.spi import Ack, Delivery, EffectGuard, Message, ReliamqError, Retry, Undecodable
+from reliamq.spi.messages import JSON
 from reliamq.topics import Topic
 from reliamq.topics.delay import DUE_HEADER, delay_left
 
@@ -120,7 +121,8 @@ class Pipeline:
         if message.headers and (left := self._delay_left(message)):
             return Retry(delivery, left, keep_order=False, counts=False, reason=NOT_DUE)
         try:
-            if (station := self._direct.get(message.type)) is not None and message.topic == self._topic.name:
+            station = self._direct.get(message.type)
+            if station is not None and message.topic == self._topic.name and message.content_type == JSON:
                 seen, model = delivery, self._topic.decode(message)
             else:
                 seen = self._as_seen(delivery)

@@ -21,6 +21,7 @@ __all__ = ["Delivery", "Message", "cloudevent_attributes", "message_from_attribu
 
 CLOUDEVENTS_VERSION = "1.0"
 JSON = "application/json"
+STRUCTURED_MODE = "application/cloudevents"
 NO_HEADERS: Mapping[str, str] = MappingProxyType({})
 MAX_ID_CHARACTERS = 200  # what the outbox and the tables of processed ids hold
 UUID = re.compile("[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
@@ -116,6 +117,24 @@ _second = (datetime.max.replace(tzinfo=UTC), datetime.min.replace(tzinfo=UTC), "
 """The last second that was formatted: its first and last moment, and its text.  The next message often has it too."""
 
 
+def format_sequence(sequence: int) -> str:
+    """Return the attribute `sequence`, padded with zeros because CloudEvents compares it as a string."""
+    return str(sequence).zfill(20)
+
+
+def is_structured(content_type: str) -> bool:
+    """Return whether a content type announces a CloudEvent in structured mode, whatever other headers there are."""
+    return content_type != JSON and content_type.lstrip().lower().startswith(STRUCTURED_MODE)
+
+
+def structured_content_type(headers: Mapping[str, str]) -> str | None:
+    """Return the header `content-type`, in any case, if it announces a CloudEvent in structured mode."""
+    for name, text in headers.items():
+        if name.lower() == "content-type" and is_structured(text):
+            return text
+    return None
+
+
 def cloudevent_attributes(message: Message) -> dict[str, str]:
     """Return the CloudEvents attributes of a message, without a prefix (CloudEvents 1.0, binary mode).
 
@@ -134,7 +153,7 @@ def cloudevent_attributes(message: Message) -> dict[str, str]:
         with suppress(UnicodeDecodeError):
             attributes["partitionkey"] = message.key.decode()
     if message.sequence is not None:
-        attributes["sequence"] = str(message.sequence)
+        attributes["sequence"] = format_sequence(message.sequence)
     if message.only_group is not None:
         attributes["onlygroup"] = message.only_group
     return attributes
@@ -159,6 +178,17 @@ def message_from_attributes(
             raise ValueError(f"attribute '{'type' if message_id else 'id'}' is empty")
         message_id = with_source(source, message_id)
         sequence = sequence if sequence is not None and sequence.isdecimal() else None
+
+    try:
+        number = None if sequence is None else int(sequence)
+    except ValueError:  # CloudEvents allows any string, but reliamq writes only integers
+        number = None
+        message_id = with_source(source, attributes["id"])
+
+    content_type = attributes.get("datacontenttype")
+    if content_type is None:
+        content_type = structured_content_type(headers) or "application/octet-stream"
+
     return Message(  # arguments by name would double the time, and every message passes here
         topic,
         body,
@@ -167,8 +197,8 @@ def message_from_attributes(
         source,
         datetime.now(UTC) if time is None else _time_of(time),
         key,
-        attributes.get("datacontenttype", "application/octet-stream"),
-        None if sequence is None else int(sequence),
+        content_type,
+        number,
         attributes.get("onlygroup"),
         MappingProxyType(dict(headers)) if headers else NO_HEADERS,
     )

@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Any
 
 from reliamq.spi import Message, message_from_attributes
-from reliamq.spi.messages import JSON, why_unreadable
+from reliamq.spi.messages import JSON, is_structured, structured_content_type, why_unreadable
 from reliamq.topics.exact_json import dump_exact, load_exact
 
 __all__ = ["as_utf8", "json_in", "structured_event"]
@@ -46,6 +46,11 @@ def structured_event(message: Message) -> Message:
     """
     envelope = json_in(message.body) if b'"specversion"' in as_utf8(message.body) else None
     if not isinstance(envelope, dict) or "specversion" not in envelope:
+        declared = structured_content_type(message.headers) or message.content_type
+        if is_structured(declared):
+            raise ValueError(
+                f"its content type is {declared!r}, but its body is not a single CloudEvent in JSON format"
+            )
         raise ValueError(f"{why_unreadable(message.headers)}; reliamq did not write it")
     body = _data_of(envelope)
     texts = {name: _text_of(value) for name, value in envelope.items() if value is not None}
@@ -61,6 +66,8 @@ def structured_event(message: Message) -> Message:
         raise ValueError(f"its structured CloudEvent has no attribute {error}") from error
     except ValueError as error:
         raise ValueError(f"its CloudEvents {error}") from error
+    if is_structured(content_type):  # the data is an event itself, which must not be unwrapped too
+        content_type = JSON
     return replace(event, content_type=content_type, only_group=message.only_group)
 
 

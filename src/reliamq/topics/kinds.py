@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from types import NoneType
@@ -10,7 +11,7 @@ from uuid import UUID
 
 from pydantic import AliasChoices, BaseModel, TypeAdapter, ValidationError
 from pydantic.fields import FieldInfo
-from pydantic_core import PydanticSerializationError
+from pydantic_core import PydanticSerializationError, from_json
 
 from reliamq.spi.arguments import need
 from reliamq.topics.decimals import Validate, with_exact_decimals
@@ -22,6 +23,9 @@ TYPE_CHARACTERS = 255  # the width of the outbox column
 # A value of one of these types is right if its field declares the type.  Other types may hold values that are wrong.
 PLAIN_TYPES = frozenset({NoneType, bool, int, float, str, bytes, Decimal, UUID, date, datetime, time, timedelta})
 MOST_COMBINATIONS, ANY_NUMBER = 1000, -1
+MAX_DEPTH = 200
+MAX_DIGITS = 4300
+"""pydantic writes JSON that is nested deeper, or has longer integers, but does not parse it."""
 NO_NAN = "JSON has no NaN and no infinity"
 LOSSES = (
     f"{NO_NAN}; a secret is written as asterisks, unless its field has a serializer; a field with exclude=True is left "
@@ -81,6 +85,8 @@ class Kind:
         if nulls is not None:
             body = self._to_json(model, by_alias=self._by_alias, warnings=False)
             if nulls == ANY_NUMBER or body.count(b"null") == nulls:
+                if len(body) > MAX_DIGITS and _may_have_long_number(body):
+                    _check_parsable(body)
                 return body
         return self._write_as_declared(model, types) or self._write_and_read(model)
 
@@ -103,6 +109,8 @@ class Kind:
             return None
         if traits.floats and nulls != (types.count(NoneType) if plain else 0):
             return None
+        if _may_have_long_number(body) or (traits.unbounded and _may_be_too_deep(body)):
+            _check_parsable(body)
         if plain and len(self._sound) < MOST_COMBINATIONS:
             self._sound[types] = types.count(NoneType) if float in types else ANY_NUMBER
         return body
@@ -112,6 +120,8 @@ class Kind:
         faults: list[ValueError] = []
         for round_trip in (False, True):  # True leaves out computed fields, and writes Json fields as text
             body = self._adapter.dump_json(model, by_alias=self._by_alias, round_trip=round_trip, warnings="none")
+            if _may_be_too_deep(body):
+                _check_parsable(body)
             try:
                 lost = first_loss(model, self.read(body))
             except ValueError as error:
@@ -138,6 +148,24 @@ class Kind:
 
         self._validate = with_exact_decimals(validate, self._adapter.core_schema)
         return self._validate(body)
+
+
+def _may_be_too_deep(body: bytes) -> bool:
+    return len(body) > 2 * MAX_DEPTH and body.count(b"{") + body.count(b"[") > MAX_DEPTH
+
+
+def _may_have_long_number(body: bytes) -> bool:
+    """Sample the body, because a full scan would take longer than serializing it."""
+    return len(body) > MAX_DIGITS and re.search(rb"\d{20}", body[:: MAX_DIGITS // 20]) is not None
+
+
+def _check_parsable(body: bytes) -> None:
+    try:
+        from_json(body)
+    except ValueError as error:
+        is_too_deep = "recursion limit" in str(error)
+        cause = f"it is nested too deeply (the limit is {MAX_DEPTH} levels)" if is_too_deep else str(error)
+        raise ValueError(f"consumers could not parse its JSON: {cause}") from error
 
 
 def _first_fault(error: ValidationError) -> str:

@@ -12,7 +12,7 @@ from pydantic import BaseModel
 
 from reliamq.spi import ConfigurationError, Foreign, Message, Undecodable
 from reliamq.spi.arguments import need, shown
-from reliamq.spi.messages import with_source
+from reliamq.spi.messages import is_structured, with_source
 from reliamq.topics.bodies import as_utf8, structured_event
 from reliamq.topics.foreign import CloudEvents, Plain, key_of
 from reliamq.topics.kinds import Kind
@@ -68,7 +68,7 @@ class Reader:
 
     def identify(self, message: Message) -> Message:
         """Return a message with its type and its id.  Raises Undecodable if it does not say what it is (C11)."""
-        if message.type:
+        if message.type and (isinstance(self._foreign, Plain) or not is_structured(message.content_type)):
             return message
         try:
             if isinstance(self._foreign, Plain):
@@ -80,7 +80,7 @@ class Reader:
     def update(self, message: Message) -> Message:
         """Return an identified message with the type and the body that its upcasts give it.  Raises Undecodable."""
         try:
-            return self.upcasts.apply(message)
+            return self.upcasts.apply(self._with_data(message) if message.type in self.upcasts else message)
         except ValueError as error:
             raise Undecodable("", message.id, str(error)) from error
 
@@ -90,11 +90,15 @@ class Reader:
         if kind is None:
             raise Undecodable("", message.id, f"type '{message.type}' is none of {list(self.by_type)}")
         try:
-            return kind.read(message.body)
+            return kind.read(message.body or self._with_data(message).body)
         except ValueError as error:
             if (body := as_utf8(message.body)) != message.body:
                 return self.read(replace(message, body=body), model)
             raise Undecodable("", message.id, f"body is no valid {kind.name}: {error}") from error
+
+    def _with_data(self, message: Message) -> Message:
+        """Give a CloudEvent without data an empty object as its body. An empty plain message may be a tombstone."""
+        return message if message.body or isinstance(self._foreign, Plain) else replace(message, body=b"{}")
 
     def for_backend(self) -> Foreign | None:
         """Return what a backend must know to use the topic, or None if the topic is reliamq's own."""

@@ -22,6 +22,7 @@ class Traits:
 
     plain: True if it can lose nothing but NaN, infinity, and fields that only a subclass has.
     floats: True if a field can hold NaN or infinity, which JSON does not have.
+    unbounded: True if values can be nested to any depth.
     classes: the class of the model, and those of the models and dataclasses in its fields.
     """
 
@@ -32,6 +33,7 @@ class Traits:
         refused = "allow" in extra or ("forbid" in extra and "computed-field" in types)
         self.plain = not (refused or types & RISKY_TYPES or any(map(_is_risky, nodes)))
         self.floats = bool(types & {"float", "any"})
+        self.unbounded = bool(types & {"any", "definition-ref"})
         self.classes = {node["cls"] for node in nodes if node.get("type") in ("model", "dataclass")}
 
 

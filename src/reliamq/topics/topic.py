@@ -8,6 +8,7 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, Generic, Protocol, TypeVar, Unpack, get_args, overload
+from uuid import UUID
 
 import uuid_utils
 from pydantic import BaseModel
@@ -27,7 +28,7 @@ from reliamq.spi import (
 from reliamq.spi.arguments import check_name, check_time, check_whole_number, need, shown
 from reliamq.spi.messages import JSON, MAX_ID_CHARACTERS, NO_HEADERS
 from reliamq.topics.delay import due_header
-from reliamq.topics.foreign import CloudEvents, Plain
+from reliamq.topics.foreign import CloudEvents, Plain, key_of
 from reliamq.topics.home import Home
 from reliamq.topics.kinds import check_type, type_name
 from reliamq.topics.reading import Reader
@@ -59,7 +60,7 @@ class Topic(Generic[M]):
     """A named stream of messages.
 
     models: the pydantic models of its messages.  Messages of one key are handled in order, whatever their models are.
-    key: a function that returns the key of a model: text, bytes, or None if its order does not matter.
+    key: a function that returns the key of a model: text, bytes, an integer or a UUID; None: order does not matter.
     groups: subscribers that must exist before anybody publishes.  Groups that have handlers need not be named here.
     durability: what a confirmed message survives, as a ``Durability`` or its name; None: the application decides.
     retention: how long a message is kept for new groups after all groups have finished it.
@@ -135,7 +136,7 @@ class Topic(Generic[M]):
 
     # --- as it was declared ----------------------------------------------------------------------------------------
 
-    def _checked_key(self, key: Any) -> Callable[[M], str | bytes | None] | None:
+    def _checked_key(self, key: Any) -> Key[M] | None:
         fine = key is None or (callable(key) and not inspect.iscoroutinefunction(key))
         need(fine, f"topic '{self.name}': key", "a plain function of the model, such as lambda one: one.account", key)
         return key  # type: ignore[no-any-return]  # nobody knows the signature before the first call
@@ -211,7 +212,7 @@ class Topic(Generic[M]):
         if tenant is not None:
             message = self._of_tenant(tenant, message)
         if message.size > (limit := self.room if self.has_tenants and tenant is None else self.max_message_bytes):
-            what = f"{message.size} bytes are over the topic's limit of {limit}"
+            what = f"{message.size} bytes are over the topic's limit of {limit}; send less, or raise max_message_bytes"
             raise TooLarge(self.name, message_id, what)
         return message
 
@@ -248,12 +249,14 @@ class Topic(Generic[M]):
                 return key.encode()
             if key is None or isinstance(key, bytes):
                 return key
+            if isinstance(key, int | UUID) and not isinstance(key, bool):
+                return key_of(key)
         except UnicodeEncodeError as error:
             raise InvalidMessage(self.name, message_id, f"key is no text that UTF-8 can hold: {error}") from error
         except Exception as error:  # the user's function
             fault = f"the topic's key function failed: {type(error).__name__}: {error}"
             raise InvalidMessage(self.name, message_id, fault) from error
-        raise InvalidMessage(self.name, message_id, f"key must be text or bytes, not {shown(key)}")
+        raise InvalidMessage(self.name, message_id, f"key must be text, bytes, an integer or a UUID, not {shown(key)}")
 
     def _text_headers(self, headers: Any, message_id: str) -> Mapping[str, str]:
         if not isinstance(headers, Mapping):
@@ -272,7 +275,7 @@ class Topic(Generic[M]):
 
     def decode(self, message: Message) -> M:
         """Return the model in a message, after its upcasts.  Raises Undecodable for a wrong type or body (C11)."""
-        if not message.type or message.type in self.reader.upcasts:
+        if not message.type or message.content_type != JSON or message.type in self.reader.upcasts:
             message = self.reader.update(self.reader.identify(message))
         return self.reader.read(message)  # type: ignore[no-any-return]  # each of its models is an M
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from typing import Literal, TypeAlias, TypedDict, TypeVar
+from uuid import UUID
 
 from pydantic import BaseModel
 
@@ -22,7 +23,7 @@ B = TypeVar("B", bound=BaseModel)
 C = TypeVar("C", bound=BaseModel)
 D = TypeVar("D", bound=BaseModel)
 E = TypeVar("E", bound=BaseModel)
-Key: TypeAlias = Callable[[A], str | bytes | None]
+Key: TypeAlias = Callable[[A], str | bytes | int | UUID | None]
 Unknown = Literal["wait", "give way", "pass"]
 
 

@@ -16,7 +16,7 @@ from typing import Protocol
 from zlib import crc32
 
 from reliamq.spi import Message, message_from_attributes, rfc3339
-from reliamq.spi.messages import NO_HEADERS
+from reliamq.spi.messages import NO_HEADERS, format_sequence
 
 __all__ = [
     "Headers",
@@ -90,7 +90,7 @@ def headers_of(message: Message) -> Headers:
         ("ce_time", rfc3339(message.time).encode()),
     ]
     if message.sequence is not None:
-        headers.append(("ce_sequence", str(message.sequence).encode()))
+        headers.append(("ce_sequence", format_sequence(message.sequence).encode()))
     if message.only_group is not None:
         headers.append(("ce_onlygroup", message.only_group.encode()))
     for name in message.headers:

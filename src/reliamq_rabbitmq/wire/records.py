@@ -19,6 +19,7 @@ from functools import lru_cache
 from hashlib import blake2b
 
 from reliamq.spi import Message, message_from_attributes, rfc3339
+from reliamq.spi.messages import format_sequence
 from reliamq_rabbitmq.wire.channel import Received
 from reliamq_rabbitmq.wire.frames import header_table
 
@@ -50,7 +51,7 @@ def headers_of(message: Message, more: Iterable[tuple[str, str | bytes]] = ()) -
     if message.key is not None:
         parts.append(_key_header(message.key))
     if message.sequence is not None:
-        parts.append(("cloudEvents:sequence", str(message.sequence)))
+        parts.append(("cloudEvents:sequence", format_sequence(message.sequence)))
     if message.only_group is not None:
         parts.append(("cloudEvents:onlygroup", message.only_group))
     if message.headers:

@@ -14,7 +14,7 @@ from typing import Any
 
 from reliamq.parts.attempts import NONE, Attempts
 from reliamq.spi import Message, message_from_attributes, rfc3339
-from reliamq.spi.messages import NO_HEADERS
+from reliamq.spi.messages import NO_HEADERS, format_sequence, is_structured
 
 __all__ = ["Fields", "attempts_in", "fields_of", "message_of", "order_of", "own_fields", "pairs_of", "read_attempts"]
 __all__ += ["encoded", "readable", "text_of", "usual_message"]
@@ -53,7 +53,7 @@ def fields_of(message: Message, more: Mapping[str, str] | None = None) -> list[b
     if message.key is not None:
         fields += (KEY, message.key)
     if message.sequence is not None:
-        fields += (b"sequence", str(message.sequence).encode())
+        fields += (b"sequence", format_sequence(message.sequence).encode())
     if message.only_group is not None:
         fields += (b"onlygroup", message.only_group.encode())
     if message.headers:
@@ -109,6 +109,7 @@ def message_of(topic: str, fields: Fields) -> Message:
     headers: dict[str, str] = {}
     key: bytes | None = None
     body = b""
+    content_type = ""
     values = iter(fields)
     for name, value in zip(values, values, strict=False):
         attribute = ATTRIBUTES.get(name)
@@ -120,6 +121,11 @@ def message_of(topic: str, fields: Fields) -> Message:
             key = value
         elif name not in ALSO_WRITTEN and not name.startswith(b"reliamq-"):
             headers[_text(name).removeprefix(HEADER)] = _text(value)
+            if name.lower() == b"content-type":
+                content_type = _text(value)
+
+    if content_type and is_structured(content_type):
+        attributes["datacontenttype"] = content_type
     return message_from_attributes(topic, body, key, attributes, headers)
 
 
