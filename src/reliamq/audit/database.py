@@ -148,6 +148,14 @@ POSTGRESQL: Rules = {
 }
 
 _OUR_TABLES = "table_schema = coalesce(:schema, database()) AND table_name IN :tables"
+# MySQL and MariaDB name these variables differently.  A timeout of a day or more counts as none.
+SEMI_SYNCHRONOUS = """SELECT CASE
+    WHEN coalesce(max(variable_name LIKE '%enabled' AND variable_value = 'ON'), 0) = 0 THEN 'off'
+    WHEN max(CASE WHEN variable_name LIKE '%timeout' THEN CAST(variable_value AS UNSIGNED) < 86400000
+        ELSE variable_name LIKE '%wait_no%' AND variable_value = 'OFF' END) THEN 'falls back to asynchronous'
+    ELSE 'waits' END
+    FROM /*M! information_schema. */ /*!80000 performance_schema. */ global_variables
+    WHERE variable_name LIKE 'rpl_semi_sync_master%' OR variable_name LIKE 'rpl_semi_sync_source%'"""
 MYSQL: Rules = {
     "SELECT @@innodb_flush_log_at_trx_commit": [
         _rule(
@@ -189,6 +197,17 @@ MYSQL: Rules = {
             "Its nodes do not know each other's locks: where transactions on two nodes add messages of one key, these "
             "may be sent in another order than they were committed.",
             "Have all writers use one node, and another only when that one fails.",
+            Severity.RISKS,
+        )
+    ],
+    SEMI_SYNCHRONOUS: [
+        _rule(
+            "semi-synchronous replication",
+            ("off", "waits"),
+            "When no replica answers within the timeout, commits succeed without one and the client is not told: a "
+            "failover then loses orders, and the effects of messages that were acknowledged.",
+            "Set rpl_semi_sync_source_timeout (MariaDB: rpl_semi_sync_master_timeout) to 4294967295, and keep "
+            "rpl_semi_sync_source_wait_no_replica (rpl_semi_sync_master_wait_no_slave) on.",
             Severity.RISKS,
         )
     ],

@@ -11,6 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
 from reliamq.database.connecting import connect_clearly, leave_lost_servers
 from reliamq.database.pinging import ping_briefly, ping_sparingly
+from reliamq.database.replication import check_every_commit
 from reliamq.database.sqlite import BUSY_SECONDS, wait_for_writers
 from reliamq.database.threaded import Threads
 from reliamq.database.urls import read_url
@@ -61,7 +62,7 @@ def _create(make: Any, url: URL, for_files: dict[str, Any], stays_busy: bool) ->
             kept = CONNECTIONS if stays_busy else KEPT
             # The connection that came back last goes out first: it needs no test, and has its statements prepared
             engine = make(url, pool_pre_ping=True, pool_use_lifo=True, pool_size=kept, max_overflow=CONNECTIONS - kept)
-            for mend in (connect_clearly, leave_lost_servers, ping_briefly, ping_sparingly):
+            for mend in (connect_clearly, leave_lost_servers, ping_briefly, ping_sparingly, check_every_commit):
                 mend(getattr(engine, "sync_engine", engine))
             return engine
         if url.database in (None, "", ":memory:"):

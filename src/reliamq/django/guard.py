@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import ExitStack, asynccontextmanager, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import cache, partial
 from typing import Any
@@ -23,11 +23,13 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from reliamq.app.guards import CLEAN_EVERY, FOR_THREADS, LONGEST_IDLE
 from reliamq.app.leases import database_of
 from reliamq.database import open_engine
+from reliamq.database.replication import UnreplicatedCommit, watch_for_cancelled_wait
 from reliamq.django.connections import fresh_connections, give_up
 from reliamq.django.fence import ADVICE, ENDED, fenced
 from reliamq.django.statements import execute
 from reliamq.idempotency import TransactionGuard, is_conflict, run_cleaning
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE
+from reliamq.idempotency.transaction import ROLLED_BACK, touching
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, EffectBusy, ProcessedId, TransactionRequired
 from reliamq.telemetry import otel
@@ -75,7 +77,7 @@ class AtomicGuard(TransactionGuard):
         """Commit the effect with its processed id in ``atomic()``, or return False if the id was there before."""
         connection = connections[self._alias]
         with fresh_connections():
-            return _Transaction(connection, *self.marking(identity, connection.vendor)).run(effect)
+            return _Transaction(connection, identity, *self.marking(identity, connection.vendor)).run(effect)
 
 
 class _ProcessedBefore(Exception):
@@ -87,10 +89,12 @@ class _Transaction:
     """Runs one transaction of a handler.  marking: inserts the processed id.  values: its parameters."""
 
     connection: Any
+    identity: ProcessedId
     marking: Insert
     values: Mapping[str, object]
     is_handled: bool = False
     is_committed: bool = False
+    was_wait_cancelled: Callable[[], bool] = field(default=lambda: False)
 
     def run(self, effect: Callable[[None], None]) -> bool:
         """Commit the effect with its processed id and return True, or return False if the id was there before."""
@@ -99,6 +103,7 @@ class _Transaction:
                 self._handle(effect)
             self._check_committed()
         except _ProcessedBefore:
+            self._confirm_replication()
             return False
         except Exception as error:
             if self.is_committed:  # another attempt would find the id, and would not run the callbacks either
@@ -111,6 +116,8 @@ class _Transaction:
     def _marked(self) -> Iterator[None]:
         """Run the block in a transaction that has inserted the processed id.  Raises _ProcessedBefore, EffectBusy."""
         with _outages_count_no_attempt(self.connection), ExitStack() as beginning:
+            self.connection.ensure_connection()
+            self.was_wait_cancelled = beginning.enter_context(watch_for_cancelled_wait(self.connection.connection))
             beginning.enter_context(transaction.atomic(using=self.connection.alias, durable=True))
             beginning.enter_context(fenced(self.connection))
             # As the first statement it takes SQLite's write lock, for which a transaction that has read cannot wait.
@@ -132,7 +139,36 @@ class _Transaction:
         self.is_handled = True
 
     def _note_commit(self) -> None:
+        if self.is_handled and self.was_wait_cancelled():  # the callbacks must not act on what a failover can undo
+            try:
+                self._confirm_replication()
+            except EffectBusy as error:
+                logger.warning("no on_commit callback of message %s ran: %s", self.identity.message_id, error)
+                raise
         self.is_committed = self.is_handled  # if the transaction has ended too early, Django calls this at once
+
+    def _confirm_replication(self) -> None:
+        """Wait until a synchronous standby, if there is one, has the processed id that is visible on the primary.
+
+        Raises:
+            EffectBusy: That could not be confirmed, or the processed id is gone, for example after a failover.
+        """
+        connection = self.connection
+        if connection.vendor == "sqlite":
+            return
+
+        statement, key = touching(self.marking.table, self.identity, connection.vendor)
+        with _outages_count_no_attempt(connection):
+            connection.ensure_connection()
+            with watch_for_cancelled_wait(connection.connection) as was_cancelled:
+                with transaction.atomic(using=connection.alias, durable=True):
+                    execute(connection, statement, **key)
+                    is_stored = execute(connection, _finding(self.marking.table), **self.values)
+                if was_cancelled():
+                    raise EffectBusy(OUTAGE_PAUSE, str(UnreplicatedCommit()))
+
+        if not is_stored:
+            raise EffectBusy(OUTAGE_PAUSE, ROLLED_BACK)
 
     def _check_committed(self) -> None:
         if not self.is_committed:
@@ -157,6 +193,7 @@ class _Transaction:
             with self._marked():  # it waits if the database is still busy with the commit
                 self.connection.set_rollback(True)
         except _ProcessedBefore:
+            self._confirm_replication()
             logger.warning("message %s is applied, but no on_commit callback ran: %s", self.values["message_id"], error)
             return True
         return False

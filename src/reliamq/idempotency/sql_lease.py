@@ -11,9 +11,10 @@ from typing import Any
 
 from sqlalchemy import insert, select, update
 from sqlalchemy.exc import IntegrityError
-from sqlalchemy.ext.asyncio import AsyncEngine
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import now_seconds
+from reliamq.database.replication import touched
 from reliamq.idempotency.cleaning import Marks
 from reliamq.idempotency.tables import key_of, lease as leases, next_token, placed
 from reliamq.idempotency.versions import retry_on_conflict
@@ -51,6 +52,7 @@ class SqlLeaseStore:
                     token = next_token()
                     await connection.execute(insert(table).values(**key, token=token, done=False, **running))
                 elif row.done:
+                    await self._touch_if_done(connection, identity, row.token)
                     return LeaseState(done=True, result=row.result)
                 elif row.left > 0:
                     return LeaseState(done=False, busy_seconds=float(row.left))
@@ -67,13 +69,18 @@ class SqlLeaseStore:
 
     async def complete(self, grant: LeaseGrant, *, result: bytes | None, keep: timedelta) -> bool:
         """See :meth:`reliamq.spi.IdempotencyStore.complete`."""
-        table, expires_at = self._table, now_seconds() + keep.total_seconds()
+        expires_at = now_seconds() + keep.total_seconds()
         if await self._change(grant, done=True, result=result, expires_at=expires_at):
             return True
         # The answer to a first commit may have been lost, so a second call with the same grant returns True too
-        done = select(table.c.token).filter_by(**key_of(grant.identity), token=grant.token).where(table.c.done)
-        async with self._engine.connect() as connection:
-            return await connection.scalar(done) is not None
+        async with self._engine.begin() as connection:
+            return await self._touch_if_done(connection, grant.identity, grant.token)
+
+    async def _touch_if_done(self, connection: AsyncConnection, identity: ProcessedId, token: int) -> bool:
+        """Return whether an effect is done.  If so, the commit waits until a synchronous standby knows that too."""
+        table = self._table
+        done = update(table).filter_by(**key_of(identity), token=token).where(table.c.done)
+        return bool((await connection.execute(done.values(expires_at=touched(table.c.expires_at)))).rowcount)
 
     async def abandon(self, grant: LeaseGrant) -> None:
         """See :meth:`reliamq.spi.IdempotencyStore.abandon`."""

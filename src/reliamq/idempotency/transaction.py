@@ -3,6 +3,9 @@
 The processed id is inserted first, in the transaction of the handler.  If a message is delivered twice, the second
 insert violates the unique constraint, at once or when the first transaction commits.  Messages that the handler adds to
 the outbox in its session are part of the same commit.
+
+A processed id that is visible may still be missing on a synchronous standby.  So a duplicate is reported only after
+an update of its row has committed, which waits for the standby.
 """
 
 from __future__ import annotations
@@ -26,12 +29,14 @@ from sqlalchemy import (
     Integer,
     String,
     Table,
+    Update,
     bindparam,
     event,
     func,
     insert,
     select,
     text,
+    update,
 )
 from sqlalchemy.exc import DBAPIError, IntegrityError, TimeoutError as PoolTimeout
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
@@ -39,6 +44,7 @@ from sqlalchemy.orm import Session
 
 from reliamq.database import MYSQL, is_about_values, now_seconds
 from reliamq.database.faults import IN_TRANSACTION, known_status
+from reliamq.database.replication import SHOW_WARNINGS, UnreplicatedCommit, replicated_commit, touched
 from reliamq.idempotency.cleaning import Marks
 from reliamq.idempotency.fence import ends_transaction
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE, LateThreads, run_noting_its_end
@@ -51,6 +57,7 @@ __all__ = ["TransactionGuard"]
 
 Mark: TypeAlias = dict[str, str | float]
 IS_BATCH = "reliamq_is_batch"  # a key in ``Session.info``
+ROLLED_BACK = "the processed id has disappeared, probably in a failover of the database, so the handler runs again"
 
 
 class TransactionGuard:
@@ -165,6 +172,7 @@ class TransactionGuard:
         try:
             session.execute(*self.marking(identity, dialect))
         except IntegrityError:  # it comes from this one statement, and so from no constraint of the user's
+            _confirm_replication(session, self._table, identity)
             return None
         except DBAPIError as error:
             if not _is_outage(error):
@@ -175,9 +183,11 @@ class TransactionGuard:
 
     def marking(self, identity: ProcessedId, dialect: str) -> tuple[Insert, Mark]:
         """Return the statement that inserts a processed id, and its parameters.  dialect: SQLAlchemy's name."""
-        if self._idle is None or dialect != "postgresql":
+        if dialect != "postgresql":
             return _marking(self._table), self._mark(identity)
-        return _marking_and_limiting(self._table), {**self._mark(identity), "idle": self._idle}
+        if self._idle is None:
+            return _marking_on_postgresql(self._table, limits_idle_time=False), self._mark(identity)
+        return _marking_on_postgresql(self._table, limits_idle_time=True), {**self._mark(identity), "idle": self._idle}
 
     def mark_too(self, session: Session, identities: Sequence[ProcessedId]) -> None:
         """Insert the processed ids of the other messages of a batch.  Raises IntegrityError if one is there already."""
@@ -205,12 +215,27 @@ def _marking(table: Table) -> Insert:
 
 
 @cache
-def _marking_and_limiting(table: Table) -> Insert:
-    """Return a statement for PostgreSQL that inserts a processed id, and limits the idle time of its transaction."""
-    # So the transaction of a machine that vanished ends, without a statement of its own
-    limit = func.set_config("idle_in_transaction_session_timeout", bindparam("idle", type_=String()), True)
-    nothing = 0 * func.length(limit, type_=Integer())
-    return insert(table).values(expires_at=now_seconds() + bindparam("keep", type_=Double()) + nothing)
+def _marking_on_postgresql(table: Table, *, limits_idle_time: bool) -> Insert:
+    """Return a statement that inserts a processed id, and changes settings of its transaction without a round trip."""
+    expires_at = now_seconds() + bindparam("keep", type_=Double()) + SHOW_WARNINGS
+    if limits_idle_time:  # so that the transaction of a machine that vanished ends
+        limit = func.set_config("idle_in_transaction_session_timeout", bindparam("idle", type_=String()), True)
+        expires_at += 0 * func.length(limit, type_=Integer())
+    return insert(table).values(expires_at=expires_at)
+
+
+def touching(table: Table, identity: ProcessedId, dialect: str) -> tuple[Update, dict[str, str]]:
+    """Return a statement that rewrites a processed id, so that its commit waits for a standby, and its parameters."""
+    return _touching(table, dialect), {f"the_{column}": value for column, value in key_of(identity).items()}
+
+
+@cache
+def _touching(table: Table, dialect: str) -> Update:
+    expires_at = touched(table.c.expires_at)
+    if dialect == "postgresql":
+        expires_at += SHOW_WARNINGS
+    key = [column == bindparam(f"the_{column.name}") for column in table.primary_key]
+    return update(table).where(*key).values(expires_at=expires_at)
 
 
 def _call_at_its_end(ended: Future[bool], function: Callable[[], None]) -> None:
@@ -247,7 +272,7 @@ class _CommitFence:
     """Keeps a handler from ending its transaction, which reliamq commits together with the processed id."""
 
     def __init__(self, session: Session, table: Table, identity: ProcessedId) -> None:
-        self._transaction, self.table, self._identity = session.get_transaction(), table, identity
+        self._transaction, self.table, self.identity = session.get_transaction(), table, identity
         self._lifted = False
         connection = session.connection()
         event.listen(session, "before_commit", self._check_session)
@@ -278,7 +303,7 @@ class _CommitFence:
         """Allow the commit, after the handler has ended.  Raises TransactionRequired if its transaction is gone."""
         self._lifted = True
         is_same = session.get_transaction() is self._transaction
-        if not is_same or not _is_open(session.connection(), self.table, self._identity):
+        if not is_same or not _is_open(session.connection(), self.table, self.identity):
             raise TransactionRequired(
                 "the transaction is gone, and the processed id with it: the handler rolled it back, or caught an error "
                 "after which the database gave it up. Raise an exception to roll back; use session.begin_nested() "
@@ -290,7 +315,7 @@ def _commit(session: Session, fence: _CommitFence, mark: Mark) -> None:
     """Commit the effect and the processed id.  mark: the row of this id."""
     fence.lift(session)
     try:
-        session.commit()
+        _commit_replicated(session)
     except DBAPIError as error:
         # One id says nothing about a batch, because another worker may have applied just that message
         if not error.connection_invalidated or IS_BATCH in session.info:
@@ -303,8 +328,42 @@ def _commit(session: Session, fence: _CommitFence, mark: Mark) -> None:
             # This statement waits if the database is still busy with the commit, and is never committed itself
             session.execute(_marking(fence.table), mark)
         except IntegrityError:
+            _confirm_replication(session, fence.table, fence.identity)
             return
         raise error
+
+
+def _commit_replicated(session: Session) -> None:
+    """Commit.  Raises EffectBusy if the wait for a standby was cancelled, so that the next attempt waits again."""
+    try:
+        with replicated_commit(session.connection().connection.driver_connection):
+            session.commit()
+    except UnreplicatedCommit as error:
+        raise EffectBusy(OUTAGE_PAUSE, str(error)) from error
+
+
+def _confirm_replication(session: Session, table: Table, identity: ProcessedId) -> None:
+    """Wait until a synchronous standby, if there is one, has the processed id that an insert has collided with.
+
+    Raises:
+        EffectBusy: That could not be confirmed, or the processed id is gone, for example after a failover.
+    """
+    dialect = session.get_bind().dialect.name
+    if dialect == "sqlite":
+        return
+
+    try:
+        session.rollback()
+        is_stored = _connect(session).execute(*touching(table, identity, dialect)).rowcount
+        _commit_replicated(session)
+    except DBAPIError as error:
+        if not _is_outage(error):
+            raise
+        reason = str(error.orig).partition("\n")[0]
+        raise EffectBusy(OUTAGE_PAUSE, f"cannot confirm that the processed id is replicated: {reason}") from error
+
+    if not is_stored:
+        raise EffectBusy(OUTAGE_PAUSE, ROLLED_BACK)
 
 
 def _is_open(connection: Connection, table: Table, identity: ProcessedId) -> bool:

@@ -17,6 +17,7 @@ from sqlalchemy import Delete, Update, bindparam, case, delete, false, func, sel
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import READING, REPEATED, lasting_faults, now_seconds
+from reliamq.database.replication import SHOW_WARNINGS, replicated_commit, touched
 from reliamq.outbox.claims import claims_on
 from reliamq.outbox.claims.rows import outbox_row, rows_of
 from reliamq.outbox.claims.trickle import Trickle
@@ -124,9 +125,28 @@ class SqlOutboxStore:
                 return []
             await connection.execution_options(**{READING: True})
             rows = await self._first_rows(connection, buckets, limit, max_bytes, resting)
+            if rows and await self._claims.has_synchronous_standby(connection):
+                await self._confirm_replication(connection, buckets[0])
         if not rows:  # another relay has sent them just now, and nobody should wait for a lease on empty buckets
             await self.settle(relay, confirmed=(), rejected=())
         return rows
+
+    async def _confirm_replication(self, connection: AsyncConnection, bucket: int) -> None:
+        """Commit a write, which waits until the standby has the rows that were read on this connection.
+
+        Otherwise a message could be published for a transaction that a failover rolls back.
+
+        Raises:
+            UnreplicatedCommit: The wait was cancelled.
+        """
+        lease = self._tables.lease
+        until = touched(lease.c.until)
+        if connection.dialect.name == "postgresql":
+            until += SHOW_WARNINGS
+        await connection.execute(update(lease).where(lease.c.bucket == bucket).values(until=until))
+
+        with replicated_commit((await connection.get_raw_connection()).driver_connection):
+            await connection.commit()
 
     async def _check_leases(self, connection: AsyncConnection) -> None:
         """Add the rows that are missing in the table of leases, which needs one for each bucket."""

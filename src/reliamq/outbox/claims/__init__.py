@@ -59,6 +59,10 @@ class Claims(Protocol):
         """
         ...
 
+    async def has_synchronous_standby(self, connection: AsyncConnection) -> bool:
+        """Return whether commits wait for a standby.  Call this after :meth:`lease`."""
+        ...
+
 
 def claims_on(engine: AsyncEngine, rows: Rows) -> Claims:
     """Return the queries that are written for the engine's database."""

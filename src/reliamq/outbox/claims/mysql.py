@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from sqlalchemy import Select, literal, or_, select
+from sqlalchemy import Select, literal, or_, select, text
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from reliamq.database import now_seconds
@@ -21,6 +21,8 @@ from reliamq.outbox.claims.rows import Rows, resting_parameters
 from reliamq.outbox.table import BUCKETS
 
 __all__ = ["MysqlClaims"]
+
+SEMI_SYNCHRONOUS = text("SHOW GLOBAL VARIABLES LIKE 'rpl_semi_sync_%_enabled'")
 
 
 class MysqlClaims(PlainClaims):
@@ -42,6 +44,11 @@ class MysqlClaims(PlainClaims):
         elif len(found) == most:
             self._most = 2 * most
         return found
+
+    async def has_synchronous_standby(self, connection: AsyncConnection) -> bool:
+        """See :meth:`reliamq.outbox.claims.Claims.has_synchronous_standby`."""
+        variables = await connection.execute(SEMI_SYNCHRONOUS)
+        return any(value == "ON" and ("source" in name or "master" in name) for name, value in variables)
 
     async def free_buckets(self, connection: AsyncConnection, relay: str, resting: Sequence[str]) -> Sequence[int]:
         """See :meth:`PlainClaims.free_buckets`."""

@@ -52,6 +52,11 @@ class PlainClaims(ABC):
             await connection.execute(self._lease, {"buckets": taken, "relay": relay, "seconds": seconds})
         return taken
 
+    async def has_synchronous_standby(self, connection: AsyncConnection) -> bool:
+        """Return False, which is the answer for SQLite."""
+        del connection
+        return False
+
     @abstractmethod
     async def free_buckets(self, connection: AsyncConnection, relay: str, resting: Sequence[str]) -> Sequence[int]:
         """Lock the free buckets that have rows to send, and return their numbers, the longest free first.

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from functools import cache
 from typing import Any
 
-from sqlalchemy import ARRAY, Integer, Select, bindparam, func, select, true
+from sqlalchemy import ARRAY, Integer, Select, bindparam, func, literal_column, select, true
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from sqlalchemy.sql.dml import ReturningUpdate
 
@@ -33,6 +33,7 @@ class PostgresqlClaims:
 
     def __init__(self, engine: AsyncEngine, rows: Rows) -> None:
         self._rows, self._floors = rows, Floors(engine, rows)
+        self._has_standby = True
 
     async def prepare(self, *, idle: bool) -> None:
         """See :meth:`reliamq.outbox.claims.Claims.prepare`."""
@@ -57,7 +58,7 @@ class PostgresqlClaims:
         self, connection: AsyncConnection, relay: str, seconds: float, resting: Sequence[str], *, shares: bool
     ) -> Sequence[int]:
         """See :meth:`reliamq.outbox.claims.Claims.lease`."""
-        await connection.execute(_FOR_A_LEASE)
+        self._has_standby = (await connection.execute(_FOR_A_LEASE)).one().has_standby
         parameters = {"relay": relay, "seconds": seconds, "floors": self._floors.positions}
         statement = _lease(self._rows, bool(resting), shares)
         return (await connection.scalars(statement, {**parameters, **resting_parameters(resting)})).all()
@@ -74,6 +75,11 @@ class PostgresqlClaims:
         if found:
             self._floors.claimed(found[-1].position)
         return found
+
+    async def has_synchronous_standby(self, connection: AsyncConnection) -> bool:
+        """See :meth:`reliamq.outbox.claims.Claims.has_synchronous_standby`."""
+        del connection  # the lease has asked already, which saves a round trip
+        return self._has_standby
 
 
 def _first(rows: Rows, bucket: Any, some_rest: bool) -> Select[Any]:
@@ -126,5 +132,7 @@ def _lease(rows: Rows, some_rest: bool, shares: bool) -> ReturningUpdate[int]:
 
 
 # A claim need not survive a crash of the database, because a lost one is only a lease that ended early
-_FOR_A_LEASE = settings_of(**NO_OTHER_PLANS, synchronous_commit="off")
+_FOR_A_LEASE = settings_of(**NO_OTHER_PLANS, synchronous_commit="off").add_columns(
+    literal_column("current_setting('synchronous_standby_names') <> ''").label("has_standby")
+)
 _FOR_A_SETTLEMENT = settings_of(jit="off", enable_seqscan="off")
