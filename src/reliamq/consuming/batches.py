@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from typing import cast
 
 from reliamq.consuming.attempts import Attempts
+from reliamq.consuming.context import run_in_context
 from reliamq.consuming.held import Held, Holdings
 from reliamq.consuming.lanes import Lanes
 from reliamq.consuming.observing import Observer
@@ -20,7 +21,6 @@ from reliamq.consuming.settlement import Settler
 from reliamq.consuming.station import Prepared
 from reliamq.consuming.time_limit import TimeLimit, is_stopped
 from reliamq.spi import Ack
-from reliamq.telemetry.logs import handling
 
 __all__ = ["BatchLanes"]
 
@@ -85,9 +85,10 @@ class BatchLanes(Lanes):
             if (prepared := _prepared(self._pipeline, held)) is not None:
                 batch = await self._gather(_Gathered(self._pipeline, held, prepared), waker, task)
             if batch is not None and (len(batch.held) > 1 or self._halted):
-                await self._handle_batch(batch, TimeLimit(task))
+                attempt = self._handle_batch(batch, TimeLimit(task))
             else:
-                await self._handle(held, TimeLimit(task), time.monotonic())
+                attempt = self._handle(held, TimeLimit(task), time.monotonic())
+            await run_in_context(self._context.copy(), attempt)
             self._wake_all()  # the next messages of its keys may run now, or join a batch
 
     async def _gather(self, batch: _Gathered, waker: asyncio.Event, task: asyncio.Task[None]) -> _Gathered:
@@ -114,7 +115,6 @@ class BatchLanes(Lanes):
 
     async def _handle_batch(self, batch: _Gathered, limit: TimeLimit) -> None:
         is_done, began = False, time.monotonic()
-        handling.set(None)  # a line in the log belongs to no single message
         try:
             is_done = not self._halted and await self._attempts.run_batch(batch.held, batch.prepared, limit)
         finally:

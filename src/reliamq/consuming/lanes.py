@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterable
+from contextvars import copy_context
 from typing import cast
 
 from reliamq.consuming.attempts import Attempts
 from reliamq.consuming.backlog import Backlog
+from reliamq.consuming.context import run_in_context
 from reliamq.consuming.held import Held
 from reliamq.consuming.observing import Observer
 from reliamq.consuming.retry import Conclusion
@@ -26,6 +28,7 @@ class Lanes:
     def __init__(self, attempts: Attempts, settler: Settler, observer: Observer) -> None:
         self._attempts, self._settler, self._observer = attempts, settler, observer
         self._backlog = Backlog()
+        self._context = copy_context()  # each attempt runs in a copy of the worker's context
         self._resting: list[asyncio.Event] = []
         self._closed = False
         self._halted = False  # no lane begins another message, because the group is paused or the member stops
@@ -72,7 +75,7 @@ class Lanes:
         while True:
             held = self._backlog.take(now := time.monotonic())
             if held is not None:
-                await self._handle(held, TimeLimit(task), now)
+                await run_in_context(self._context.copy(), self._handle(held, TimeLimit(task), now))
             elif self._closed:
                 return
             else:
@@ -99,7 +102,6 @@ class Lanes:
 
     async def _rest(self, waker: asyncio.Event, task: asyncio.Task[None]) -> None:
         """Wait until :meth:`add` or :meth:`close` wakes this lane."""
-        handling.set(None)  # so that the last message does not stay in memory
         waker.clear()
         self._resting.append(waker)
         try:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Iterator, Sequence
+from contextvars import copy_context
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Protocol, cast
 
 from pydantic import BaseModel
 
+from reliamq.consuming.context import run_in_context
 from reliamq.consuming.gate import Gate
 from reliamq.consuming.time_limit import HANDLER, TimeLimit
 from reliamq.handlers import Batch, Handler
@@ -98,8 +100,11 @@ class Station:
             await self._call(*_as_lists(batch), limit, session)
             return
         for one in _in_turn(batch, limit):
-            await self._call(one.model, one.delivery, limit, session)
-            await session.run_sync(self._marks.end_call)
+            await run_in_context(copy_context(), self._call_and_flush(one, limit, session))
+
+    async def _call_and_flush(self, prepared: Prepared, limit: TimeLimit, session: Any) -> None:
+        await self._call(prepared.model, prepared.delivery, limit, session)
+        await session.run_sync(self._marks.end_call)
 
     # --- a plain def, in a thread ----------------------------------------------------------------------------------
 
@@ -120,8 +125,11 @@ class Station:
             self._call_plainly(*_as_lists(batch), limit, session)
             return
         for one in _in_turn(batch, limit):
-            self._call_plainly(one.model, one.delivery, limit, session)
-            self._marks.end_call(session)
+            copy_context().run(self._call_and_flush_in_thread, one, limit, session)
+
+    def _call_and_flush_in_thread(self, prepared: Prepared, limit: TimeLimit, session: Any) -> None:
+        self._call_plainly(prepared.model, prepared.delivery, limit, session)
+        self._marks.end_call(session)
 
 
 def _as_lists(batch: Sequence[Prepared]) -> tuple[list[BaseModel], list[Delivery]]:
