@@ -85,6 +85,7 @@ async def test_poison_messages_become_dead_letters_while_the_service_is_up(carri
         await send(stage, [-1, -2, -3, -4, *range(50)])
         await stage.advance(minutes=5)
         assert each_once_in_order(carrier.taken, 50)
+        await stage.advance(minutes=65)
         assert [one.attempts for one in stage.dead_letters] == [8] * 4
 
 
@@ -96,6 +97,7 @@ async def test_poison_messages_are_not_the_only_ones_that_try(carrier: Carrier) 
         await carrier.start()
         await stage.advance(minutes=20)
         assert carrier.taken == [0]
+        await stage.advance(minutes=45)
         assert len(stage.dead_letters) == 2
 
 
@@ -108,8 +110,26 @@ async def test_a_poison_message_that_has_paused_its_handler_holds_up_no_other(ca
         await send(stage, range(20))
         await stage.settled()
         assert each_once_in_order(carrier.taken, 20)
-        await stage.advance(minutes=10)
+        await stage.advance(minutes=60)
         assert len(stage.dead_letters) == 1
+
+
+async def test_known_poison_messages_do_not_delay_new_messages(
+    carrier: Carrier, caplog: pytest.LogCaptureFixture
+) -> None:
+    shop = shipping(carrier)
+    await carrier.start()
+    async with run(shop.app) as stage:
+        await send(stage, [-1, -2, -3, -4, 0])
+        await stage.advance(minutes=5)
+        await send(stage, [-5])
+        await stage.advance(minutes=20)
+
+        await send(stage, range(1, 20))
+        await stage.settled()
+
+        assert each_once_in_order(carrier.taken, 20)
+        assert caplog.text.count("keeps failing while others succeed") == 4
 
 
 async def test_a_poison_message_without_neighbours_is_given_up_after_the_patience(carrier: Carrier) -> None:
@@ -157,6 +177,31 @@ async def ride_out(app: Reliamq, system: Flaky) -> None:
         system.is_down = False
         await stage.advance()
         assert each_once_in_order(system.done, 50)
+        assert stage.retried == []
+
+
+@pytest.mark.parametrize("effects", ["repeatable", "transaction"])
+async def test_a_handler_that_returns_early_makes_no_dead_letters_during_an_outage(effects: Any) -> None:
+    app = Reliamq()
+    system = Flaky()
+
+    @app.handler(parcels(), group="shipping", effects=effects, outage=DOWN)
+    def ship(parcel: Parcel) -> None:
+        if parcel.number < 0:
+            return
+        system.call(parcel.number)
+
+    async with run(app) as stage:
+        await send(stage, range(6), accounts=3)
+        for number in range(1, 11):
+            await send(stage, [-number])
+            await stage.advance(minutes=3)
+        assert stage.dead_letters == []
+        assert system.calls < 60
+
+        system.is_down = False
+        await stage.advance(minutes=6)
+        assert each_once_in_order(system.done, 6, accounts=3)
         assert stage.retried == []
 
 

@@ -4,7 +4,10 @@
        ▲                                         ▲──────── it fails ────────────┤
        └─────────────────────────────────────────────────── it succeeds ────────┘
 
-A poison message raises the same error as an outage.  Only the success of a later call tells the two apart.
+A poison message raises the same error as an outage, and the success of a later call does not tell the two apart: that
+call may have returned without using the other system.  So only ``Outage.patience`` makes such failures count as
+attempts.  Until then, a message that keeps failing while others succeed is a *suspect*, and backs off on its own.
+
 No function here awaits.  All times are monotonic seconds of the application's clock.
 """
 
@@ -25,6 +28,7 @@ __all__ = ["Breaker", "Call"]
 logger = logging.getLogger("reliamq.consuming")
 PAUSES = "%s pauses after %d failures in a row; one message tries in %g s, and no attempt counts: %s"
 PAUSED = "its handler pauses, because another system is down"
+SUSPECT = "%s: message %s keeps failing while others succeed; its attempts start to count in %.0f s: %s"
 STEP_ASIDE_SECONDS = 1.0
 RETURNS_A_SECOND = 200
 """A large backlog comes back at this pace after a pause, so that an outage keeps neither worker nor broker busy."""
@@ -44,11 +48,14 @@ class _Failures:
     """The failures of one message.
 
     since: the time of its first failure.  first: the number of the newest call then.  last: that of its own last call.
+    failed_at: the time of its last failure.  is_suspect: it has failed again after a later call succeeded.
     """
 
     since: float
     first: int
     last: int = 0
+    failed_at: float = 0.0
+    is_suspect: bool = False
 
 
 @dataclass(slots=True)
@@ -74,6 +81,7 @@ class Breaker:
     def __init__(self, outage: Outage, retry: Backoff, label: str, clock: Clock) -> None:
         self._outage, self._retry, self._label, self._clock = outage, retry, label, clock
         self._shortest, self._longest = outage.pause.total_seconds(), outage.longest_pause.total_seconds()
+        self._patience = outage.patience.total_seconds()
         self._calls = self._last_success = 0  # numbers of calls
         self._failures: dict[str, _Failures] = {}
         self._in_a_row, self._failed_in_a_row = 0, set[str]()  # the failures, and their messages
@@ -129,7 +137,7 @@ class Breaker:
             self._pause.trial = None
 
     def succeeded(self, call: Call) -> None:
-        """Note that the other system has answered a call."""
+        """Note that a call has returned without an error."""
         self._last_success = max(self._last_success, call.number)
         if call.message is not None:
             self._failures.pop(call.message, None)
@@ -147,14 +155,25 @@ class Breaker:
             return None
         now = self._clock.monotonic()
         failures = self._remember(call, now)
-        if failures.first < self._last_success and not self.has_doubts:  # the other system serves other messages
+        failing_for = now - failures.since
+
+        if failures.first < self._last_success and not failures.is_suspect:
+            failures.is_suspect = True
+            logger.warning(SUSPECT, self._label, call.message, max(0, self._patience - failing_for), describe(error))
+
+        # Suspects alone do not open the breaker, because poison messages would delay all others
+        if self.has_doubts or not failures.is_suspect:
+            self._count(call, error, now, is_suspect=failures.is_suspect)
+
+        if failing_for >= self._patience:
             return None
-        self._count(call, error, now)
-        if now - failures.since >= self._outage.patience.total_seconds():
-            return None
-        if self._pause is None:
-            return Postponed(self._retry.policy_for(error).delay(1).total_seconds(), describe(error))
-        return Postponed(max(self._pause.until - now, self._shortest), describe(error))
+        if self._pause is not None:
+            return Postponed(max(self._pause.until - now, self._shortest), describe(error))
+
+        seconds = self._retry.policy_for(error).delay(1).total_seconds()
+        if failures.is_suspect:  # the delay doubles with each failure
+            seconds = max(seconds, min(failing_for, self._longest, self._patience - failing_for))
+        return Postponed(seconds, describe(error))
 
     def _may_be_outage(self, error: Exception) -> bool:
         if isinstance(error, (DeadLetter, RetryAfter, EffectBusy, Undecodable, *self._retry.never)):
@@ -167,16 +186,31 @@ class Breaker:
         """Return the failures of a call's message, with this one.  Those of a batch are not kept."""
         failures = _Failures(now, self._calls)
         if call.message is not None:
-            failures = self._failures[call.message] = self._failures.pop(call.message, failures)
+            failures = self._failures.pop(call.message, failures)
+            if self._make_room(now):
+                self._failures[call.message] = failures
+
         failures.last = call.number
-        if len(self._failures) > MOST_REMEMBERED:  # the oldest has become a dead letter, or has gone to another worker
-            del self._failures[next(iter(self._failures))]
+        failures.failed_at = now
         return failures
 
-    def _count(self, call: Call, error: Exception, now: float) -> None:
+    def _make_room(self, now: float) -> bool:
+        """Return whether the failures of one more message can be remembered."""
+        if len(self._failures) < MOST_REMEMBERED:
+            return True
+
+        # A message that is still being retried must stay, or its patience would never run out
+        message, oldest = next(iter(self._failures.items()))
+        if now - oldest.failed_at <= self._patience + self._longest:
+            return False
+
+        del self._failures[message]  # it has become a dead letter, or has gone to another worker
+        return True
+
+    def _count(self, call: Call, error: Exception, now: float, *, is_suspect: bool) -> None:
         """Add a failure to those in a row, and begin a pause, or a longer one, if it is time."""
         self._in_a_row += 1
-        if call.message is not None and len(self._failed_in_a_row) < self._outage.after:
+        if call.message is not None and not is_suspect and len(self._failed_in_a_row) < self._outage.after:
             self._failed_in_a_row.add(call.message)
         if self._pause is None and self._in_a_row >= self._outage.after:
             self._pause = _Pause(now, self._shortest, now + self._shortest)

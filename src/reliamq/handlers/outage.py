@@ -22,7 +22,7 @@ class Outage:
     pause: how long it pauses before one message tries.  Each try that fails doubles the pause, up to ``longest_pause``,
         which is a day at most.
     patience: after this time the failures of a message count, because nothing shows that it is not itself at fault.
-        They count at once if a later call has succeeded.
+        The success of other messages does not shorten this time, because they may not have needed the system.
     Raises ConfigurationError that names the wrong field.
     """
 
