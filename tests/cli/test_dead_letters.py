@@ -87,3 +87,15 @@ def test_who_sits_at_a_terminal_is_asked_first(
     asked = f"{2 if '--all' in arguments else 1} " in done.stdout
     assert asked == (bool(answer) or "--yes" in arguments)
     assert left(run) == still_there
+
+
+def test_the_body_of_a_sensitive_topic_is_shown_only_on_request(run: Run, dead: list[str], folder: Path) -> None:
+    source = folder / "orders.py"
+    source.write_text(source.read_text().replace("max_message_bytes=1000", "sensitive=True"))
+
+    hidden = run("dead-letters", "show", dead[0], "--app", "orders:app")
+    revealed = run("dead-letters", "show", dead[0], "--app", "orders:app", "--reveal")
+
+    assert json.loads(hidden.stdout)["body"] is None
+    assert "--reveal" in hidden.stderr
+    assert json.loads(revealed.stdout)["body"] == "{}"

@@ -111,3 +111,18 @@ def test_all_means_the_applications_topics_because_others_may_use_the_database(
     assert done.stdout.startswith("3 "), done.stderr
     assert "left out 1 of topics that the application does not have (mails)" in done.stderr
     assert json.loads(run("outbox", "show", parked[0], *APP).stdout)["topic"] == "mails"
+
+
+@pytest.mark.parametrize("change", [("max_message_bytes=1000", "sensitive=True"), ('"orders"', '"renamed"')])
+def test_the_body_of_a_sensitive_or_unknown_topic_is_shown_only_on_request(
+    run: Run, parked: list[str], folder: Path, change: tuple[str, str]
+) -> None:
+    source = folder / "orders.py"
+    source.write_text(source.read_text().replace(*change))
+
+    hidden = run("outbox", "show", parked[1], *APP)
+    revealed = run("outbox", "show", parked[1], *APP, "--reveal")
+
+    assert json.loads(hidden.stdout)["body"] is None
+    assert "--reveal" in hidden.stderr
+    assert json.loads(json.loads(revealed.stdout)["body"])["number"] == 1

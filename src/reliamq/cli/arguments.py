@@ -8,7 +8,7 @@ from typing import Annotated
 import typer
 
 __all__ = ["App", "HealthFile", "HealthPort", "Ids", "Json", "Limit", "LogFormat", "LogFormatOption", "LogLevel"]
-__all__ += ["LogLevelOption", "MetricsPort", "Target", "TenantName", "Yes", "command_group"]
+__all__ += ["LogLevelOption", "MetricsPort", "Reveal", "Target", "TenantName", "Yes", "command_group"]
 
 
 class LogLevel(StrEnum):
@@ -37,6 +37,9 @@ LogLevelOption = Annotated[
 LogFormatOption = Annotated[
     LogFormat | None,
     typer.Option("--log-format", case_sensitive=False, help="Without it: text, or as the application says."),
+]
+Reveal = Annotated[
+    bool, typer.Option("--reveal", help="Show the body even if its topic is sensitive or unknown to the application.")
 ]
 MetricsPort = Annotated[
     str | None,

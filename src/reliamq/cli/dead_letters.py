@@ -6,7 +6,6 @@ groups, unless the user names another topic or group.
 
 from __future__ import annotations
 
-import json
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -16,9 +15,9 @@ import typer
 
 from reliamq.app import Reliamq
 from reliamq.cli.application import check_topic, load_shared_app
-from reliamq.cli.arguments import App, Ids, Json, Limit, Yes, command_group
+from reliamq.cli.arguments import App, Ids, Json, Limit, Reveal, Yes, command_group
 from reliamq.cli.serving import run_async
-from reliamq.cli.terminal import ask, check_choice, print_records, refuse, say, whole_message
+from reliamq.cli.terminal import ask, check_choice, print_message, print_records, refuse, say, whole_message
 from reliamq.consuming import DeadLetterDesk
 from reliamq.spi import DeadLetterRecord
 
@@ -45,11 +44,11 @@ def list_(
 
 
 @commands.command()
-def show(message_id: str, app: App) -> None:
+def show(message_id: str, app: App, reveal: Reveal = False) -> None:
     """Show a message that was given up: its body, its headers, and why each group gave it up."""
     application = load_shared_app(app)
     for record in run_async(lambda: _find(application, None, None, [message_id], MOST)):
-        typer.echo(json.dumps(_whole(record), indent=2))
+        print_message(_whole(record, application, reveal))
 
 
 @commands.command()
@@ -186,11 +185,11 @@ def _short(record: DeadLetterRecord) -> dict[str, Any]:
     }
 
 
-def _whole(record: DeadLetterRecord) -> dict[str, Any]:
+def _whole(record: DeadLetterRecord, app: Reliamq, reveal: bool) -> dict[str, Any]:
     return {
         **_short(record),
         "handler": record.handler,
         "position": record.position,
-        **whole_message(record.message),
+        **whole_message(record.message, app.topics, reveal=reveal),
         "traceback": record.traceback.splitlines(),
     }

@@ -16,9 +16,19 @@ from reliamq.app import Reliamq
 from reliamq.app.databases import open_outbox, outbox_in
 from reliamq.app.tenants.listing import Tenants, in_one_line
 from reliamq.cli.application import check_topic, load_app
-from reliamq.cli.arguments import App, Ids, Json, Limit, TenantName, Yes, command_group
+from reliamq.cli.arguments import App, Ids, Json, Limit, Reveal, TenantName, Yes, command_group
 from reliamq.cli.serving import run_async
-from reliamq.cli.terminal import REFUSED, ask, check_choice, plain, print_records, refuse, say, whole_message
+from reliamq.cli.terminal import (
+    REFUSED,
+    ask,
+    check_choice,
+    plain,
+    print_message,
+    print_records,
+    refuse,
+    say,
+    whole_message,
+)
 from reliamq.settings.durations import Duration
 from reliamq.spi import KeptWindow, OutboxStatus, OutboxStore, ParkedRow
 
@@ -135,11 +145,13 @@ def requeue(app: App, ids: Ids = None, everything: Everything = False, tenant: T
 
 
 @commands.command()
-def show(message_id: str, app: App, tenant: TenantName = None) -> None:
+def show(message_id: str, app: App, tenant: TenantName = None, reveal: Reveal = False) -> None:
     """Show all of a parked row: the body, the headers, and why the broker rejected the message."""
-    for found in _parked(_Outbox(load_app(app), tenant), [message_id]):
-        whole = {**_short(found), "attempts": found.row.attempts, **whole_message(found.row.message)}
-        typer.echo(json.dumps(whole, indent=2))
+    application = load_app(app)
+    for found in _parked(_Outbox(application, tenant), [message_id]):
+        message = whole_message(found.row.message, application.topics, reveal=reveal)
+        whole = {**_short(found), "attempts": found.row.attempts, **message}
+        print_message(whole)
 
 
 @commands.command()

@@ -5,14 +5,28 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Mapping, Sequence
-from typing import NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import typer
 
 from reliamq.parts.text import visible
 from reliamq.spi import Message
 
-__all__ = ["REFUSED", "TRACEBACK", "ask", "check_choice", "plain", "print_records", "refuse", "say", "whole_message"]
+if TYPE_CHECKING:
+    from reliamq.topics import Topic
+
+__all__ = [
+    "REFUSED",
+    "TRACEBACK",
+    "ask",
+    "check_choice",
+    "plain",
+    "print_message",
+    "print_records",
+    "refuse",
+    "say",
+    "whole_message",
+]
 
 REFUSED = 2
 """The exit code for bad arguments, input, configuration or an unreachable server."""
@@ -76,9 +90,25 @@ def print_records(columns: Sequence[str], records: Sequence[Mapping[str, object]
     console.print(table)
 
 
-def whole_message(message: Message) -> dict[str, object]:
-    """Return the fields of a message for JSON, without its id and topic, which the callers add."""
+def print_message(fields: Mapping[str, object]) -> None:
+    """Print as JSON the fields from :func:`whole_message` and any others, and explain a hidden body."""
+    typer.echo(json.dumps(fields, indent=2))
+    if fields["body"] is None:
+        say("the body is hidden because its topic is sensitive or unknown to the application; --reveal shows it")
+
+
+def whole_message(message: Message, topics: Mapping[str, Topic[Any]], *, reveal: bool) -> dict[str, object]:
+    """Return the fields of a message for JSON, without its id and topic, which the callers add.
+
+    Args:
+        message: The message.
+        topics: The topics of the application. The body is None if its topic is sensitive, or is not among them.
+        reveal: Return the body in any case.
+    """
     from reliamq.telemetry.traceparent import trace_id_of  # here, because few commands need it
+
+    topic = topics.get(message.topic)
+    shows_body = reveal or (topic is not None and not topic.sensitive)
 
     return {
         "type": message.type,
@@ -88,5 +118,5 @@ def whole_message(message: Message) -> dict[str, object]:
         "sequence": message.sequence,
         "trace_id": trace_id_of(message),
         "headers": dict(message.headers),
-        "body": message.body.decode(errors="backslashreplace"),
+        "body": message.body.decode(errors="backslashreplace") if shows_body else None,
     }

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterable
+from contextvars import Context
 from typing import cast
 
 from reliamq.consuming.attempts import Attempts
@@ -58,9 +59,15 @@ class BatchLanes(Lanes):
     """Hands deliveries to lanes as :class:`Lanes` does.  While one lane gathers a batch, the others take nothing."""
 
     def __init__(
-        self, attempts: Attempts, settler: Settler, observer: Observer, pipeline: Pipeline, holdings: Holdings
+        self,
+        attempts: Attempts,
+        settler: Settler,
+        observer: Observer,
+        context: Context,
+        pipeline: Pipeline,
+        holdings: Holdings,
     ) -> None:
-        super().__init__(attempts, settler, observer)
+        super().__init__(attempts, settler, observer, context)
         self._pipeline, self._holdings, self._is_gathering = pipeline, holdings, False
 
     def add(self, received: Iterable[Held]) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Iterable
-from contextvars import copy_context
+from contextvars import Context
 from typing import cast
 
 from reliamq.consuming.attempts import Attempts
@@ -25,10 +25,10 @@ __all__ = ["Lanes"]
 class Lanes:
     """Hands the deliveries of one group member to its lanes, which are the tasks that run handlers."""
 
-    def __init__(self, attempts: Attempts, settler: Settler, observer: Observer) -> None:
+    def __init__(self, attempts: Attempts, settler: Settler, observer: Observer, context: Context) -> None:
         self._attempts, self._settler, self._observer = attempts, settler, observer
         self._backlog = Backlog()
-        self._context = copy_context()  # each attempt runs in a copy of the worker's context
+        self._context = context  # each attempt runs in a copy of the worker's context
         self._resting: list[asyncio.Event] = []
         self._closed = False
         self._halted = False  # no lane begins another message, because the group is paused or the member stops

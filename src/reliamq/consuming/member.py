@@ -13,6 +13,7 @@ from __future__ import annotations
 import logging
 import time
 from contextlib import AbstractAsyncContextManager
+from contextvars import copy_context
 from datetime import timedelta
 from math import inf
 
@@ -30,6 +31,7 @@ from reliamq.consuming.switch import Switch
 from reliamq.parts.pause import until_reached
 from reliamq.settings import WorkerSettings
 from reliamq.spi import DeadLetters, Subscription, TellsJoined
+from reliamq.telemetry.errors import is_sensitive
 from reliamq.telemetry.health import BEAT_SECONDS, Pulse
 
 __all__ = ["GroupMember"]
@@ -81,9 +83,12 @@ class GroupMember:
                 tasks.cancel_scope.cancel()
 
     def _lanes(self, attempts: Attempts, settler: Settler, holdings: Holdings) -> Lanes:
+        context = copy_context()
+        context.run(is_sensitive.set, self._pipeline.is_sensitive)
+
         if self._pipeline.has_batches:
-            return BatchLanes(attempts, settler, self._observer, self._pipeline, holdings)
-        return Lanes(attempts, settler, self._observer)
+            return BatchLanes(attempts, settler, self._observer, context, self._pipeline, holdings)
+        return Lanes(attempts, settler, self._observer, context)
 
     async def _report(self, subscription: Subscription, holdings: Holdings) -> None:
         """Until cancelled, tell the metrics and the health every second how this member is doing."""

@@ -86,6 +86,7 @@ class Pipeline:
             name: batch for name, station in self._stations.items() if (batch := self._batch_of(station.handler))
         }
         self.has_batches = bool(self._batches)
+        self.is_sensitive = topic.sensitive
         self._unknown = UnknownTypes(unknown_patience, self._clock, keep_order=topic.unknown == "wait")
         # Most messages need nothing but the topic's own ``decode``
         self._direct = {

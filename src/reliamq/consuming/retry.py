@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import traceback
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
 from reliamq.handlers import Backoff, DeadLetter, RetryAfter
 from reliamq.spi import Ack, DeadLetterRecord, Delivery, EffectBusy, Release, Retry, Undecodable
+from reliamq.telemetry.errors import describe, format_traceback
 
 __all__ = ["Conclusion", "GivenUp", "after_crashes", "after_failure", "describe"]
 
@@ -35,7 +35,7 @@ def after_failure(delivery: Delivery, error: Exception, policy: Backoff, *, hand
     counting = policy.policy_for(error)
     hopeless = isinstance(error, (DeadLetter, Undecodable, *policy.never))
     if hopeless or delivery.attempt >= counting.attempts:
-        trace = "".join(traceback.format_exception(error))
+        trace = format_traceback(error, error.__traceback__)
         return _give_up(delivery, describe(error), trace, handler, delivery.attempt)
     if isinstance(error, RetryAfter):
         keep = policy.keeps_order(error.delay) if error.keep_order is None else error.keep_order
@@ -60,25 +60,9 @@ def _give_up(delivery: Delivery, reason: str, trace: str, handler: str, starts: 
         group=delivery.group,
         handler=handler,
         reason=reason[:MAX_REASON_CHARACTERS],
-        traceback=_storable(trace[-MAX_TRACEBACK_CHARACTERS:]),
+        traceback=trace[-MAX_TRACEBACK_CHARACTERS:],
         attempts=starts,
         died_at=datetime.now(UTC),
         position=delivery.position,
     )
     return GivenUp(delivery, record)
-
-
-def describe(error: BaseException) -> str:
-    """Return the class and text of an exception."""
-    kind = type(error).__qualname__
-    try:
-        text = str(error)
-    except Exception as fault:  # the exception class of a user may have a broken __str__
-        text = f"(its text cannot be had: {type(fault).__qualname__})"
-    return _storable(f"{kind}: {text}" if text else kind)
-
-
-def _storable(text: str) -> str:
-    """Escape the characters that some brokers cannot store."""
-    # Lone surrogates, which file names may have, and NUL
-    return text.encode("utf-8", "backslashreplace").decode().replace("\0", "\\x00")

@@ -21,6 +21,7 @@ from reliamq.cli.terminal import plain, whole_message
 from reliamq.django import desks
 from reliamq.django.desks import MOST, Entry, Failed, answer_of
 from reliamq.django.models import DeadLetter, ParkedRow
+from reliamq.django.project import app
 
 __all__ = ["DeadLetterAdmin", "ParkedRowAdmin"]
 
@@ -121,7 +122,7 @@ class _Page(admin.ModelAdmin):
 
 
 def _row(entry: Entry[Any]) -> dict[str, object]:
-    details = {**whole_message(entry.message), "traceback": entry.traceback}
+    details = {**whole_message(entry.message, app.topics, reveal=False), "traceback": entry.traceback}
     texts = {"id": entry.message.id, "topic": entry.message.topic, "group": entry.group, "reason": entry.reason}
     return {
         **{name: _shown(text) for name, text in texts.items()},

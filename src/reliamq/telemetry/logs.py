@@ -1,14 +1,17 @@
-"""Adds the current message's id, topic and other fields to every line that a handler logs."""
+"""Adds the current message's id, topic and other fields to log lines, and keeps a message from forging such lines."""
 
 from __future__ import annotations
 
 import json
 import logging
 from contextvars import ContextVar
+from copy import copy
 from datetime import UTC, datetime
 
+from reliamq.parts.text import visible
 from reliamq.spi import Delivery
 from reliamq.telemetry import otel
+from reliamq.telemetry.errors import format_traceback, is_sensitive
 from reliamq.telemetry.traceparent import trace_id_of
 
 __all__ = ["JsonFormatter", "MessageFilter", "TextFormatter", "handling"]
@@ -17,6 +20,63 @@ handling: ContextVar[Delivery | None] = ContextVar("reliamq.handling", default=N
 """Holds the delivery of the running attempt.  Tasks that a handler starts inherit it, as do ``to_thread`` threads."""
 FIELDS = ("message_id", "topic", "group", "attempt", "trace_id")
 _OF_LOGGING = {*vars(logging.makeLogRecord({})), "message", "asctime"}
+LOGGER_NAMES = (
+    "reliamq",
+    "reliamq.app",
+    "reliamq.backends",
+    "reliamq.cli",
+    "reliamq.consuming",
+    "reliamq.database",
+    "reliamq.django",
+    "reliamq.idempotency",
+    "reliamq.kafka",
+    "reliamq.locks",
+    "reliamq.logkit",
+    "reliamq.nats",
+    "reliamq.outbox",
+    "reliamq.pausing",
+    "reliamq.postgresql",
+    "reliamq.rabbitmq",
+    "reliamq.redis",
+    "reliamq.relay",
+    "reliamq.run",
+    "reliamq.schedules",
+    "reliamq.status",
+    "reliamq.sync",
+    "reliamq.tenants",
+    "reliamq.ui",
+    "reliamq.web",
+)
+"""Each logger is listed, because the filters of a logger do not apply to the records of its children."""
+
+
+def _sanitize_record(record: logging.LogRecord) -> bool:
+    """Escape control characters in a record of reliamq, so that it is safe with any formatter."""
+    try:
+        text = record.getMessage()
+    except Exception:  # the logging handler meets the same error, and reports it
+        return True
+
+    if not text.isprintable():
+        record.msg = visible(text)
+        record.args = ()
+
+    record.exc_text = _exception_text(record)
+    if is_sensitive.get():
+        record.exc_info = None  # error trackers would read the text from the exception itself
+
+    return True
+
+
+def _exception_text(record: logging.LogRecord) -> str | None:
+    _, error, frames = record.exc_info or (None, None, None)
+    if error is None:
+        return record.exc_text
+    return format_traceback(error, frames).removesuffix("\n")
+
+
+for _name in LOGGER_NAMES:
+    logging.getLogger(_name).addFilter(_sanitize_record)
 
 
 class MessageFilter(logging.Filter):
@@ -42,17 +102,26 @@ def _values() -> tuple[object, ...]:
 
 
 class TextFormatter(logging.Formatter):
-    """Writes a record's time, level, logger and text, followed by the fields of :class:`MessageFilter` in brackets."""
+    """Writes a record's time, level, logger and text, followed by the fields of :class:`MessageFilter` in brackets.
+
+    Line breaks and other control characters in the text of a record or of an exception are escaped.
+    """
 
     def __init__(self) -> None:
         super().__init__("%(asctime)s %(levelname)s %(name)s: %(message)s")
+
+    def format(self, record: logging.LogRecord) -> str:
+        """Return the line of a record, followed by its traceback."""
+        record = copy(record)  # other formatters share the traceback that a record caches
+        record.exc_text = _exception_text(record)
+        return super().format(record)
 
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802  # the name in the standard library
         """Return the line of a record, without its traceback."""
         values = {name: str(value) for name in FIELDS if (value := vars(record).get(name)) is not None}
         # Another program may have put a line break into an id
         about = " ".join(f"{name}={text if text.isprintable() else repr(text)}" for name, text in values.items())
-        return super().formatMessage(record) + (f" [{about}]" if about else "")
+        return visible(super().formatMessage(record), keep="\t") + (f" [{about}]" if about else "")
 
 
 class JsonFormatter(logging.Formatter):
@@ -72,7 +141,7 @@ class JsonFormatter(logging.Formatter):
             "message": record.getMessage(),
         }
         added = {name: value for name, value in vars(record).items() if name not in _OF_LOGGING and name not in line}
-        added["exception"] = self.formatException(record.exc_info) if record.exc_info else None
+        added["exception"] = _exception_text(record)
         added["stack"] = record.stack_info
         return json.dumps(line | {name: _for_json(value) for name, value in added.items() if value is not None})
 

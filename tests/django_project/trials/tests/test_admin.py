@@ -123,6 +123,16 @@ class AdminTests(Case):
                 assert "<script>alert" not in text
                 assert html.escape(MARKUP) in text
 
+    def test_the_body_of_a_sensitive_topic_is_hidden(self) -> None:
+        park("1")
+        bury("1")
+        self.sign_in("view_parkedrow", "view_deadletter")
+
+        for page in (PARKED, DEAD):
+            assert "amount" in self.text(page)
+            with mock.patch.object(orders, "sensitive", True):
+                assert "amount" not in self.text(page)
+
     def test_looking_needs_a_sign_in_and_a_permission(self) -> None:
         assert [self.client.get(page).status_code for page in (PARKED, DEAD)] == [302, 302]
         self.sign_in("view_parkedrow")

@@ -1,0 +1,100 @@
+"""Formats exceptions for logs and dead letters, without SQL parameters or the content of sensitive messages."""
+
+from __future__ import annotations
+
+import re
+import textwrap
+import traceback
+from collections.abc import Iterator
+from contextvars import ContextVar
+from types import TracebackType
+
+from reliamq.parts.text import visible
+from reliamq.spi import EffectBusy
+
+__all__ = ["describe", "format_traceback", "is_sensitive"]
+
+is_sensitive: ContextVar[bool] = ContextVar("reliamq.is_sensitive", default=False)
+"""True while a topic with ``sensitive=True`` is consumed. The text of exceptions is omitted then."""
+
+# Matching the text also covers exceptions that quote an error of SQLAlchemy
+SQL_PARAMETERS = re.compile(r"\[parameters: .*")
+CAUSE = "\nThe above exception was the direct cause of the following exception:\n\n"
+CONTEXT = "\nDuring handling of the above exception, another exception occurred:\n\n"
+MAX_GROUP_DEPTH = 10
+
+
+def describe(error: BaseException) -> str:
+    """Return the class and text of an exception, or only the class if the topic is sensitive."""
+    kind = type(error).__qualname__
+    text = _text_of(error)
+    return f"{kind}: {text}" if text else kind
+
+
+def format_traceback(error: BaseException, frames: TracebackType | None) -> str:
+    """Format an exception with its causes, notes and sub-exceptions.
+
+    Control characters in the text of each exception are escaped, so that the text cannot imitate a log line.
+
+    Args:
+        error: The exception.
+        frames: Its traceback, or the part of it to show.
+    """
+    return "".join(_format_chain(error, frames, seen=set(), depth=0))
+
+
+def _format_chain(error: BaseException, frames: TracebackType | None, *, seen: set[int], depth: int) -> Iterator[str]:
+    seen.add(id(error))
+    sections = ["".join(_format_one(error, frames, seen=seen, depth=depth))]
+
+    while (earlier := _earlier_exception(error)) is not None and id(earlier) not in seen:
+        seen.add(id(earlier))
+        sections.append(CAUSE if earlier is error.__cause__ else CONTEXT)
+        sections.append("".join(_format_one(earlier, earlier.__traceback__, seen=seen, depth=depth)))
+        error = earlier
+
+    return reversed(sections)
+
+
+def _earlier_exception(error: BaseException) -> BaseException | None:
+    if error.__cause__ is not None or error.__suppress_context__:
+        return error.__cause__
+    return error.__context__
+
+
+def _format_one(error: BaseException, frames: TracebackType | None, *, seen: set[int], depth: int) -> Iterator[str]:
+    if frames is not None:
+        yield "Traceback (most recent call last):\n"
+        yield visible("".join(traceback.format_tb(frames)), keep="\n\t")
+
+    module = type(error).__module__
+    prefix = "" if module in ("builtins", "__main__") else f"{module}."
+    yield f"{prefix}{visible(describe(error))}\n"
+
+    notes = getattr(error, "__notes__", None)
+    if isinstance(notes, list) and not is_sensitive.get():
+        for note in notes:
+            yield f"  {visible(_sanitize(str(note)))}\n"
+
+    if isinstance(error, BaseExceptionGroup) and depth < MAX_GROUP_DEPTH:
+        for number, member in enumerate(error.exceptions, start=1):
+            yield f"  +---------------- {number} ----------------\n"
+            text = "".join(_format_chain(member, member.__traceback__, seen=seen, depth=depth + 1))
+            yield textwrap.indent(text, "  | ")
+
+
+def _text_of(error: BaseException) -> str:
+    # EffectBusy says why the database or the lease store is unavailable, and does not quote the message
+    if is_sensitive.get() and not isinstance(error, EffectBusy):
+        return ""
+
+    try:
+        return _sanitize(str(error))
+    except Exception as fault:  # the exception class of a user may have a broken __str__
+        return f"(its text cannot be had: {type(fault).__qualname__})"
+
+
+def _sanitize(text: str) -> str:
+    """Remove SQL parameters, and escape lone surrogates and NUL, which some brokers cannot store."""
+    text = SQL_PARAMETERS.sub("[parameters omitted]", text)
+    return text.encode("utf-8", "backslashreplace").decode().replace("\0", "\\x00")
