@@ -505,7 +505,8 @@ def test_the_log_on_the_authors_page_is_found_by_its_entry_point_and_passes_the_
     said = python(tmp_path, "-m", "pytest", "test_conformance.py", "-rs", "-p", "no:cacheprovider", "--strict-markers")
 
     assert int(re.search(r"(\d+) passed", said)[1]) > 50
-    assert all("has no capability" in line for line in said.splitlines() if line.startswith("SKIPPED"))
+    skipped = [line for line in said.splitlines() if line.startswith("SKIPPED")]
+    assert all("has no capability" in line or "restorable_broker" in line for line in skipped)
 
 
 @pytest.mark.anyio

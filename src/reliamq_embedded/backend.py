@@ -22,6 +22,7 @@ from reliamq.spi import (
     Storage,
     Subscription,
 )
+from reliamq_embedded.checkpoints import EmbeddedCheckpoints
 from reliamq_embedded.database import database_at
 from reliamq_embedded.dead_letters import EmbeddedDeadLetters
 from reliamq_embedded.publisher import EmbeddedPublisher
@@ -107,3 +108,9 @@ class EmbeddedBackend:
     async def status(self) -> AsyncIterator[StatusReader]:
         """Open a reader that tells how far groups are behind; see :meth:`reliamq.spi.TellsStatus.status`."""
         yield EmbeddedStatus(self._database)
+
+    @asynccontextmanager
+    async def checkpoints(self) -> AsyncIterator[EmbeddedCheckpoints]:
+        """Open the checkpoints, by which workers detect a restored file."""
+        async with self._database.opened():
+            yield EmbeddedCheckpoints(self._database)

@@ -8,6 +8,7 @@ from reliamq.backends import open_backend
 from reliamq.testing.conformance import *  # noqa: F403  # the kit's tests
 from reliamq.testing.harness import MakeBackend
 from tests.servers.nats import run_nats
+from tests.servers.restorable import run_restorable_nats
 
 pytestmark = pytest.mark.xdist_group("nats")
 QUICK = "member_timeout_seconds=3&trim_interval_seconds=0.5"
@@ -34,3 +35,9 @@ def make_backend(backend_url: str) -> MakeBackend:
 @pytest.fixture
 def make_small_backend(backend_url: str) -> MakeBackend:
     return lambda: open_backend(f"{backend_url}&max_bytes=1000000")
+
+
+@pytest.fixture
+def restorable_broker(tmp_path):
+    with run_restorable_nats(tmp_path) as broker:
+        yield broker

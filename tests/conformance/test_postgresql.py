@@ -11,6 +11,7 @@ from reliamq.testing.harness import MakeBackend
 from tests.servers.cluster import free_ports
 from tests.servers.pgbouncer import run_pgbouncer
 from tests.servers.postgresql import PORTS, postgresql_15, postgresql_17, postgresql_18, run_postgresql
+from tests.servers.restorable import run_restorable_postgresql
 
 pytestmark = pytest.mark.xdist_group("postgresql")
 PROGRAMS = {"18": postgresql_18, "15": postgresql_15, "17": postgresql_17, "pgbouncer": postgresql_18}
@@ -32,3 +33,9 @@ def backend_url(request: pytest.FixtureRequest) -> Iterator[str]:
 @pytest.fixture
 def make_backend(backend_url: str) -> MakeBackend:
     return lambda: open_backend(backend_url)
+
+
+@pytest.fixture
+def restorable_broker(tmp_path):
+    with run_restorable_postgresql(tmp_path) as broker:
+        yield broker

@@ -35,6 +35,7 @@ class PostgresqlServer:
 
     def __init__(self, folder: Path, port: int | None = None) -> None:
         self._folder, self.port = folder, port
+        self.data = folder / "data"
         self._numbers = itertools.count(1)
 
     def url(self, database: str, port: int | None = None) -> str:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import anyio
 
 from reliamq.app.brokers import backend_of
+from reliamq.app.checkpoints import monitoring_checkpoints
 from reliamq.app.foreign import is_joined, joining
 from reliamq.app.guards import OwnStores, open_guards
 from reliamq.app.pausing import hearing_pauses
@@ -78,6 +79,7 @@ class Worker:
             self._timetable = await stack.enter_async_context(timetable)
             dead_letters = await stack.enter_async_context(once_open(backend, backend.dead_letters, stop=self.stop))
             self._switches = await self._follow_pauses(stack)
+            await stack.enter_async_context(monitoring_checkpoints(self.settings, backend, pulses))
             members = [
                 self._member(backend, source[0], key, pulses[source], guards, providers, dead_letters)
                 for source, key in sources.items()

@@ -58,6 +58,11 @@ class Pulse:
         self.ended: str | None = None
         self._since = self._busy_at = -inf
 
+    @property
+    def active_at(self) -> float:
+        """When this part last finished work or stopped being idle, in monotonic seconds."""
+        return self._since
+
     def has_work(self) -> None:
         """Note that this part has work.  Call this every few seconds while work remains."""
         now = time.monotonic()

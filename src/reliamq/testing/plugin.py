@@ -6,12 +6,34 @@ tests if a conftest has ``pytest_plugins = ["reliamq.testing.plugin"]``.
 
 from __future__ import annotations
 
+from typing import Protocol
+
 import pytest
 
 from reliamq.testing.harness import MARKER, MakeBackend, Stage
 from reliamq.testing.proxy import Proxy
 
-__all__ = ["anyio_backend", "backend_url", "kit_proxy", "make_small_backend", "stage"]
+__all__ = [
+    "RestorableBroker",
+    "anyio_backend",
+    "backend_url",
+    "kit_proxy",
+    "make_small_backend",
+    "restorable_broker",
+    "stage",
+]
+
+
+class RestorableBroker(Protocol):
+    """A broker of a test's own that can go back in time. Both methods return when it answers again at ``url``."""
+
+    url: str
+
+    def snapshot(self) -> None:
+        """Save the broker's data."""
+
+    def restore(self) -> None:
+        """Replace the broker's data with the snapshot."""
 
 
 @pytest.fixture
@@ -47,6 +69,12 @@ def make_small_backend(stage: Stage) -> MakeBackend:
     """Override this fixture with one like ``make_backend``, but for a broker that has room for 1 to 20 MB."""
     stage.require("drains_when_full")
     pytest.skip("'drains_when_full' is tested only if your test module has the fixture make_small_backend")
+
+
+@pytest.fixture
+def restorable_broker() -> RestorableBroker:
+    """Override this fixture to test a restore of your broker; see :class:`RestorableBroker`."""
+    pytest.skip("a restore is tested only if your test module has the fixture restorable_broker")
 
 
 def pytest_configure(config: pytest.Config) -> None:

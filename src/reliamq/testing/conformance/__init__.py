@@ -15,6 +15,7 @@ from reliamq.testing.conformance.consuming import *  # noqa: F403  # the tests a
 from reliamq.testing.conformance.dead_letters import *  # noqa: F403  # as above
 from reliamq.testing.conformance.network import *  # noqa: F403  # as above
 from reliamq.testing.conformance.publishing import *  # noqa: F403  # as above
+from reliamq.testing.conformance.restoring import *  # noqa: F403  # as above
 from reliamq.testing.conformance.retrying import *  # noqa: F403  # as above
 from reliamq.testing.conformance.status import *  # noqa: F403  # as above
 from reliamq.testing.conformance.storage import *  # noqa: F403  # as above

@@ -1,0 +1,31 @@
+"""The optional backend interface for checkpoints. It is not part of the public SPI."""
+
+from collections.abc import Sequence
+from contextlib import AbstractAsyncContextManager
+from typing import Protocol, runtime_checkable
+
+__all__ = ["Checkpoints", "GroupKey", "KeepsCheckpoints"]
+
+GroupKey = tuple[str, str]
+"""A topic and a consumer group."""
+
+
+class Checkpoints(Protocol):
+    """Stores one timestamp for each consumer group, in Unix milliseconds.
+
+    Both methods end in bounded time, and raise only BrokerUnavailable and ConfigurationError.
+    """
+
+    async def read(self, groups: Sequence[GroupKey]) -> Sequence[int]:
+        """Return for each group the highest value that was written, or 0. The result is never stale."""
+
+    async def write(self, groups: Sequence[GroupKey], value: int) -> None:
+        """Store a value as durably as messages, unless a higher one is stored. Processes may write concurrently."""
+
+
+@runtime_checkable
+class KeepsCheckpoints(Protocol):
+    """A backend that stores checkpoints."""
+
+    def checkpoints(self) -> AbstractAsyncContextManager[Checkpoints]:
+        """Open the checkpoints. Raises BrokerUnavailable or ConfigurationError."""

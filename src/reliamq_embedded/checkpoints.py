@@ -1,0 +1,44 @@
+"""Stores the checkpoint of each consumer group, by which workers detect a restored file (S5)."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Sequence
+
+from reliamq_embedded.database import Database
+
+__all__ = ["EmbeddedCheckpoints"]
+
+# Created on first use, so that the schema version stays the same and older versions can share the file
+CREATE = """
+CREATE TABLE IF NOT EXISTS checkpoint (
+  topic TEXT NOT NULL, group_name TEXT NOT NULL, value INTEGER NOT NULL, PRIMARY KEY (topic, group_name)
+) WITHOUT ROWID"""
+EXISTS = "SELECT 1 FROM sqlite_master WHERE name = 'checkpoint'"
+READ = "SELECT topic, group_name, value FROM checkpoint"
+WRITE = """
+INSERT INTO checkpoint VALUES (?, ?, ?)
+ON CONFLICT (topic, group_name) DO UPDATE SET value = max(value, excluded.value)"""
+
+
+class EmbeddedCheckpoints:
+    """See ``reliamq.checkpoints.protocols.Checkpoints``."""
+
+    def __init__(self, database: Database) -> None:
+        self._database = database
+
+    async def read(self, groups: Sequence[tuple[str, str]]) -> Sequence[int]:
+        def job(connection: sqlite3.Connection) -> dict[tuple[str, str], int]:
+            if connection.execute(EXISTS).fetchone() is None:
+                return {}
+            return {(topic, group): value for topic, group, value in connection.execute(READ)}
+
+        stored = await self._database.read(job)
+        return [stored.get(group, 0) for group in groups]
+
+    async def write(self, groups: Sequence[tuple[str, str]], value: int) -> None:
+        def job(connection: sqlite3.Connection) -> None:
+            connection.execute(CREATE)
+            connection.executemany(WRITE, [(*group, value) for group in groups])
+
+        await self._database.write(job)

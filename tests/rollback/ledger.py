@@ -1,0 +1,121 @@
+"""An application whose transactional handler writes one row for each message."""
+
+import logging
+from contextlib import asynccontextmanager
+from datetime import timedelta
+
+import anyio
+from pydantic import BaseModel
+from sqlalchemy import Column, Integer, MetaData, Table, delete, insert, select, text
+from sqlalchemy.ext.asyncio import AsyncSession
+
+from reliamq import Backoff, BrokerUnavailable, Rejected, Reliamq, RetryAfter, Unconfirmed, outbox
+from reliamq.database import open_sync_engine
+from reliamq.settings import Settings
+
+RECOVERY_SECONDS = 90
+effects = Table(
+    "effects", MetaData(), Column("position", Integer, primary_key=True), Column("number", Integer, nullable=False)
+)
+
+
+class Payment(BaseModel):
+    number: int
+
+
+class Ledger:
+    """Each call of ``running`` starts a new application, which shares no memory with the previous one."""
+
+    def __init__(self, broker_url, database_url):
+        self._database_url = database_url
+        self._settings = Settings(
+            broker=broker_url,
+            database=database_url,
+            durability="development",
+            outbox={"keep": "1h"},
+            relay={"poll": 0.2},
+        )
+        self.blocked = False
+        with open_sync_engine(database_url) as engine:
+            effects.create(engine, checkfirst=True)
+
+    @asynccontextmanager
+    async def running(self, *, worker=True, relay=False):
+        self.app = Reliamq(self._settings)
+        self.payments = self.app.topic("payments", Payment, key=lambda payment: "account")
+
+        @self.app.handler(self.payments, group="ledger", effects="transaction", retry=Backoff(attempts=1000))
+        async def book(payment: Payment, session: AsyncSession) -> None:
+            if self.blocked:
+                raise RetryAfter(timedelta(seconds=0.5), keep_order=True)
+            await session.execute(insert(effects).values(number=payment.number))
+
+        stop = anyio.Event()
+        async with self.app, anyio.create_task_group() as tasks:
+            if worker:
+                tasks.start_soon(self.app.run_worker, stop)
+            if relay:
+                tasks.start_soon(self.app.run_relay, stop)
+            yield
+            stop.set()
+
+    async def publish(self, numbers):
+        """Publish directly, and repeat each message until a restarting broker confirms it."""
+        with anyio.fail_after(RECOVERY_SECONDS):
+            for number in numbers:
+                while not await self._is_confirmed(number):
+                    await anyio.sleep(0.2)
+
+    async def _is_confirmed(self, number):
+        try:
+            await self.payments.publish(Payment(number=number), id=str(number))
+        except (BrokerUnavailable, Rejected, Unconfirmed):
+            return False
+        return True
+
+    async def add_to_outbox(self, numbers):
+        async with self.app.transaction() as session:
+            for number in numbers:
+                outbox.add(session, self.payments, Payment(number=number), id=str(number))
+
+    async def booked(self):
+        return await anyio.to_thread.run_sync(self._booked)
+
+    def _booked(self):
+        with open_sync_engine(self._database_url) as engine, engine.connect() as connection:
+            return list(connection.scalars(select(effects.c.number).order_by(effects.c.position)))
+
+    async def wait_until_booked(self, number):
+        with anyio.move_on_after(RECOVERY_SECONDS):
+            while number not in await self.booked():
+                await anyio.sleep(0.1)
+        assert number in await self.booked()
+
+    async def wait_until_idle(self):
+        """Wait until the broker has stored every acknowledgement."""
+        with anyio.fail_after(RECOVERY_SECONDS):
+            while any(group.unfinished for group in (await self.app.status()).groups):
+                await anyio.sleep(0.2)
+
+    async def checkpoint(self):
+        async with self.app.backend.checkpoints() as checkpoints:
+            return (await checkpoints.read([("payments", "ledger")]))[0]
+
+    async def forget_effects(self):
+        """Remove all effects together with their inbox rows, as a restore of the database does."""
+        async with self.app.transaction() as session:
+            await session.execute(delete(effects))
+            await session.execute(text("DELETE FROM reliamq_processed"))
+
+
+def loss_reports(caplog):
+    errors = [record.getMessage() for record in caplog.records if record.levelno == logging.ERROR]
+    return [error for error in errors if "the broker has lost data" in error and "reliamq outbox replay" in error]
+
+
+async def wait_for_loss_report(caplog):
+    with anyio.move_on_after(RECOVERY_SECONDS):
+        while not loss_reports(caplog):
+            await anyio.sleep(0.1)
+    assert loss_reports(caplog), "no error names the loss"
+    return loss_reports(caplog)[0]
