@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from tests.django_project.conftest import matrix
 from tests.django_project.project import Project
 
@@ -25,3 +27,9 @@ def test_guard_connections_admin_checks_and_tasks_work_in_a_project(project: Pro
 
     assert int(re.findall(r"Ran (\d+) tests", said)[0]) > 40
     assert "skipped" not in said
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("project", ["installed-postgresql"], indirect=True)
+def test_the_outbox_works_with_concurrent_transactions_on_postgresql(project: Project) -> None:
+    project.manage("test", "--noinput", "trials.tests.test_outbox")

@@ -29,16 +29,20 @@ def add(
     headers: Mapping[str, str] = NO_HEADERS,
     at: datetime | None = None,
     delay: timedelta | None = None,
+    ignore_duplicate: bool = False,
 ) -> str:
     """Add ``model`` as a message for ``topic`` in the open ``transaction.atomic()``, and return the message's id.
 
     id: 1 to 200 printable characters, unique in the topic; None: a new id.
     at, delay: send it only at this moment, or after this time, by the database's clock; see :func:`reliamq.outbox.add`.
+    ignore_duplicate: if a message with this id is still pending, keep that one and add nothing.
     Raises TransactionRequired outside of a transaction on the configured database, InvalidMessage, TooLarge, and
     Django's errors, such as IntegrityError if a message with this id still waits.
     """
     with _connection() as connection:
-        return insert(connection, topic, model, id=id, headers=headers, at=at, delay=delay)
+        return insert(
+            connection, topic, model, id=id, headers=headers, at=at, delay=delay, ignore_duplicate=ignore_duplicate
+        )
 
 
 def cancel(topic: Topic[Any], id: str) -> bool:
@@ -62,4 +66,6 @@ def _connection() -> Iterator[Any]:
     except (Error, ConfigurationError) as error:
         if isinstance(error, Error) or isinstance(error.__cause__, connection.Database.Error):
             connection.set_rollback(True)  # as the ORM does, so that a caller who catches it cannot commit half
+        for note in getattr(error.__cause__, "__notes__", ()):  # Django copies only the driver's arguments
+            error.add_note(note)
         raise

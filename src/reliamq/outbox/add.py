@@ -17,8 +17,10 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, class_mapper, object_session
 
 from reliamq.database import has_table
+from reliamq.outbox.awaiting import explain_if_awaited
 from reliamq.outbox.connections import need_transaction, refuse_autocommit
-from reliamq.outbox.due import Due, cancellation, checked_id, due_of, missing_table, needing
+from reliamq.outbox.due import Due, cancellation, checked_id, due_of, missing_table, needing, replacement
+from reliamq.outbox.duplicates import SESSION_TABLE, IgnorableId, ignore_duplicates_on
 from reliamq.outbox.key_locks import check_locked, key_locks, lock_number, locked_position
 from reliamq.outbox.table import OutboxMessage, columns_of
 from reliamq.outbox.target import Target, target_of
@@ -57,6 +59,7 @@ class _NewMessage:
     """An outbox row that a session is about to insert.  Each outbox has a mapped subclass."""
 
     target: ClassVar[Target]
+    message_id: str | IgnorableId
     topic: str
     key: bytes | None
     position: int
@@ -67,6 +70,7 @@ class _NewLaterMessage:
     """A row for later that a session is about to insert.  Its key is locked only when a relay moves it."""
 
     target: ClassVar[Target]
+    message_id: str | IgnorableId
 
 
 _CLASSES: dict[Target, type] = {}
@@ -88,6 +92,7 @@ def _map_class(classes: dict[Target, type], new_class: Callable[[Target], type],
 
 def _new_class(target: Target) -> type:
     name, table = f"_NewMessage{len(_CLASSES)}", target.tables.message.to_metadata(MetaData())
+    table.info = {SESSION_TABLE: True}
     table.c.position.type = _Position(target)
     # With the position as primary key, SQLAlchemy would ask the database which position the row got
     mapping = {"concrete": True, "primary_key": [table.c.message_id, table.c.topic], "eager_defaults": False}
@@ -99,6 +104,7 @@ def _new_class(target: Target) -> type:
 def _new_later_class(target: Target) -> type:
     # As a subclass of OutboxMessage it goes to the same database if a session has several
     name, table = f"_NewLaterMessage{len(_LATER_CLASSES)}", target.tables.later.to_metadata(MetaData())
+    table.info = {SESSION_TABLE: True}
     body = {"__table__": table, "__mapper_args__": {"concrete": True, "eager_defaults": False}, "target": target}
     made = type(name, (OutboxMessage, _NewLaterMessage), body)
     event.listen(made, "before_insert", _before_insert_for_later)
@@ -119,6 +125,7 @@ def add(
     headers: Mapping[str, str] = NO_HEADERS,
     at: datetime | None = None,
     delay: timedelta | None = None,
+    ignore_duplicate: bool = False,
 ) -> str:
     """Add ``model`` to the session as a message for ``topic``, and return the message's id.
 
@@ -127,13 +134,15 @@ def add(
     id: 1 to 200 printable characters, unique in the topic; None: a new id.
     at, delay: the message is sent only at this moment, which needs a time zone, or so long after the flush, by the
         database's clock.  Until then :func:`cancel` can take it back, and other messages of its key do not wait.
+    ignore_duplicate: if a message with this id is still pending, keep that one and add nothing.  Otherwise the flush
+        raises IntegrityError.
     Raises InvalidMessage and TooLarge as :meth:`reliamq.topics.Topic.message` does, and TransactionRequired on a
     session that commits each statement by itself.  If only its connection does so, the flush raises the error.
     Raises ConfigurationError if ``at`` or ``delay`` is wrong; so does the flush if the database has no table for them.
     """
     message = with_trace(topic.message(model, id=id, headers=headers), topic.room)
-    _add(session, target_of(topic), [message], due_of(topic.name, at, delay))
-    return message.id
+    _add(session, target_of(topic), [message], due_of(topic.name, at, delay), ignore_duplicate)
+    return explain_if_awaited(message.id)
 
 
 def add_all(
@@ -152,13 +161,22 @@ def add_all(
     messages = [topic.message(model, headers=headers) for model in models]
     traced = [with_trace(message, topic.room) for message in messages]
     _add(session, target_of(topic), traced, due_of(topic.name, at, delay))
-    return [message.id for message in messages]
+    return explain_if_awaited([message.id for message in messages])
 
 
-def _add(session: Session | AsyncSession, target: Target, messages: Sequence[Message], due: Due | None) -> None:
+def _add(
+    session: Session | AsyncSession,
+    target: Target,
+    messages: Sequence[Message],
+    due: Due | None,
+    ignore_duplicate: bool = False,
+) -> None:
     plain = session.sync_session if isinstance(session, AsyncSession) else session
     bind = plain.get_bind(OutboxMessage)
     refuse_autocommit(bind.get_execution_options(), bind.dialect)
+    if ignore_duplicate:
+        plain.add_all([_ignorable_row(target, message, due) for message in messages])
+        return
     if due is None:
         new_message = _CLASSES.get(target) or _map_class(_CLASSES, _new_class, target)
         plain.add_all([new_message(**columns_of(message)) for message in messages])
@@ -166,6 +184,15 @@ def _add(session: Session | AsyncSession, target: Target, messages: Sequence[Mes
     new_message = _LATER_CLASSES.get(target) or _map_class(_LATER_CLASSES, _new_later_class, target)
     due_at = Due.after(due.seconds) if due.is_delay else due.seconds
     plain.add_all([new_message(**columns_of(message), due_at=due_at) for message in messages])
+
+
+def _ignorable_row(target: Target, message: Message, due: Due | None) -> object:
+    marker = IgnorableId(message.id, due)
+    # With a position, the ORM expects no result from an INSERT that may be skipped, and batches these rows separately
+    values = {**columns_of(message), "message_id": marker, "position": marker}
+    if due is None:
+        return _map_class(_CLASSES, _new_class, target)(**values)
+    return _map_class(_LATER_CLASSES, _new_later_class, target)(**values, due_at=marker)
 
 
 @overload
@@ -177,7 +204,8 @@ def cancel(session: Session | AsyncSession, topic: Topic[Any], id: str) -> bool 
 
     Return True if the message was still waiting: once the transaction commits it is never sent, and its id is free at
     once.  Return False if the topic has no such message, or if the message is on its way already.
-    This executes one DELETE, after a flush if the session has new messages for later.
+    If another transaction is rescheduling the message, wait for it and cancel the rescheduled message.
+    This executes a DELETE, after a flush if the session has new messages for later.
     Raises ConfigurationError if ``id`` is no id or the database has no table for such messages, TransactionRequired as
     :func:`add` does, and the errors of SQLAlchemy.  Cancelled: the row may be deleted, so roll the transaction back.
     """
@@ -193,7 +221,15 @@ def _cancel(session: Session, topic: Topic[Any], id: str) -> bool:
     connection = session.connection(bind_arguments={"mapper": class_mapper(OutboxMessage)})
     _need_transaction(connection)
     with needing(table):
-        return connection.execute(cancellation(table), names).rowcount > 0
+        missed = None
+        while not connection.execute(cancellation(table), names).rowcount:
+            if connection.dialect.name != "postgresql":
+                return False
+            found = connection.scalar(replacement(table), names)
+            if found in (None, missed):
+                return False
+            missed = found
+    return True
 
 
 def _need_transaction(connection: Connection) -> None:
@@ -204,6 +240,8 @@ def _need_transaction(connection: Connection) -> None:
 def _before_insert_for_later(_mapper: object, connection: Connection, message: _NewLaterMessage) -> None:
     _need_transaction(connection)
     _need_table(connection, message.target.tables.later)
+    if isinstance(message.message_id, IgnorableId):
+        ignore_duplicates_on(connection)
 
 
 def _need_table(connection: Connection, table: Table) -> None:
@@ -216,6 +254,9 @@ def _need_table(connection: Connection, table: Table) -> None:
 
 def _before_insert(_mapper: object, connection: Connection, message: _NewMessage) -> None:
     """Lock the keys of all messages that a session is about to insert, until its transaction ends."""
+    if isinstance(message.message_id, IgnorableId):
+        ignore_duplicates_on(connection)
+
     session = object_session(message)
     if message.locked or session is None:
         return

@@ -9,14 +9,14 @@ from datetime import datetime, timedelta
 from functools import cache
 from typing import Any
 
-from sqlalchemy import ColumnElement, Delete, Table, bindparam, delete
+from sqlalchemy import ColumnElement, Delete, Select, Table, bindparam, delete, select
 from sqlalchemy.exc import DBAPIError
 
 from reliamq.database import lacks_table, now_seconds
 from reliamq.spi import ConfigurationError
 from reliamq.spi.arguments import check_time, need
 
-__all__ = ["Due", "cancellation", "checked_id", "due_of", "missing_table", "needing"]
+__all__ = ["Due", "cancellation", "checked_id", "due_of", "missing_table", "needing", "replacement"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +55,17 @@ def checked_id(topic: str, id: str) -> str:
 def cancellation(table: Table) -> Delete:
     """Return the statement that cancels a message.  Its parameters are ``topic`` and ``id``."""
     return delete(table).where(table.c.message_id == bindparam("id"), table.c.topic == bindparam("topic"))
+
+
+@cache
+def replacement(table: Table) -> Select[Any]:
+    """Return the query for a row that :func:`cancellation` has missed.  It takes the same parameters.
+
+    On PostgreSQL, a DELETE that waits for a transaction does not see the rows that this transaction inserts.  So it
+    deletes nothing if the transaction cancels the message and adds it again.  Callers repeat the DELETE until this
+    query finds no row, or finds the same row twice, which happens if a policy or a trigger protects the row.
+    """
+    return select(table.c.position).where(table.c.message_id == bindparam("id"), table.c.topic == bindparam("topic"))
 
 
 def missing_table(table: Table) -> ConfigurationError:

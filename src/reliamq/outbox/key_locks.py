@@ -19,6 +19,7 @@ from typing import Any
 from sqlalchemy import (
     BigInteger,
     BindParameter,
+    Boolean,
     ColumnElement,
     Dialect,
     Integer,
@@ -49,8 +50,11 @@ SLOTS = 256
 """Groups of keys on PostgreSQL."""
 MANY = 1_000
 """A flush with more keys than this locks whole groups of keys instead of single ones, because PostgreSQL's table of
-locks has room for 6,400 locks of all transactions together, unless ``max_locks_per_transaction`` was raised.
+locks has room for 6,400 locks of all transactions together, unless ``max_locks_per_transaction`` was raised.  A
+transaction that reaches this number with several statements does the same from then on, where it need not wait.
 """
+KEY_COUNT = "reliamq.locked_keys"
+"""The transaction-local setting in which PostgreSQL counts the key locks that a transaction has asked for."""
 
 
 def lock_number(topic: str, key: bytes) -> int:
@@ -98,12 +102,46 @@ class locked_position(FunctionElement[int]):  # noqa: N801  # reads as an SQL fu
 @compiles(locked_position, "postgresql")
 def _postgresql_locked_position(element: locked_position, compiler: SQLCompiler, **options: Any) -> str:
     number, table, slot_space, key_space = [compiler.process(one, **options) for one in element.clauses]
-    key = f"CAST({number} AS integer)"
-    shared = f"pg_advisory_xact_lock_shared({slot_space}, {key} & {SLOTS - 1})"
-    alone = f"pg_advisory_xact_lock({key_space}, {key})"
-    drawn = f"nextval(pg_get_serial_sequence({table}, 'position'))"
+    locked = _key_lock_sql(f"CAST({number} AS integer)", slot_space, key_space)
+    return f"CASE WHEN {locked} THEN nextval(pg_get_serial_sequence({table}, 'position')) END"
+
+
+class _locked_key(FunctionElement[bool]):  # noqa: N801  # reads as an SQL function in statements
+    """An SQL expression for PostgreSQL that takes the lock of a key.  Arguments: those of :func:`_key_lock_sql`."""
+
+    name = "locked_key"
+    inherit_cache = True
+    type = Boolean()
+
+
+@compiles(_locked_key, "postgresql")
+def _postgresql_locked_key(element: _locked_key, compiler: SQLCompiler, **options: Any) -> str:
+    return _key_lock_sql(*[compiler.process(clause, **options) for clause in element.clauses])
+
+
+def _key_lock_sql(key: str, slot_space: str, key_space: str) -> str:
+    """Return SQL that locks a key, or its whole group after ``MANY`` keys, and then evaluates to true.
+
+    Lock escalation never waits, because a writer that holds the group's shared lock may be waiting for one of this
+    transaction's keys.  The extra lock with the number ``SLOTS`` lets only one transaction escalate at a time, so that
+    two cannot each take a group that the other needs.
+    """
+    slot = f"{key} & {SLOTS - 1}"
+    before = f"coalesce(nullif(current_setting('{KEY_COUNT}', true), ''), '0')::integer"
+    count = f"set_config('{KEY_COUNT}', ({before} + 1)::text, true)::integer"
+
     # PostgreSQL evaluates nothing but CASE in a fixed order (manual, 4.2.14)
-    return f"CASE WHEN {shared}::text IS NOT NULL THEN CASE WHEN {alone}::text IS NOT NULL THEN {drawn} END END"
+    escalated = (
+        f"CASE WHEN {count} <= {MANY} THEN false "
+        f"WHEN pg_try_advisory_xact_lock({slot_space}, {SLOTS}) "
+        f"THEN pg_try_advisory_xact_lock({slot_space}, {slot}) END"
+    )
+    # The shared lock on the key's group keeps out transactions that lock the whole group
+    return (
+        f"CASE WHEN {escalated} THEN true "
+        f"WHEN pg_advisory_xact_lock_shared({slot_space}, {slot})::text IS NOT NULL "
+        f"THEN pg_advisory_xact_lock({key_space}, {key})::text IS NOT NULL END"
+    )
 
 
 def _space(target: Target, space: int) -> ColumnElement[int]:
@@ -116,7 +154,7 @@ def _space(target: Target, space: int) -> ColumnElement[int]:
 
 
 def _postgresql_locks(target: Target, numbers: set[int]) -> Select[Any]:
-    slots, keys = [_space(target, one) if target.has_own_locks else one for one in (SLOT_SPACE, KEY_SPACE)]
+    slots = _space(target, SLOT_SPACE)
     many = len(numbers) > MANY
     wanted = {number % SLOTS for number in numbers} if many else numbers
     unsorted = select(func.unnest(postgresql.array(sorted(wanted), type_=Integer)).label("number")).subquery()
@@ -125,10 +163,7 @@ def _postgresql_locks(target: Target, numbers: set[int]) -> Select[Any]:
     rows = select(unsorted.c.number, slot.label("slot")).order_by(slot, unsorted.c.number).subquery()
     if many:
         return select(func.pg_advisory_xact_lock(slots, rows.c.slot))
-    # A shared lock on the key's group keeps out transactions that lock the whole group
-    return select(
-        func.pg_advisory_xact_lock_shared(slots, rows.c.slot), func.pg_advisory_xact_lock(keys, rows.c.number)
-    )
+    return select(_locked_key(rows.c.number, slots, _space(target, KEY_SPACE)))
 
 
 def _mysql_locks(table: Table, numbers: set[int]) -> list[Select[Any]]:

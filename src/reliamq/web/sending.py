@@ -12,6 +12,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from reliamq import outbox
+from reliamq.outbox.awaiting import explain_if_awaited
 from reliamq.spi import Confirmation
 from reliamq.spi.messages import NO_HEADERS
 from reliamq.topics import DEFAULT_DEADLINE, Topic
@@ -26,7 +27,7 @@ R = TypeVar("R")
 def _in_own_session(function: Callable[Concatenate[Any, P], R]) -> Callable[Concatenate[_Adding, P], R]:
     @wraps(function)
     def method(self: _Adding, /, *arguments: P.args, **options: P.kwargs) -> R:
-        return function(self.session, *arguments, **options)
+        return explain_if_awaited(function(self.session, *arguments, **options))
 
     return method
 

@@ -1,10 +1,13 @@
 """``outbox.add`` joins the transaction of Django (O1)."""
 
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from datetime import timedelta
+from time import sleep
 
 import pytest
-from django.db import IntegrityError, transaction
-from sqlalchemy import select
+from django.db import IntegrityError, connections, transaction
+from sqlalchemy import select, text
 from trials.handlers import Query, queries
 from trials.models import Note
 from trials.tests.case import TABLES, Case, notes, sql
@@ -15,6 +18,15 @@ from reliamq.spi import TransactionRequired
 
 def waiting() -> list[str]:
     return [row.message_id for row in sql(select(TABLES["outbox"]))]
+
+
+def is_a_transaction_blocked() -> bool:
+    queries = {
+        "postgresql": "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'",
+        "mysql": "SHOW GLOBAL STATUS WHERE variable_name = 'Innodb_row_lock_current_waits' AND value > 0",
+    }
+    query = queries.get(connections[app.alias].vendor)
+    return query is None or bool(sql(text(query)))  # SQLite runs one transaction at a time
 
 
 class OutboxTests(Case):
@@ -35,7 +47,35 @@ class OutboxTests(Case):
         with transaction.atomic(using=app.alias):
             Note.objects.create()
             outbox.add(queries, Query(), id="same")
-            with pytest.raises(IntegrityError):
+            with pytest.raises(IntegrityError, match="ignore_duplicate=True"):
                 outbox.add(queries, Query(), id="same")
 
         assert (notes(), waiting()) == ([], [])
+
+    def test_a_duplicate_can_be_ignored(self) -> None:
+        with transaction.atomic(using=app.alias):
+            for _ in range(2):
+                outbox.add(queries, Query(), id="same", ignore_duplicate=True)
+
+        assert waiting() == ["same"]
+
+    def test_cancel_finds_a_message_that_is_being_rescheduled(self) -> None:
+        def cancel() -> bool:
+            try:
+                with transaction.atomic(using=app.alias):
+                    return outbox.cancel(queries, "reminder")
+            finally:
+                connections.close_all()
+
+        with transaction.atomic(using=app.alias):
+            outbox.add(queries, Query(), id="reminder", delay=timedelta(days=1))
+
+        with ThreadPoolExecutor() as threads, transaction.atomic(using=app.alias):
+            assert outbox.cancel(queries, "reminder")
+            cancelled = threads.submit(cancel)
+            while not is_a_transaction_blocked():
+                sleep(0.02)
+            outbox.add(queries, Query(), id="reminder", delay=timedelta(days=2))
+
+        assert cancelled.result()
+        assert sql(select(TABLES["outbox_later"])) == []

@@ -1,0 +1,122 @@
+"""Explains or skips a message whose id is already pending in the outbox."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from functools import cache
+from typing import Any
+
+from sqlalchemy import Connection, Double, Engine, Insert, Table, bindparam, event
+from sqlalchemy.dialects import mysql, postgresql, sqlite
+from sqlalchemy.engine import ExceptionContext
+from sqlalchemy.exc import IntegrityError
+
+from reliamq.database import MYSQL
+from reliamq.outbox.due import Due
+
+__all__ = [
+    "SESSION_TABLE",
+    "IgnorableId",
+    "describe_duplicate",
+    "ignore_duplicates_on",
+    "insert_or_skip",
+    "is_duplicate",
+]
+
+SESSION_TABLE = "reliamq_session_table"
+"""The key in ``Table.info`` that marks the tables into which sessions insert messages."""
+Row = Mapping[str, Any]
+
+
+def insert_or_skip(table: Table, dialect: str) -> Insert:
+    """Return an INSERT that leaves the table unchanged if it has a row with the same message id and topic."""
+    if dialect in MYSQL:  # INSERT IGNORE would also hide unrelated errors
+        return mysql.insert(table).on_duplicate_key_update(message_id=table.c.message_id).inline()
+
+    statement = postgresql.insert(table) if dialect == "postgresql" else sqlite.insert(table)
+    return statement.on_conflict_do_nothing(index_elements=["message_id", "topic"]).inline()
+
+
+def is_duplicate(error: BaseException) -> bool:
+    """Return whether a driver's error for an INSERT into the outbox reports a duplicate message id."""
+    # Drivers share no base class, and each database names either the column or the index
+    is_integrity_error = any(base.__name__.startswith("Integrity") for base in type(error).__mro__)
+    return is_integrity_error and any(name in str(error) for name in ("message_id", "outbox_later_id"))
+
+
+def describe_duplicate(rows: Sequence[Row]) -> str:
+    """Return the error message for an INSERT of these rows, of which at least one is a duplicate."""
+    subject = f"one of {len(rows)} new messages has an id that"
+    if len(rows) == 1:
+        subject = f"topic '{rows[0]['topic']}': message id '{rows[0]['message_id']}'"
+    return (
+        f"{subject} is already pending in the outbox; pass ignore_duplicate=True to keep the first message, or use "
+        "another id"
+    )
+
+
+@event.listens_for(Engine, "handle_error")
+def _explain_duplicate(context: ExceptionContext) -> IntegrityError | None:
+    """Replace SQLAlchemy's error for a duplicate id, which quotes the statement and the message body."""
+    execution: Any = context.execution_context
+    if not isinstance(context.sqlalchemy_exception, IntegrityError) or getattr(execution, "compiled", None) is None:
+        return None
+    if not _inserts_messages(execution.compiled.statement) or not is_duplicate(context.original_exception):
+        return None
+
+    error = IntegrityError(None, None, context.original_exception)
+    error.args = (describe_duplicate(execution.compiled_parameters),)
+    error.code = ""  # no link to SQLAlchemy's general advice
+    return error
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class IgnorableId:
+    """Takes the place of the id in a session's new row if a duplicate is to be skipped.
+
+    The ORM cannot add a conflict clause to its INSERT, so :func:`ignore_duplicates_on` replaces the statement for
+    such rows.  Instances compare by identity, which lets one session hold several rows with the same id.
+    """
+
+    message_id: str
+    due: Due | None
+
+
+def ignore_duplicates_on(connection: Connection) -> None:
+    """Let a connection insert rows that have an :class:`IgnorableId`.  Calling this again has no effect."""
+    event.listen(connection, "before_execute", _replace_insert, retval=True)
+
+
+def _replace_insert(
+    connection: Connection, statement: Any, many: Sequence[Row], single: Row, _options: object
+) -> tuple[Any, Sequence[Row], Row]:
+    rows = many or [single]
+    if not _inserts_messages(statement) or not all(isinstance(row.get("message_id"), IgnorableId) for row in rows):
+        return statement, many, single
+
+    # One statement per row, in order.  The last one takes the place of the ORM's statement
+    *others, (last_statement, last_row) = [_insert_for(statement.table, row, connection.dialect.name) for row in rows]
+    for other in others:
+        connection.execute(*other)
+    return last_statement, [], last_row
+
+
+def _insert_for(table: Table, row: Row, dialect: str) -> tuple[Insert, Row]:
+    marker: IgnorableId = row["message_id"]
+    values = {name: value for name, value in row.items() if value is not marker}
+    values["message_id"] = marker.message_id
+    is_delay = marker.due is not None and marker.due.is_delay
+    if marker.due is not None:
+        values["seconds" if is_delay else "due_at"] = marker.due.seconds
+    return _skipping_insert(table, dialect, is_delay), values
+
+
+@cache
+def _skipping_insert(table: Table, dialect: str, is_delay: bool) -> Insert:
+    statement = insert_or_skip(table, dialect)
+    return statement.values(due_at=Due.after(bindparam("seconds", type_=Double))) if is_delay else statement
+
+
+def _inserts_messages(statement: object) -> bool:
+    return isinstance(statement, Insert) and SESSION_TABLE in getattr(statement.table, "info", ())
