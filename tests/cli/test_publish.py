@@ -96,7 +96,7 @@ def test_a_line_far_over_the_limit_is_not_read_whole_and_stops_no_other(run: Run
     done = run(*PUBLISH, "file")
 
     assert (done.returncode, done.stdout) == (2, "2 confirmed, 1 not\n")
-    assert "file, line 2: it is far over the topic's limit of 1000 bytes (not sent)" in done.stderr
+    assert "file, line 2: it is far over the topic's limit of 1000 bytes, max_message_bytes (not sent)" in done.stderr
     assert stored(folder) == [1, 3]
 
 

@@ -14,6 +14,7 @@ import sys
 from collections.abc import AsyncIterator
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
+from functools import partial
 from io import BufferedReader
 from pathlib import Path
 from shlex import quote
@@ -30,9 +31,11 @@ from reliamq.app.brokers import Brokers
 from reliamq.app.tenants.listing import list_tenants
 from reliamq.cli.application import check_topic, load_shared_app
 from reliamq.cli.arguments import TenantName
+from reliamq.cli.line_checks import parse_line
 from reliamq.cli.serving import keep_reporting, run_async
-from reliamq.cli.terminal import REFUSED, plain, refuse, say
+from reliamq.cli.terminal import REFUSED, refuse, say
 from reliamq.parts.closing import running_beside
+from reliamq.parts.text import visible
 from reliamq.spi import ConfigurationError, PublishError, Unconfirmed
 from reliamq.topics import Topic, type_name
 from reliamq.topics.topic import new_message_id
@@ -70,6 +73,9 @@ def publish(
         str | None, typer.Option(help="Go on with this run: lines that it stored keep their ids.")
     ] = None,
     tenant: TenantName = None,
+    allow_unknown_fields: Annotated[
+        bool, typer.Option("--allow-unknown-fields", help="Drop fields that the model lacks; do not refuse the line.")
+    ] = False,
 ) -> None:
     """Publish each line of a file as a message.  If a line is wrong, the other lines are still published.
 
@@ -87,7 +93,9 @@ def publish(
         run_async(lambda: _check_tenant(application, tenant))
     with _open(file) as lines:
         _check_form(the_topic, file, lines, app)
-        run = _Run(the_topic, str(file), message_type, id_field, run_id or new_message_id(), tenant)
+        run = _Run(
+            the_topic, str(file), message_type, id_field, run_id or new_message_id(), tenant, allow_unknown_fields
+        )
         signal.signal(signal.SIGINT, signal.default_int_handler)  # a script's background jobs ignore it
         signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
         with suppress(KeyboardInterrupt):  # the run knows how far it came
@@ -195,6 +203,7 @@ class _Run:
     id_field: str | None
     id: str
     tenant: str | None = None
+    allow_unknown_fields: bool = False
     line: int = 0
     is_read: bool = False
     begun: int = 0
@@ -212,9 +221,11 @@ class _Run:
         """Publish one line, or print what is wrong with it.  number: the number of the line in the file."""
         try:
             if len(line) >= self.longest:
-                raise ValueError(f"it is far over the topic's limit of {self.topic.max_message_bytes} bytes")
+                limit = self.topic.max_message_bytes
+                raise ValueError(f"it is far over the topic's limit of {limit} bytes, max_message_bytes")
             line.decode()  # pydantic's error would not name the encoding
-            model = self.topic.parse(line, self.message_type)
+            parse = partial(self.topic.parse, message_type=self.message_type)
+            model = parse_line(line, parse, allow_unknown_fields=self.allow_unknown_fields)
             message = self.topic.message(model, id=self._id_of(model, number, line), tenant=self.tenant)
         except (PublishError, ValueError) as error:
             self.wrong += 1
@@ -239,7 +250,7 @@ class _Run:
 
     def _show(self, count: int, number: int, fault: str) -> None:
         if count <= SHOWN:
-            typer.echo(plain(f"{self.file}, line {number}: {fault}"), err=True)
+            typer.echo(visible(f"{self.file}, line {number}: {fault}"), err=True)
         if count == SHOWN:
             say("more of this kind are only counted")
 
