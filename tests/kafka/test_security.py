@@ -186,7 +186,7 @@ async def test_a_password_that_breaks_the_url_is_not_shown(url: str) -> None:
     [
         ("kafka://host?ca_file=/a.pem", {}, "write kafkas://"),
         ("kafkas://host?key_file=k.pem", {}, "a key alone"),
-        ("kafka://user@host", {}, "user 'user' has no password"),
+        ("kafka://user@host", {}, "the user has no password"),
         ("kafka://host", {"password": "hidden-one"}, "no user"),
         ("kafka://u:hidden-one@host:port", {}, "'host:port' is no host:port"),
         ("kafka://u:hidden-one@host/topic", {}, "'/topic' has no meaning"),

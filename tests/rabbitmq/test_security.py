@@ -192,7 +192,7 @@ def test_a_password_that_breaks_the_url_is_not_shown(url: str) -> None:
     [
         ("rabbitmq://host?ca_file=/a.pem", {}, "write rabbitmqs://"),
         ("rabbitmqs://host?key_file=k.pem", {}, "a key alone"),
-        ("rabbitmq://user@host", {}, "user 'user' has no password"),
+        ("rabbitmq://user@host", {}, "the user has no password"),
         ("rabbitmq://host", {"password": "hidden-one"}, "no user"),
         ("rabbitmq://u:hidden-one@host:port", {}, "'host:port' is no host:port"),
         ("rabbitmq://u:hidden-one@host?lanes=3", {}, "lanes: "),

@@ -174,8 +174,8 @@ def test_a_password_without_a_user_is_the_default_users(
 @pytest.mark.parametrize(
     ("url", "section", "fault"),
     [
-        ("redis://user@host", {}, "user 'user' has no password"),
-        ("redis://user:@host", {}, "user 'user' has no password"),
+        ("redis://user@host", {}, "the user has no password"),
+        ("redis://user:@host", {}, "the user has no password"),
         ("redis+sentinel://host/p", {"sentinel_username": "u"}, "'sentinel_username' is 'u' and has no 'sentinel_pass"),
         ("redis://host?ca_file=/a.pem", {}, "'ca_file' is set and the connection is not encrypted; write rediss://"),
         ("redis+cluster://host?ca_file=/a.pem", {}, "'ca_file' is set and the connection is not encrypted"),

@@ -37,10 +37,10 @@ class BrokerUrl:
 
     scheme: str
     servers: tuple[str, ...]
-    username: str | None
+    username: str | None = field(repr=False)  # it may be a token
     password: str | None = field(repr=False)
     path: str | None
-    query: Mapping[str, str]
+    query: Mapping[str, str] = field(repr=False)
     plain: str
 
 
@@ -151,8 +151,8 @@ def contradictions(settings: Secured) -> Iterator[str]:
         yield f"'{files[0]}' is set and the connection is not encrypted; write {scheme}s://"
     if settings.key_file and not settings.cert_file:
         yield "'key_file' is set and 'cert_file' is not; a key alone proves nothing"
-    if settings.username and not settings.password:
-        yield f"user '{settings.username}' has no password; write user:password@ or set 'password'"
+    if settings.username and not settings.password:  # the name is not shown, because it may be a token
+        yield "the user has no password; write user:password@ or set 'password'"
     if settings.password and not settings.username:
         yield "a password is set and no user; write user:password@ or set 'username'"
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Iterator, Mapping
-from typing import Annotated, Literal, Self
+from typing import Annotated, Literal, Self, get_args
 
-from pydantic import BaseModel, BeforeValidator, ConfigDict, SecretStr, ValidationError
+from pydantic import BaseModel, BeforeValidator, ConfigDict, SecretStr, ValidationError, ValidationInfo, field_validator
 
 from reliamq.parts.connecting import contradictions, described, tls_context
 from reliamq.spi.errors import ConfigurationError
 
-__all__ = ["CheckedSettings", "NetworkSettings", "ShareCount"]
+__all__ = ["CheckedSettings", "NetworkSettings", "ShareCount", "refuse_boolean_as_number"]
 
 
 def _number(given: object) -> object:
@@ -23,10 +23,21 @@ ShareCount = Annotated[Literal[1, 2, 4, 8, 16, 32, 64], BeforeValidator(_number)
 """Into how many shares the messages of a group are divided; each has one worker at a time."""
 
 
+def refuse_boolean_as_number(model: type[BaseModel], value: object, info: ValidationInfo) -> object:
+    """Validate any field of a model. pydantic would read `true` as 1 and `false` as 0."""
+    if isinstance(value, bool) and info.field_name is not None:
+        annotation = model.model_fields[info.field_name].annotation
+        types = {one if isinstance(one, type) else type(one) for one in (annotation, *get_args(annotation))}
+        if bool not in types and types & {int, float}:
+            raise ValueError("must be a number, not true or false")
+    return value
+
+
 class CheckedSettings(BaseModel):
     """Settings of a backend that refuse unknown names, and whose errors show no values."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, hide_input_in_errors=True)
+    _refuse_boolean_as_number = field_validator("*", mode="before")(classmethod(refuse_boolean_as_number))
 
     def contradictions(self) -> Iterator[str]:
         """Yield a sentence for each pair of settings that do not fit together."""

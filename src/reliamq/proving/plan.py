@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 
@@ -41,8 +41,8 @@ class Plan:
     bodies: a file with a checked copy of the user's own message bodies, one JSON object a line; None: there are none.
     """
 
-    broker: str
-    database: str
+    broker: str = field(repr=False)
+    database: str = field(repr=False)
     folder: Path
     topic: str
     messages: int | None

@@ -17,9 +17,17 @@ _UNITS = {"ms": "milliseconds", "s": "seconds", "": "seconds", "m": "minutes", "
 
 def _read(value: object) -> object:
     """Read a duration such as ``5m``; return any other value unchanged, for pydantic to read."""
+    if isinstance(value, bool):
+        raise ValueError(f"must be {FORMS}")
+    if isinstance(value, str) and value.count(":") == 1:
+        raise ValueError("is ambiguous; write hours:minutes:seconds, such as 00:30:00, or use a unit, such as 30m")
+
     written = _WRITTEN.fullmatch(value.strip()) if isinstance(value, str) else None
     if written is None:
         return value
+    if written["unit"] == "M":
+        raise ValueError(f"is ambiguous; write {written['number']}m for minutes, or give months in days, such as 180d")
+
     try:
         return timedelta(**{_UNITS[written["unit"].lower()]: float(written["number"])})
     except OverflowError:

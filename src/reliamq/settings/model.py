@@ -31,6 +31,7 @@ from pydantic_settings import (
     SettingsConfigDict,
 )
 
+from reliamq.parts.settings import refuse_boolean_as_number
 from reliamq.settings.brokers import DEFAULT_BROKER, BrokerUrl, check_broker_names
 from reliamq.settings.durations import Duration
 from reliamq.settings.faults import ENV_FILE, ENVIRONMENT, PYPROJECT, SETTINGS_FILE, clear_faults
@@ -54,6 +55,7 @@ MOST_BYTES = 1 << 40
 
 class _Section(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True, hide_input_in_errors=True)
+    _refuse_boolean_as_number = field_validator("*", mode="before")(classmethod(refuse_boolean_as_number))
 
     if not TYPE_CHECKING:  # type checkers derive a better signature from the fields
 

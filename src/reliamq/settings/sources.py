@@ -10,7 +10,7 @@ import os
 import re
 import tomllib
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
@@ -18,12 +18,14 @@ from typing import Any
 from pydantic import BaseModel
 from pydantic_settings import (
     BaseSettings,
+    DotEnvSettingsSource,
     EnvSettingsSource,
     PydanticBaseSettingsSource,
     PyprojectTomlConfigSettingsSource,
     TomlConfigSettingsSource,
 )
 
+from reliamq.settings.env_file import check_env_file
 from reliamq.spi import WORKER_NUMBER, ConfigurationError
 
 __all__ = ["DELIMITER", "PREFIX", "OurVariables", "PyprojectFile", "SettingsFile", "nearest", "unreadable", "variable"]
@@ -33,6 +35,7 @@ NO_SETTINGS = {"RELIAMQ_TRACEBACK", WORKER_NUMBER, "RELIAMQ_TEST_BROKER", "RELIA
 """The command line reads the first two variables, and :func:`reliamq.testing.run` reads the others."""
 # Kubernetes and Docker set such variables for a service with the name reliamq
 _OF_A_SERVICE = re.compile(r"RELIAMQ_(?:\w+_)?(?:SERVICE_HOST|SERVICE_PORT(?:_\w+)?|PORT(?:_\d+_(?:TCP|UDP)\w*)?)")
+_LIKE_OUR_TABLE = re.compile(r"(?:tools?\.)?relia[-_]?mq", re.IGNORECASE)
 
 
 class OurVariables(PydanticBaseSettingsSource):
@@ -46,6 +49,10 @@ class OurVariables(PydanticBaseSettingsSource):
         return self._source.get_field_value(field, field_name)
 
     def __call__(self) -> dict[str, Any]:
+        if isinstance(self._source, DotEnvSettingsSource):
+            files = self._source.env_file or ()
+            for file in [files] if isinstance(files, str | os.PathLike) else files:
+                check_env_file(Path(file).expanduser(), self._source.env_file_encoding, _may_be_setting)
         if isinstance(self._source, EnvSettingsSource):
             self._check(self._source.env_vars)
         return {name: value for name, value in self._source().items() if name in self.settings_cls.model_fields}
@@ -91,6 +98,34 @@ class SettingsFile(_TomlFile, TomlConfigSettingsSource):
 
 class PyprojectFile(_TomlFile, PyprojectTomlConfigSettingsSource):
     """Reads settings from the file ``pyproject.toml``."""
+
+    def _read_file(self, file_path: Any) -> dict[str, Any]:
+        document = super()._read_file(file_path)
+        for table in _tables_in(document):
+            if table != ("tool", "reliamq") and _LIKE_OUR_TABLE.fullmatch(".".join(table)):
+                written = ".".join(f'"{part}"' if "." in part else part for part in table)
+                raise ConfigurationError(f"{file_path.name}: [{written}] is not read; rename it to [tool.reliamq]")
+
+        tools = document.get("tool")
+        if not isinstance(tools, dict):
+            return {}
+        if not isinstance(tools.get("reliamq", {}), dict):
+            raise ConfigurationError(
+                f"{file_path.name}: 'tool.reliamq' must be a table; write the settings below a line [tool.reliamq]"
+            )
+        return document
+
+
+def _tables_in(document: Mapping[str, Any]) -> Iterator[tuple[str, ...]]:
+    """Yield the paths of the tables on the first two levels of a TOML document."""
+    for name, table in document.items():
+        if isinstance(table, dict):
+            yield (name,)
+            yield from ((name, inner) for inner, value in table.items() if isinstance(value, dict))
+
+
+def _may_be_setting(name: str) -> bool:
+    return name not in NO_SETTINGS and not _OF_A_SERVICE.fullmatch(name)
 
 
 def unreadable(file: str, error: ValueError) -> ConfigurationError:

@@ -46,6 +46,15 @@ DEFAULT_RETENTION = timedelta(days=7)
 MAX_SOURCE_CHARACTERS = 255  # the width of the outbox column
 
 
+class _UnsetSource(str):
+    """Equals the default of the setting `source`, but can be told from an explicit argument."""
+
+    __slots__ = ()
+
+
+_UNSET_SOURCE = _UnsetSource("reliamq")
+
+
 def new_message_id() -> str:
     return str(uuid_utils.uuid7())  # sorted by time, which keeps database indexes compact
 
@@ -65,7 +74,7 @@ class Topic(Generic[M]):
     durability: what a confirmed message survives, as a ``Durability`` or its name; None: the application decides.
     retention: how long a message is kept for new groups after all groups have finished it.
     max_message_bytes: larger messages are rejected before they are sent (P6).
-    source: a URI reference that names the publisher (CloudEvents ``source``); None: the application's setting.
+    source: a URI reference that names the publisher (CloudEvents ``source``); by default the application's setting.
     foreign: says that another program made the topic, and how its messages look: ``CloudEvents()`` or ``Plain(…)``.
         reliamq then changes nothing on it, and ``retention`` has no meaning (C13).
     unknown: what becomes of a message whose type is none of the topic's (C14).  ``"wait"``: it waits, with the later
@@ -104,7 +113,7 @@ class Topic(Generic[M]):
         durability: Durability | str | None = None,
         retention: timedelta = DEFAULT_RETENTION,
         max_message_bytes: int = DEFAULT_MAX_MESSAGE_BYTES,
-        source: str | None = "reliamq",
+        source: str | None = _UNSET_SOURCE,
         foreign: CloudEvents | Plain | None = None,
         unknown: Unknown = "wait",
         broker: str | None = None,
@@ -115,7 +124,8 @@ class Topic(Generic[M]):
             check_name(f"topic '{name}': broker", broker)
         self.name, self.broker = name, broker
         self.models: tuple[type[M], ...] = models
-        self._own_source = self._source = None if source is None else self._checked_source(source)
+        self._own_source = None if source is None or source is _UNSET_SOURCE else self._checked_source(source)
+        self._source = self._own_source
         self.key = self._checked_key(key)
         self.groups = self._checked_groups(groups)
         self.durability = None if durability is None else Durability.named(f"topic '{name}': durability", durability)

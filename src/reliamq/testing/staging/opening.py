@@ -7,7 +7,7 @@ import time
 import uuid
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, TypedDict, Unpack
 
@@ -81,8 +81,8 @@ class Plan:
 
     app: Reliamq
     metadata: MetaData | None = None
-    broker: str | None = None
-    database: str | None = None
+    broker: str | None = field(default=None, repr=False)
+    database: str | None = field(default=None, repr=False)
     start: datetime | None = None
     deliver_twice: bool = False
 
