@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import AbstractAsyncContextManager
+from typing import Any
 
 from reliamq.parts.backend import NetworkBackend
-from reliamq.spi import Capabilities, Durability
+from reliamq.spi import Capabilities, Durability, Foreign
+from reliamq_redis.catalog.checkpoints import RedisCheckpoints, open_checkpoints
 from reliamq_redis.catalog.dead_letters import open_dead_letters
 from reliamq_redis.consuming.foreign import open_any_subscription
 from reliamq_redis.publisher import open_publisher
@@ -27,3 +30,14 @@ class RedisBackend(NetworkBackend[RedisSettings]):
     def __init__(self, url: str, settings: Mapping[str, object] | None = None) -> None:
         checked = read_settings(url, settings or {})
         super().__init__(checked, open_storage, open_publisher, open_any_subscription, open_dead_letters, open_status)
+        self._external_topics: frozenset[str] = frozenset()
+
+    def with_foreign(self, topics: Mapping[str, Foreign]) -> Any:
+        """Return a backend that knows these external topics; see :meth:`reliamq.spi.JoinsForeign.with_foreign`."""
+        backend = super().with_foreign(topics)
+        backend._external_topics = frozenset(topics)
+        return backend
+
+    def checkpoints(self) -> AbstractAsyncContextManager[RedisCheckpoints]:
+        """Open the checkpoints by which the core detects that the server went back in time."""
+        return open_checkpoints(self.settings, self._external_topics)

@@ -136,7 +136,7 @@ class RedisPublisher:
         if facts is None or message.size > facts.max_message_bytes:  # somebody may have raised the limit
             try:
                 async with asyncio.timeout(max(0.0, deadline - time.monotonic())):
-                    facts = await self._topics.ask(declared)
+                    facts = await self._topics.ask_or_restore(declared)
             except (*FAILURES, BrokerUnavailable, ValueError, KeyError) as error:
                 what = f"topic '{message.topic}' cannot be looked up"
                 raise _NotSentError(not_sent(self._settings, message.id, what, error)) from error

@@ -1,6 +1,7 @@
 """Redis and Valkey keep every promise: a primary with a replica, behind Sentinels, and as a Cluster."""
 
 from collections.abc import Callable, Iterator
+from pathlib import Path
 
 import pytest
 from _pytest.mark.structures import ParameterSet
@@ -11,6 +12,7 @@ from reliamq.testing.conformance import *  # noqa: F403  # the kit's tests
 from reliamq.testing.harness import MakeBackend
 from reliamq.testing.proxy import Proxy
 from tests.servers.own_redis import OwnPair
+from tests.servers.restorable_redis import RestorableRedis, run_restorable_redis
 
 KINDS = ("redis", "valkey")
 DEPLOYMENTS = {"pair": "url", "sentinel": "sentinel_url", "cluster": "cluster_url"}
@@ -92,3 +94,9 @@ def kit_proxy(backend_url: str, deployed: tuple[str, list[Redis]]) -> Proxy:
                 client.client_kill_filter(_type="normal", skipme=True)
 
     return (CuttingAtTheServers if "+" in backend_url.partition(":")[0] else Proxy)(backend_url)
+
+
+@pytest.fixture(params=KINDS)
+def restorable_broker(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[RestorableRedis]:
+    with run_restorable_redis(tmp_path, request.param) as broker:
+        yield broker

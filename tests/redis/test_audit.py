@@ -403,7 +403,7 @@ async def test_a_topic_that_is_missing_or_was_declared_otherwise_is_named(pair: 
     assert await said_of(own.model_copy(update={"lanes": 4}), topic) == [
         (RISKS, "max_message_bytes", "1000"),
         (NOTE, "retention", "691200.0"),
-        (RISKS, "durability", "fsynced"),
+        (LOSES, "durability", "fsynced"),
         (NOTE, "lanes", "1"),
     ]
     pair.primary("HSET", TopicKeys(topic).facts, "lanes", "3")

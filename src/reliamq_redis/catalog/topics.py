@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+import logging
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from shlex import quote
@@ -11,6 +12,7 @@ from typing import Any
 
 from redis.exceptions import ResponseError
 
+from reliamq.parts.data_loss import report_data_loss
 from reliamq.spi import BrokerUnavailable, Durability, Finding, GroupSpec, Severity, TopicSpec
 from reliamq_redis.catalog.names import LANE_COUNTS, TopicKeys, stream_of
 from reliamq_redis.scripts import script
@@ -19,8 +21,9 @@ from reliamq_redis.wire.records import pairs_of
 from reliamq_redis.wire.servers import Servers
 
 __all__ = ["KnownTopics", "TopicFacts", "declare_topic", "differences", "groups_of", "groups_on", "make_groups"]
-__all__ += ["make_groups_on", "read_facts"]
+__all__ += ["make_groups_on", "read_facts", "restore_topic"]
 
+logger = logging.getLogger("reliamq.redis")
 DECLARE = script("declare_topic")
 KEPT_SECONDS = 5.0
 """The age at which the facts of a topic are asked for again, because it can be deleted and declared anew."""
@@ -80,6 +83,18 @@ async def declare_topic(servers: Servers, topic: str, facts: TopicFacts, groups:
     return TopicFacts.read(answer) or facts
 
 
+async def restore_topic(servers: Servers, topic: str, facts: TopicFacts, groups: Collection[str]) -> TopicFacts:
+    """Declare a topic again that the server lost, and return its values.  Its groups start at the first entry."""
+    specs = [GroupSpec(group) for group in sorted(groups)]
+
+    # The values come last, so that the topic still counts as lost if this is interrupted
+    await make_groups(servers, topic, facts.lanes, specs)
+    stored = await declare_topic(servers, topic, facts, sorted(groups))
+    if stored.lanes > facts.lanes:  # another process declared it first, with other settings
+        await make_groups(servers, topic, stored.lanes, specs)
+    return stored
+
+
 async def make_groups(servers: Servers, topic: str, lanes: int, groups: Sequence[GroupSpec]) -> None:
     """Create the missing streams of a topic, and the missing groups on each of its streams."""
     for lane in range(lanes):
@@ -133,7 +148,9 @@ def differences(topic: str, facts: TopicFacts, asked: TopicFacts) -> Iterator[Fi
         found, wanted, field = getattr(facts, name), getattr(asked, name), name.replace("_", "-")
         severity, why, fix = Severity.NOTE, OTHERWISE, "Declare it with what every user of it needs."
         if loss and found < wanted:
-            severity, why = Severity.RISKS, f"{LESS} {loss}"
+            # Publishers wait for the stored durability, so a lower one would confirm messages that can still be lost
+            severity = Severity.LOSES if setting == "durability" else Severity.RISKS
+            why = f"{LESS} {loss}"
             fix = f"Run on its server: HSET {key} {field} {fields[field]}"
         if found != wanted:
             yield Finding(severity, f"topic {topic}", setting, _shown(found), _shown(wanted), why, fix, "S1")
@@ -149,6 +166,8 @@ class KnownTopics:
     def __init__(self, servers: Servers) -> None:
         self._servers = servers
         self.known: dict[str, TopicFacts] = {}
+        self._last_seen: dict[str, tuple[TopicFacts, frozenset[str]]] = {}  # with the groups; never removed
+        self._lost: set[str] = set()
 
     async def ask(self, topic: str) -> TopicFacts | None:
         """Ask how a topic was declared, and remember it; None: it is not declared.  Raises like :func:`read_facts`."""
@@ -156,8 +175,23 @@ class KnownTopics:
         if facts is None:
             self.known.pop(topic, None)
         else:
+            self._last_seen[topic] = facts, await groups_of(self._servers, topic)
+            self._lost.discard(topic)
             self.known[topic] = facts
         return facts
+
+    async def ask_or_restore(self, topic: str) -> TopicFacts | None:
+        """Like :meth:`ask`, but if the topic existed and is gone, report the loss and declare it again."""
+        facts = await self.ask(topic)
+        if facts is not None or topic not in self._last_seen:
+            return facts
+
+        if topic not in self._lost:
+            self._lost.add(topic)
+            report_data_loss(logger, f"topic '{topic}'", "the topic is gone; declaring it again")
+
+        await restore_topic(self._servers, topic, *self._last_seen[topic])
+        return await self.ask(topic)
 
     async def keep_up(self) -> None:
         """Until cancelled, ask every few seconds how the known topics are declared."""

@@ -16,8 +16,8 @@ from reliamq.spi import NO_FOREIGN, BrokerUnavailable, Foreign, Message, return_
 from reliamq_redis.audit import rules
 from reliamq_redis.audit.questions import Questions
 from reliamq_redis.audit.topic import read_stream, unread_entries
-from reliamq_redis.catalog.names import ShareKeys, slot_of
-from reliamq_redis.catalog.topics import TopicFacts, read_facts
+from reliamq_redis.catalog.names import ShareKeys, foreign_facts, slot_of
+from reliamq_redis.catalog.topics import TopicFacts, declare_topic, read_facts
 from reliamq_redis.consuming.membership import Membership
 from reliamq_redis.consuming.share import StreamShare
 from reliamq_redis.consuming.subscription import RIGHTS, RedisSubscription, open_subscription
@@ -48,6 +48,7 @@ class ForeignMembership(Membership):
 
     async def _check_topic(self, servers: Servers) -> None:
         """Look for removed entries.  The first look comes before the group reads on, which would hide the gap."""
+        await self._restore_facts(servers)
         if time.monotonic() < self._looks_at:
             return
         consumers = ShareKeys(self._topic, 0, self._group, foreign=True).consumers
@@ -55,6 +56,15 @@ class ForeignMembership(Membership):
         if stream is not None and consumers in stream.groups and unread_entries(stream, consumers) == rules.REMOVED:
             logger.error("%s: the stream's owner removed entries before the group read them: they are lost", self.label)
             self._looks_at = time.monotonic() + LOG_SECONDS
+
+    async def _restore_facts(self, servers: Servers) -> None:
+        """Store the topic's size limit and durability again if the server lost them.  Publishers need them."""
+        name = foreign_facts(self._topic)
+        facts = await read_facts(servers, name)
+        if facts is not None:
+            self._facts = facts
+        elif self._facts is not None:
+            await declare_topic(servers, name, self._facts, ())
 
 
 class ForeignSubscription(RedisSubscription, PostponingSubscription[StreamShare, Message]):

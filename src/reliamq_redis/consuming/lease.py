@@ -74,7 +74,8 @@ class ShareLease:
         if answer is None:
             raise self._lost()
         self._ends = asked + self.seconds
-        position, entries, left = answer
+        position, entries, left, written = answer
+        self._written = max(self._written, written)
         return position.decode(), entries, int(left)
 
     async def hear_of_new(self, position: str, seconds: float) -> None:
@@ -93,7 +94,8 @@ class ShareLease:
         written = await self._servers.run(WRITE, names, arguments)
         if not written:
             raise self._lost()
-        self._written, self._ends = written, asked + self.seconds
+        self._written = max(self._written, written)  # the answer to a later fetch may have come first
+        self._ends = asked + self.seconds
 
     def _lost(self) -> ShareLost:
         self._token = 0

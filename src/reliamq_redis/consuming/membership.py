@@ -16,10 +16,11 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from reliamq.parts.closing import end_tasks
+from reliamq.parts.data_loss import report_data_loss
 from reliamq.parts.presence import Presence
-from reliamq.spi import BrokerUnavailable, Foreign, GroupSpec
+from reliamq.spi import BrokerUnavailable, Foreign
 from reliamq_redis.catalog.names import ShareKeys, TopicKeys
-from reliamq_redis.catalog.topics import TopicFacts, declare_topic, groups_of, make_groups, read_facts
+from reliamq_redis.catalog.topics import TopicFacts, declare_topic, groups_of, read_facts, restore_topic
 from reliamq_redis.consuming.lease import ShareLease, ShareLost
 from reliamq_redis.consuming.share import LONGEST_REST_SECONDS, Memory, StreamShare
 from reliamq_redis.scripts import script
@@ -87,9 +88,8 @@ class Membership(Presence):
         return facts.lanes
 
     async def _check_topic(self, servers: Servers) -> None:
-        """Declare the topic again if it is gone.  This is called at each beat."""
-        if await read_facts(servers, self._topic) is None:
-            await self._read_facts(servers)
+        """Declare the topic or this group again if it is gone.  This is called at each beat."""
+        await self._read_facts(servers)
 
     async def _read_facts(self, servers: Servers) -> TopicFacts:
         """Return how the topic was declared, and declare it again if somebody has deleted it since the last call."""
@@ -98,13 +98,18 @@ class Membership(Presence):
         except (ValueError, KeyError) as error:
             raise self.unavailable(f"reading how '{self._topic}' was declared", error) from error
         if facts is None and self._facts is not None:
-            logger.error("topic '%s' is gone, with what was in it; it is declared again", self._topic)
-            groups = sorted(self._groups | {self._group})
-            facts = await declare_topic(servers, self._topic, self._facts, groups)
-            await make_groups(servers, self._topic, facts.lanes, [GroupSpec(group) for group in groups])
+            report_data_loss(logger, f"topic '{self._topic}'", "the topic is gone; declaring it again")
+            facts = await restore_topic(servers, self._topic, self._facts, self._groups | {self._group})
         if facts is None:
             raise BrokerUnavailable(self._settings.url, f"{self.label} is not declared")
-        self._facts, self._groups = facts, await groups_of(servers, self._topic)
+
+        registered = await groups_of(servers, self._topic)
+        if self._group in self._groups - registered:  # the server was restored to a time before the group existed
+            await declare_topic(servers, self._topic, facts, [self._group])
+            registered |= {self._group}
+
+        self._facts = facts
+        self._groups = registered
         return facts
 
     async def _stay_in(self, servers: Servers, lanes: int) -> None:
@@ -124,6 +129,9 @@ class Membership(Presence):
                 logger.warning("%s: the server is away, trying again: %s", self.label, said(error))
                 await self._pause(AWAY_SECONDS, time.monotonic())
                 continue
+            if self._facts is not None and self._facts.lanes != lanes:
+                detail = f"topic '{self._topic}' was declared again with {self._facts.lanes} streams, not {lanes}"
+                raise BrokerUnavailable(self._settings.url, detail)  # joining again assigns the new streams
             own = range(members.index(self._member), lanes, len(members))
             for number, share in self.shares.items():
                 if number not in own:

@@ -14,6 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from typing import Any
 
+from reliamq.parts.data_loss import report_data_loss
 from reliamq.parts.pause import Pause, wait_for_event
 from reliamq.parts.presence import REJOIN_SECONDS, Presence
 from reliamq.parts.shares import foreign_message
@@ -42,7 +43,6 @@ MOST_FIELDS = 6_900
 """Names and values of an entry that can be written again; Lua passes on 8,000 at once."""
 LONGEST_REST_SECONDS = 5.0
 """The longest pause before a member takes a share again that it could not keep."""
-REPLAY = "what was confirmed may be lost: replay the outbox (reliamq outbox replay --since)"
 
 
 @dataclass(slots=True)
@@ -122,14 +122,19 @@ class StreamShare:
 
         position: the last entry that the group has fetched.  is_new: the group was missing, and was made again.
         """
-        advice = REPLAY if self._foreign is None else "ask the stream's owner what it has lost"
         if is_new:
-            what = "was gone (flushed, deleted, or lost in a failover) and begins again with the first entry"
-            logger.error("%s %s; %s", self._lease.label, what, advice)
+            self._report_loss("the group was missing on the stream and starts again at its first entry", None)
         elif order_of(position) < order_of(self._memory.reached):
-            what = f"fell back from {self._memory.reached} to {position} (a failover to a replica that lacked it?)"
-            logger.error("%s %s; %s", self._lease.label, what, advice)
+            # An entry id starts with the server's time in milliseconds, and lost entries are newer than this one
+            since = order_of(position)[0] / 1000 or None
+            self._report_loss(f"the group's position fell back from {self._memory.reached} to {position}", since)
         self._memory.reached = position
+
+    def _report_loss(self, evidence: str, since: float | None) -> None:
+        if self._foreign is None:
+            report_data_loss(logger, self._lease.label, evidence, since=since)
+        else:
+            logger.error("%s: %s; ask the stream's owner what it has lost", self._lease.label, evidence)
 
     def retire(self) -> None:
         """Stop delivering, so that another member can have the share."""

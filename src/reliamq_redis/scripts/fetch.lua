@@ -3,7 +3,8 @@
 -- ARGV: the group, the token, the milliseconds of the lease, the number of the last write that the member knows of,
 -- where to begin ('>': new entries), how many entries at most.
 -- Returns false if another member has the share, or if a failover forgot that write.  Else: the last entry that the
--- group had fetched before, the entries, the milliseconds until the next late retry is due (-1: there is none).
+-- group had fetched before, the entries, the milliseconds until the next late retry is due (-1: there is none), and the
+-- number of this write (0: nothing was fetched).
 local state = redis.call('HMGET', KEYS[2], 'token', 'writes')
 if state[1] ~= ARGV[2] or tonumber(state[2] or 0) < tonumber(ARGV[4]) then
   return false
@@ -33,4 +34,8 @@ local first = redis.call('ZRANGE', KEYS[3], 0, 0, 'WITHSCORES')
 if first[2] then
   left = math.max(0, first[2] - now)
 end
-return {position, read and read[1][2] or {}, left}
+-- A fetch counts as a write.  If a restore undoes it, the member's acknowledgements are refused, because new entries
+-- may have the same ids
+local entries = read and read[1][2] or {}
+local written = #entries > 0 and redis.call('HINCRBY', KEYS[2], 'writes', 1) or 0
+return {position, entries, left, written}
