@@ -453,7 +453,16 @@ THINGS = {"nodes", "policies", "exchanges and their bindings", "queues and their
 
 def unseen(findings: Collection[Finding]) -> dict[str, Finding]:
     """What the management API did not tell."""
-    return {finding.setting: finding for finding in findings if finding.found.startswith("not seen")}
+    missing = [finding for finding in findings if finding.found.startswith("not seen")]
+    return {thing: finding for finding in missing for thing in finding.setting.split(", ")}
+
+
+async def test_an_unreachable_management_api_is_one_finding(
+    settings: RabbitmqSettings, topic: str, closed: str
+) -> None:
+    findings = await audited(asking(settings, f"http://{closed}"), TopicSpec(topic, GROUPS))
+
+    assert len([finding for finding in findings if closed in finding.found]) == 1
 
 
 async def test_without_management_each_thing_is_unseen_and_amqp_tells_what_is_missing(

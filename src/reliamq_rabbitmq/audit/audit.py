@@ -68,8 +68,11 @@ class _Audit:
         of_topics = await self._topics(judge, topics, view)
         if view is not None:
             judge.own_queues(common, view)
+        by_cause: dict[tuple[str, str], list[str]] = {}
         for what, error in self._unseen.items():
-            common.unseen(f"cluster {self._settings.url}", what, f"not seen ({error.detail})", error.fix)
+            by_cause.setdefault((error.detail, error.fix), []).append(what)
+        for (detail, fix), things in by_cause.items():
+            common.unseen(f"cluster {self._settings.url}", ", ".join(things), f"not seen ({detail})", fix)
         return list(dict.fromkeys(chain(common.findings, *of_topics)))
 
     # --- the management API ----------------------------------------------------------------------------------------
