@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from contextlib import AbstractAsyncContextManager
+from functools import partial
 
 from reliamq.parts.backend import NetworkBackend
 from reliamq.spi import Capabilities, Durability
+from reliamq_rabbitmq.catalog.checkpoints import RabbitmqCheckpoints, open_checkpoints
 from reliamq_rabbitmq.catalog.dead_letters import open_dead_letters
+from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.consuming.subscription import open_subscription
 from reliamq_rabbitmq.publisher import open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings, read_settings
@@ -28,4 +32,16 @@ class RabbitmqBackend(NetworkBackend[RabbitmqSettings]):
 
     def __init__(self, url: str, settings: Mapping[str, object] | None = None) -> None:
         checked = read_settings(url, settings or {})
-        super().__init__(checked, open_storage, open_publisher, open_subscription, open_dead_letters, open_status)
+        declarations = Declarations(checked.url, self.storage)
+        super().__init__(
+            checked,
+            partial(open_storage, declarations=declarations),
+            partial(open_publisher, declarations=declarations),
+            partial(open_subscription, declarations=declarations),
+            open_dead_letters,
+            open_status,
+        )
+
+    def checkpoints(self) -> AbstractAsyncContextManager[RabbitmqCheckpoints]:
+        """Open the checkpoints by which the core detects that the broker went back in time."""
+        return open_checkpoints(self.settings)

@@ -27,6 +27,7 @@ from reliamq.spi import (
     RejectionReason,
     return_topic,
 )
+from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.catalog.facts import KnownTopics
 from reliamq_rabbitmq.catalog.foreign import source_of
 from reliamq_rabbitmq.catalog.names import group_exchange, routing_key
@@ -62,9 +63,11 @@ class RabbitmqPublisher:
 
     gathering_rounds = 1
 
-    def __init__(self, settings: RabbitmqSettings, link: Link, foreign: Mapping[str, Foreign]) -> None:
+    def __init__(
+        self, settings: RabbitmqSettings, link: Link, foreign: Mapping[str, Foreign], declarations: Declarations | None
+    ) -> None:
         self._settings, self._link, self._foreign = settings, link, foreign
-        self._topics = KnownTopics(settings, foreign)
+        self._topics = KnownTopics(settings, foreign, declarations)
 
     def route(self, message: Message) -> Hashable:
         """Return the topic and the channel of a message; see :meth:`reliamq.spi.Publisher.route`."""
@@ -230,8 +233,8 @@ def _unroutable(message: Message, foreign: Foreign | None) -> Rejection:
 
 @asynccontextmanager
 async def open_publisher(
-    settings: RabbitmqSettings, *, foreign: Mapping[str, Foreign] = NO_FOREIGN
+    settings: RabbitmqSettings, *, foreign: Mapping[str, Foreign] = NO_FOREIGN, declarations: Declarations | None = None
 ) -> AsyncIterator[RabbitmqPublisher]:
     """Open a publisher for the ``with`` block.  Raises BrokerUnavailable."""
     async with open_link(settings, "publisher", channels=len(CHANNELS)) as link:
-        yield RabbitmqPublisher(settings, link, foreign)
+        yield RabbitmqPublisher(settings, link, foreign, declarations)

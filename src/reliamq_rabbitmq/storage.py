@@ -15,6 +15,7 @@ from aiormq.exceptions import AMQPError, ChannelAccessRefused, ChannelLockedReso
 from reliamq.spi import Finding, Foreign, GroupSpec, Severity, TopicSpec
 from reliamq_rabbitmq.audit.audit import audit
 from reliamq_rabbitmq.audit.foreign import check_type
+from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.catalog.facts import alone_with_facts, read_limit, write_limit
 from reliamq_rabbitmq.catalog.foreign import check_joinable, check_wishes
 from reliamq_rabbitmq.catalog.names import check_specs, others_exchange, share_queue
@@ -37,8 +38,9 @@ SLOW_BINDINGS, SPREAD_SECONDS = (4, 2), 2.0
 class RabbitmqStorage:
     """Declares and audits topics on one cluster; see :class:`reliamq.spi.Storage`."""
 
-    def __init__(self, connection: Connection, settings: RabbitmqSettings) -> None:
+    def __init__(self, connection: Connection, settings: RabbitmqSettings, declarations: Declarations | None) -> None:
         self._connection, self._settings = connection, settings
+        self._declarations = declarations
 
     async def declare(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
         """Create the topics and groups that are missing; see :meth:`reliamq.spi.Storage.declare`.
@@ -55,6 +57,9 @@ class RabbitmqStorage:
                     findings += await self._declare(spec)
                 except ChannelPreconditionFailed as error:
                     findings.append(_refused(spec, error))
+                else:
+                    if self._declarations is not None:
+                        self._declarations.remember(spec)
         return findings
 
     async def audit(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
@@ -179,9 +184,11 @@ def _refused(spec: TopicSpec, error: AMQPError) -> Finding:
 
 
 @asynccontextmanager
-async def open_storage(settings: RabbitmqSettings) -> AsyncIterator[RabbitmqStorage]:
+async def open_storage(
+    settings: RabbitmqSettings, *, declarations: Declarations | None = None
+) -> AsyncIterator[RabbitmqStorage]:
     """Connect for the ``with`` block, to declare and audit topics.  Raises BrokerUnavailable, NotPermitted."""
     async with AsyncExitStack() as stack:
         with reaching(settings, "connecting", starts=True):
             connection = await stack.enter_async_context(open_connection(settings, "storage"))
-        yield RabbitmqStorage(connection, settings)
+        yield RabbitmqStorage(connection, settings, declarations)

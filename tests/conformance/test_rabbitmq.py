@@ -1,6 +1,7 @@
 """RabbitMQ, three nodes, keeps every promise."""
 
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -8,6 +9,7 @@ from reliamq.backends import open_backend
 from reliamq.testing.conformance import *  # noqa: F403  # the kit's tests
 from reliamq.testing.harness import MakeBackend
 from tests.servers.rabbitmq import RabbitmqCluster
+from tests.servers.restorable_rabbitmq import RestorableRabbitmq, run_restorable_rabbitmq
 
 pytestmark = pytest.mark.xdist_group("rabbitmq")
 
@@ -28,3 +30,9 @@ def make_small_backend(rabbitmq: RabbitmqCluster) -> Iterator[MakeBackend]:
             f'ok = rabbit_policy:set(<<"{host}">>, <<"small">>, <<".*">>, {limit}, 0, <<"queues">>, <<"">>)'
         )
         yield lambda: open_backend(f"{rabbitmq.url}/{host}", {"rabbitmq": {"management_url": rabbitmq.management_url}})
+
+
+@pytest.fixture
+def restorable_broker(tmp_path: Path) -> Iterator[RestorableRabbitmq]:
+    with run_restorable_rabbitmq(tmp_path) as broker:
+        yield broker

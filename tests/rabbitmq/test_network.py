@@ -19,6 +19,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import Backoff
 from reliamq.database import open_engine
+from reliamq.parts.closing import end_tasks
 from reliamq.publishing import ConfirmingPublisher
 from reliamq.spi import Ack, BrokerUnavailable, Delivery, InDoubt, Subscription
 from reliamq_rabbitmq.consuming.subscription import open_subscription
@@ -210,6 +211,27 @@ async def test_a_handler_that_stops_the_whole_process_for_longer_than_heartbeats
         assert await member.begin([one])
         time.sleep(6)  # noqa: ASYNC251  # as a careless handler does
         assert (await take_one(member)).crashes == 1
+
+
+async def test_a_worker_is_not_ready_while_the_broker_is_silent_although_its_connections_are_open(
+    rabbitmq: RabbitmqCluster, proxies: Sequence[Proxy], topic: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("reliamq_rabbitmq.consuming.probe.INTERVAL_SECONDS", 0.5)
+    monkeypatch.setattr("reliamq_rabbitmq.consuming.probe.TIMEOUT_SECONDS", 2)
+    # Neither a heartbeat nor a request times out during this test
+    patient = read_settings(rabbitmq.proxied_url, {"heartbeat_seconds": 600, "request_timeout_seconds": 300})
+
+    async with open_subscription(patient, topic, "g", timedelta(minutes=10)) as member:
+        receiving = asyncio.create_task(take_one(member))
+        await eventually(lambda: member.joined)
+
+        break_connections(proxies, "blackholed")
+        await eventually(lambda: not member.joined, 20)
+
+        for proxy in proxies:
+            proxy.heal()
+        await eventually(lambda: member.joined)
+        await end_tasks({receiving})
 
 
 async def take(members: Sequence[Subscription], count: int = 0) -> list[list[Delivery]]:

@@ -3,11 +3,15 @@
 import pytest
 
 from tests.servers.restorable import run_restorable_embedded, run_restorable_nats, run_restorable_postgresql
+from tests.servers.restorable_rabbitmq import run_restorable_rabbitmq
+from tests.servers.restorable_redis import run_restorable_redis
 
 BROKERS = {
     "embedded": run_restorable_embedded,
     "nats": run_restorable_nats,
     "postgresql": run_restorable_postgresql,
+    "rabbitmq": run_restorable_rabbitmq,
+    "valkey": run_restorable_redis,
 }
 """For each broker, a context manager that takes an empty folder."""
 

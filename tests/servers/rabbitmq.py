@@ -237,7 +237,8 @@ class RabbitmqCluster(Cluster):
         """
         with suppress(OSError), ThreadPoolExecutor() as pool:
             found = [(queue["vhost"], queue["name"]) for queue in self.call("queues?columns=vhost,name")]
-            list(pool.map(self._delete, [queue for queue in found if not re.match(r"reliamq\.(?!again\.)", queue[1])]))
+            shared = re.compile(r"reliamq\.(?!again\.|checkpoints/)")
+            list(pool.map(self._delete, [queue for queue in found if not shared.match(queue[1])]))
 
     def _delete(self, queue: Queue) -> None:
         with suppress(OSError):

@@ -12,7 +12,8 @@ from contextlib import asynccontextmanager
 from aiormq.connection import Connection
 from aiormq.exceptions import ChannelNotFoundEntity
 
-from reliamq.spi import ConfigurationError, Foreign, NotPermitted, Rejection, RejectionReason
+from reliamq.spi import BrokerUnavailable, ConfigurationError, Foreign, NotPermitted, Rejection, RejectionReason
+from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.catalog.names import check_names, facts_queue
 from reliamq_rabbitmq.catalog.topology import exchange_exists
 from reliamq_rabbitmq.settings import RabbitmqSettings
@@ -27,8 +28,11 @@ __all__ = ["KnownTopics", "alone_with_facts", "read_limit", "write_limit"]
 class KnownTopics:
     """Remembers for one publisher how large the messages of each topic may be."""
 
-    def __init__(self, settings: RabbitmqSettings, foreign: Mapping[str, Foreign]) -> None:
+    def __init__(
+        self, settings: RabbitmqSettings, foreign: Mapping[str, Foreign], declarations: Declarations | None = None
+    ) -> None:
         self._settings, self._foreign = settings, foreign
+        self._declarations = declarations
         self._limits: dict[str, int] = {}
 
     def forget(self) -> None:
@@ -39,21 +43,37 @@ class KnownTopics:
 
         Returns a Rejection without a message id if the number cannot be read.  deadline: monotonic seconds.
         """
-        if topic in self._limits:  # it never changes while the topic exists
+        if topic in self._limits and not self._is_lost(topic):  # it never changes while the topic exists
             return self._limits[topic]
         try:
             check_names(topic, is_foreign=topic in self._foreign)
             async with asyncio.timeout(max(0.0, deadline - time.monotonic())):
-                limit = await self._look_up(connection, topic)
+                limit = await self._look_up_or_restore(connection, topic)
+        except NotPermitted as error:
+            return Rejection("", RejectionReason.REFUSED, f"topic '{topic}' cannot be declared again: {error}", error)
         except (ConfigurationError, UnicodeEncodeError):  # then nobody could declare it
             return None
-        except (*FAILURES, ValueError, KeyError) as error:
+        except (*FAILURES, BrokerUnavailable, ValueError, KeyError) as error:
             cause = lacking_right(self._settings, str(error)) or error
             reason = RejectionReason.REFUSED if isinstance(cause, NotPermitted) else RejectionReason.UNAVAILABLE
             return Rejection("", reason, f"topic '{topic}' cannot be looked up: {cause!r}", cause)
         if limit is not None:  # else the next message asks again, as one to a missing exchange would close the channel
             self._limits[topic] = limit
         return limit
+
+    def _is_lost(self, topic: str) -> bool:
+        # Until all groups are bound again, the broker would confirm messages that only some of them get
+        return self._declarations is not None and self._declarations.is_lost(topic) and topic not in self._foreign
+
+    async def _look_up_or_restore(self, connection: Connection, topic: str) -> int | None:
+        """Return a topic's size limit.  If this process declared the topic and it is gone, declare it again first."""
+        limit = None if self._is_lost(topic) else await self._look_up(connection, topic)
+        declarations = self._declarations
+        if limit is not None or declarations is None or not declarations.has_topic(topic) or topic in self._foreign:
+            return limit
+
+        await declarations.restore(topic, "the topic")
+        return await self._look_up(connection, topic)
 
     async def _look_up(self, connection: Connection, topic: str) -> int | None:
         foreign = self._foreign.get(topic)

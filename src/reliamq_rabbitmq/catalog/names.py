@@ -115,6 +115,11 @@ def ledger_queue(topic: str, group: str, share: int) -> str:
     return f"{group}@{topic}/{share}/ledger"
 
 
+def checkpoint_queue(topic: str, group: str) -> str:
+    """Return the name of the queue with a group's checkpoints.  Workers may declare names with this prefix."""
+    return f"reliamq.checkpoints/{group}@{topic}"
+
+
 def shares_mark(topic: str, group: str, shares: int) -> str:
     """Return the name of an exchange that is only there to tell, by its name, how many shares a group has."""
     return f"{group}@{topic}/lanes/{shares}"

@@ -6,16 +6,21 @@ import asyncio
 import logging
 import time
 
+from aiormq.connection import Connection
 from aiormq.exceptions import ChannelNotFoundEntity
 
 from reliamq.parts.closing import end_tasks
+from reliamq.parts.data_loss import report_data_loss
 from reliamq.parts.pause import wait_for_event
 from reliamq.parts.presence import REJOIN_SECONDS, Presence
 from reliamq.spi import BrokerUnavailable, Foreign
-from reliamq_rabbitmq.catalog.topology import count_shares, open_topology
+from reliamq_rabbitmq.catalog.declarations import Declarations
+from reliamq_rabbitmq.catalog.names import others_exchange
+from reliamq_rabbitmq.catalog.topology import count_shares, exchange_exists, open_topology
 from reliamq_rabbitmq.consuming.holdings import Holding
 from reliamq_rabbitmq.consuming.ledger import NotWritten
 from reliamq_rabbitmq.consuming.place import Place
+from reliamq_rabbitmq.consuming.probe import Probe
 from reliamq_rabbitmq.consuming.roster import Roster, new_identity, open_roster
 from reliamq_rabbitmq.consuming.share import Share
 from reliamq_rabbitmq.delays import Ladder
@@ -41,15 +46,25 @@ class Membership(Presence):
     shares: the shares that this member has or waits for, by number.
     ladder: moves messages to queues where they wait for their retry; None while there is no connection.
     foreign: how to read the topic, if another program made it.
+    probe: knows whether the broker still serves the group.
     """
 
-    def __init__(self, settings: RabbitmqSettings, topic: str, group: str, foreign: Foreign | None) -> None:
+    def __init__(
+        self,
+        settings: RabbitmqSettings,
+        topic: str,
+        group: str,
+        foreign: Foreign | None,
+        declarations: Declarations | None = None,
+    ) -> None:
         super().__init__(f"group '{group}' on '{topic}'", logger, FAILURES)
         self._settings, self._topic, self._group, self.foreign = settings, topic, group, foreign
+        self._declarations = declarations
         self._me = new_identity()
         self.shares: dict[int, Share] = {}
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self.ladder: Ladder | None = None
+        self.probe = Probe(self.label)
 
     def unavailable(self, what: str, error: BaseException) -> BrokerUnavailable:
         """Return the error that callers get when the broker fails.  what: what failed, for the text of the error."""
@@ -80,7 +95,7 @@ class Membership(Presence):
             open_link(self._settings, f"attempts of {label}") as link,
         ):
             writer = await link.get(time.monotonic() + self._settings.request_timeout_seconds)
-            count = await count_shares(connection, self._settings, self._topic, self._group)
+            count = await self._count_or_restore_shares(connection)
             if not count:
                 raise BrokerUnavailable(self._settings.url, f"{self.label} is not declared")
             place = Place(self._settings, self._topic, self._group, connection, writer, self.foreign)
@@ -90,17 +105,36 @@ class Membership(Presence):
                 await self._be_member(place, roster, count)
         self._me = new_identity()  # it has left
 
+    async def _count_or_restore_shares(self, connection: Connection) -> int:
+        """Return how many shares the group has.  If this process declared it and it is gone, declare it again first."""
+        settings, topic, group = self._settings, self._topic, self._group
+        count = await count_shares(connection, settings, topic, group)
+        if self._declarations is None or not self._declarations.has_group(topic, group):
+            return count
+
+        is_complete = count > 0 and not self._declarations.is_lost(topic)
+        if is_complete and self.foreign is None:  # this exchange is declared last
+            is_complete = await exchange_exists(connection, settings, others_exchange(topic, group))
+        if is_complete:
+            return count
+
+        await self._declarations.restore(topic, f"group '{group}'")
+        return await count_shares(connection, settings, topic, group)
+
     async def _be_member(self, place: Place, roster: Roster, count: int) -> None:
         beating = asyncio.create_task(roster.run(), name=f"roster of {self.label}")
+        probing = asyncio.create_task(self.probe.run(place, self.shares.keys()), name=f"probe of {self.label}")
         try:
             while not self.is_idle():
                 self._take_shares(place, roster, count)
                 await self._watch(roster)
+                if probing.done():
+                    probing.result()
                 if beating.done():
                     beating.result()
                     raise ConnectionLost("the roster ended")
         finally:
-            await end_tasks({beating})
+            await end_tasks({beating, probing})
             await self._leave()
             self.ladder = None
 
@@ -145,7 +179,7 @@ class Membership(Presence):
         except ChannelNotFoundEntity as error:
             if self.foreign is not None and self.foreign.queue is not None and f"'{self.foreign.queue}'" in str(error):
                 raise  # only its owner may declare it again
-            logger.error("%s: %s is gone, with what was in it, and is declared again: %s", self.label, share, error)
+            report_data_loss(logger, self.label, f"{share} or its ledger is gone; declaring it again ({error})")
             async with open_topology(place.connection, self._settings) as topology:
                 if self.foreign is None:
                     await topology.group(self._topic, self._group, count)

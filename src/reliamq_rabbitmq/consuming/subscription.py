@@ -8,14 +8,15 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Collection, Hashable, Mapping
+from collections.abc import AsyncIterator, Collection, Hashable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from datetime import timedelta
 
 from reliamq.parts.attempts import Attempts
 from reliamq.parts.shares import PostponingSubscription, present
 from reliamq.parts.window import Entry
-from reliamq.spi import NO_FOREIGN, Foreign, Message, return_topic
+from reliamq.spi import NO_FOREIGN, Delivery, Foreign, Message, return_topic
+from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.catalog.names import share_queue, source_queue
 from reliamq_rabbitmq.consuming.ledger import NotWritten
 from reliamq_rabbitmq.consuming.membership import Membership
@@ -28,6 +29,9 @@ from reliamq_rabbitmq.wire.connection import FAILURES
 __all__ = ["RabbitmqSubscription", "open_subscription"]
 
 logger = logging.getLogger("reliamq.rabbitmq")
+MIB = 1024 * 1024
+MEMORY_CHECK_SECONDS = 5.0
+MEMORY_TOLERANCE = 2
 
 
 class RabbitmqSubscription(PostponingSubscription[Share, Held]):
@@ -36,6 +40,39 @@ class RabbitmqSubscription(PostponingSubscription[Share, Held]):
     def __init__(self, membership: Membership, topic: str, group: str, lease: timedelta) -> None:
         super().__init__(membership, membership.shares, group, lease, logger)
         self._membership, self._topic = membership, topic
+        self._prefetch_bytes = 0
+
+    @property
+    def joined(self) -> bool:
+        """True while this member is in its group and the broker serves it; see :class:`reliamq.spi.TellsJoined`."""
+        return self._membership.joined and self._membership.probe.is_passing
+
+    async def receive(self, limit: int, *, max_bytes: int, wait: timedelta) -> Sequence[Delivery]:
+        """Return deliveries; see :meth:`reliamq.spi.Subscription.receive`."""
+        # A worker that holds nothing asks for its whole ``prefetch_bytes``
+        self._prefetch_bytes = max(self._prefetch_bytes, max_bytes)
+        return await super().receive(limit, max_bytes=max_bytes, wait=wait)
+
+    async def warn_about_memory(self) -> None:
+        """Wait until the prefetched messages exceed the worker's ``prefetch_bytes`` by far, and then warn once."""
+        # Lowering the prefetch count automatically is not safe.  A quorum queue appends returned messages to those that
+        # were returned earlier, so a consumer that takes only some of them and then ends changes their order.
+        sizes: list[int] = []
+        while sum(sizes) <= MEMORY_TOLERANCE * self._prefetch_bytes:
+            await asyncio.sleep(MEMORY_CHECK_SECONDS)
+            sizes = [entry.size for _, window in self._open() for entry in window.entries()]
+
+        fitting = self._prefetch_bytes * len(sizes) // (sum(sizes) * len(self._shares))
+        logger.warning(
+            "%s: %d prefetched messages take %.0f MiB, more than worker.prefetch_bytes (%.0f MiB), because RabbitMQ "
+            "limits deliveries only by number. To stay within it, set the broker setting 'prefetch' to %d for all "
+            "workers of the group (see docs/rabbitmq.md, Memory)",
+            self._membership.label,
+            len(sizes),
+            sum(sizes) / MIB,
+            self._prefetch_bytes / MIB,
+            max(1, fitting),
+        )
 
     def message(self, share: Share, entry: Entry[Held]) -> tuple[Message, str]:
         """Return the message of an entry, and the name of the queue that has it."""
@@ -85,10 +122,16 @@ class RabbitmqSubscription(PostponingSubscription[Share, Held]):
 
 @asynccontextmanager
 async def open_subscription(
-    settings: RabbitmqSettings, topic: str, group: str, lease: timedelta, *, foreign: Mapping[str, Foreign] = NO_FOREIGN
+    settings: RabbitmqSettings,
+    topic: str,
+    group: str,
+    lease: timedelta,
+    *,
+    foreign: Mapping[str, Foreign] = NO_FOREIGN,
+    declarations: Declarations | None = None,
 ) -> AsyncIterator[RabbitmqSubscription]:
     """Open a subscription for the ``with`` block, whose end releases the deliveries that are not settled."""
-    membership = Membership(settings, topic, group, foreign.get(topic))
+    membership = Membership(settings, topic, group, foreign.get(topic), declarations)
     subscription = RabbitmqSubscription(membership, topic, group, lease)
-    async with present(membership, subscription.watch(), name=f"{group}@{topic}"):
+    async with present(membership, subscription.watch(), subscription.warn_about_memory(), name=f"{group}@{topic}"):
         yield subscription

@@ -22,7 +22,7 @@ from reliamq_rabbitmq.wire.connection import answered, short_channel
 from reliamq_rabbitmq.wire.frames import Outgoing, header_table, media_type
 from reliamq_rabbitmq.wire.records import number_in
 
-__all__ = ["Journal", "open_journal"]
+__all__ = ["Journal", "empty_record", "open_journal"]
 
 KNOCK, KNOCKED_AT = "reliamq-knock", "reliamq-knocked-at"
 KNOCK_SECONDS = 30.0
@@ -161,6 +161,12 @@ class Journal:
     def failure(self) -> ConnectionLost:
         """Return an error that says why this process can no longer read the queue."""
         return ConnectionLost(f"{self._queue}: {self._channel.lost or 'the queue is gone, or its leader'}")
+
+
+def empty_record(queue: str) -> Outgoing:
+    """Return a record that any reader of the queue removes unread: a knock that is already too old."""
+    headers = header_table([(KNOCK, "probe"), (KNOCKED_AT, "0")])
+    return Outgoing(DEFAULT_EXCHANGE, queue, JSON, headers, b"")
 
 
 @asynccontextmanager

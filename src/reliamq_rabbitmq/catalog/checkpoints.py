@@ -1,0 +1,126 @@
+"""Stores the checkpoints by which the core detects that the broker went back in time.
+
+Each group has a quorum queue of checkpoints.  A write appends a record.  A read waits for its turn as the queue's
+single active consumer, returns the highest record, and removes the others.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import TypeVar
+
+from aiormq.exceptions import ChannelNotFoundEntity
+
+from reliamq.spi import BrokerUnavailable
+from reliamq_rabbitmq.catalog.names import checkpoint_queue
+from reliamq_rabbitmq.catalog.topology import NO_QUEUE, open_topology
+from reliamq_rabbitmq.settings import RabbitmqSettings
+from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost, Fate, Received
+from reliamq_rabbitmq.wire.connection import answered, reaching
+from reliamq_rabbitmq.wire.frames import Outgoing, header_table, media_type
+from reliamq_rabbitmq.wire.journal import DEFAULT_EXCHANGE, open_journal
+from reliamq_rabbitmq.wire.link import Link
+
+__all__ = ["RabbitmqCheckpoints", "open_checkpoints"]
+
+T = TypeVar("T")
+CONCURRENT_QUEUES = 8
+TEXT = media_type("text/plain")
+NO_HEADERS = header_table(())
+
+
+class RabbitmqCheckpoints:
+    """Reads and writes the checkpoints of consumer groups.
+
+    Both methods raise BrokerUnavailable, or NotPermitted if the user lacks a permission.
+    """
+
+    def __init__(self, settings: RabbitmqSettings, link: Link) -> None:
+        self._settings = settings
+        self._link = link
+
+    async def read(self, groups: Sequence[tuple[str, str]]) -> Sequence[int]:
+        """Return the checkpoint of each (topic, group), or 0 if it has none."""
+        return await self._for_each(groups, self._read)
+
+    async def write(self, groups: Sequence[tuple[str, str]], value: int) -> None:
+        """Store a checkpoint for each (topic, group) as durably as messages.  A higher stored value stays."""
+        await self._for_each(groups, partial(self._write, value=value))
+
+    async def _for_each(
+        self, groups: Sequence[tuple[str, str]], operation: Callable[[Channel, str], Awaitable[T]]
+    ) -> list[T]:
+        queues = [checkpoint_queue(topic, group) for topic, group in groups]
+        results: list[T] = []
+
+        try:
+            with reaching(self._settings, "updating checkpoints", starts=True):
+                writer = await self._link.get(self._deadline())
+                for start in range(0, len(queues), CONCURRENT_QUEUES):
+                    calls = [operation(writer, queue) for queue in queues[start : start + CONCURRENT_QUEUES]]
+                    for result in await asyncio.gather(*calls, return_exceptions=True):
+                        if isinstance(result, BaseException):
+                            raise result
+                        results.append(result)
+        except BrokerUnavailable:
+            await self._link.close()  # a consumer that could not be closed would block the readers of other processes
+            raise
+
+        return results
+
+    async def _read(self, writer: Channel, queue: str) -> int:
+        try:
+            return await self._read_and_compact(writer, queue)
+        except ChannelNotFoundEntity as error:
+            if NO_QUEUE not in str(error):
+                raise
+
+        # A node may not have heard of the queue yet, so only the queue itself can say that it is empty
+        await self._declare(writer, queue)
+        return await self._read_and_compact(writer, queue)
+
+    async def _read_and_compact(self, writer: Channel, queue: str) -> int:
+        records: list[Received] = []
+        async with open_journal(writer.connection, self._settings, queue, records.append, writer) as journal:
+            await answered(journal.read_all(), self._settings.request_timeout_seconds)
+
+            ordered = sorted(records, key=_value_of)
+            if len(ordered) > 1:
+                await journal.remove([record.tag for record in ordered[:-1]])
+
+        return _value_of(ordered[-1]) if ordered else 0
+
+    async def _write(self, writer: Channel, queue: str, *, value: int) -> None:
+        record = Outgoing(DEFAULT_EXCHANGE, queue, TEXT, NO_HEADERS, b"%d" % value)
+        (fate,) = await writer.publish([record], deadline=self._deadline())
+        if fate is Fate.RETURNED:
+            await self._declare(writer, queue)
+            (fate,) = await writer.publish([record], deadline=self._deadline())
+
+        if fate is not Fate.CONFIRMED:
+            raise ConnectionLost(f"queue '{queue}' did not confirm a checkpoint: {writer.lost or fate.value}")
+
+    async def _declare(self, writer: Channel, queue: str) -> None:
+        async with open_topology(writer.connection, self._settings) as topology:
+            await topology.queue(queue)
+
+    def _deadline(self) -> float:
+        return time.monotonic() + self._settings.request_timeout_seconds
+
+
+def _value_of(record: Received) -> int:
+    return int(record.body) if record.body.isdigit() else 0
+
+
+@asynccontextmanager
+async def open_checkpoints(settings: RabbitmqSettings) -> AsyncIterator[RabbitmqCheckpoints]:
+    """Open the checkpoints for the ``with`` block.  The first read or write connects."""
+    link = Link(settings, "checkpoints")
+    try:
+        yield RabbitmqCheckpoints(settings, link)
+    finally:
+        await link.close()

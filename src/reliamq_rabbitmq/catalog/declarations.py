@@ -1,0 +1,82 @@
+"""Remembers the topics that a process declared, and declares them again after the broker lost them."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
+
+from reliamq.parts.data_loss import report_data_loss
+from reliamq.spi import BrokerUnavailable, DurabilityError, Severity, Storage, TopicSpec
+
+__all__ = ["Declarations"]
+
+logger = logging.getLogger("reliamq.rabbitmq")
+
+
+class Declarations:
+    """The topics that were declared through one backend, shared by its publishers and subscriptions.
+
+    Args:
+        url: The broker's URL without secrets, for errors.
+        open_storage: Opens the storage that declares topics again.
+    """
+
+    def __init__(self, url: str, open_storage: Callable[[], AbstractAsyncContextManager[Storage]]) -> None:
+        self._url = url
+        self._open_storage = open_storage
+        self._specs: dict[str, TopicSpec] = {}
+        self._lost: set[str] = set()
+        self._restoring: set[str] = set()
+
+    def remember(self, spec: TopicSpec) -> None:
+        """Record that a topic was declared."""
+        self._specs[spec.name] = spec
+
+    def has_topic(self, topic: str) -> bool:
+        """Return whether this topic was declared."""
+        return topic in self._specs
+
+    def has_group(self, topic: str, group: str) -> bool:
+        """Return whether this group was declared."""
+        return topic in self._specs and any(spec.name == group for spec in self._specs[topic].groups)
+
+    def is_lost(self, topic: str) -> bool:
+        """Return whether a topic was found missing and is not completely declared again yet."""
+        return topic in self._lost
+
+    async def restore(self, topic: str, missing: str) -> None:
+        """Report the loss of a remembered topic, and declare it again with all its groups.
+
+        Args:
+            topic: The topic's name.
+            missing: What the caller found missing, such as ``group 'billing'``.
+
+        Raises:
+            BrokerUnavailable: The topic is not complete yet; try again.
+            ConfigurationError: The user may not declare it, or the exchange of an external topic is missing.
+        """
+        if topic in self._restoring:
+            raise BrokerUnavailable(self._url, f"topic '{topic}' is being declared again")
+
+        if topic not in self._lost:
+            self._lost.add(topic)
+            report_data_loss(logger, f"topic '{topic}'", f"{missing} is gone; declaring it again")
+
+        self._restoring.add(topic)
+        try:
+            await self._declare(self._specs[topic])
+        finally:
+            self._restoring.remove(topic)
+
+        self._lost.remove(topic)
+
+    async def _declare(self, spec: TopicSpec) -> None:
+        async with self._open_storage() as storage:
+            # A queue that is declared while the cluster is still forming keeps too few members for good
+            findings = [finding for finding in await storage.audit([spec]) if finding.setting == "nodes"]
+            if not any(finding.severity is Severity.LOSES for finding in findings):
+                findings = list(await storage.declare([spec]))
+
+        if losing := [finding for finding in findings if finding.severity is Severity.LOSES]:
+            raise BrokerUnavailable(self._url, f"cannot declare topic '{spec.name}' again: {DurabilityError(losing)}")

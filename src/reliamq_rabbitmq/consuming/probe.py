@@ -1,0 +1,57 @@
+"""Checks that the broker still serves a consumer group, for the worker's readiness.
+
+Heartbeats end a silent connection only after half a minute, and a node that has lost its quorum keeps sending them.
+A confirmed write to one of the group's quorum queues detects both.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Collection
+
+from reliamq_rabbitmq.consuming.place import Place
+from reliamq_rabbitmq.wire.channel import Fate
+from reliamq_rabbitmq.wire.journal import empty_record
+
+__all__ = ["Probe"]
+
+logger = logging.getLogger("reliamq.rabbitmq")
+INTERVAL_SECONDS = 5.0
+TIMEOUT_SECONDS = 5.0
+
+
+class Probe:
+    """Writes an empty record to a ledger at intervals.
+
+    Attributes:
+        is_passing: False from a write that was not confirmed in time until one that was.
+    """
+
+    def __init__(self, label: str) -> None:
+        self._label = label
+        self.is_passing = True
+
+    async def run(self, place: Place, shares: Collection[int]) -> None:
+        """Probe until cancelled.
+
+        Args:
+            place: The group and its connections.
+            shares: A live view of the numbers of this member's shares.
+        """
+        while True:
+            await asyncio.sleep(INTERVAL_SECONDS if self.is_passing else INTERVAL_SECONDS / 5)
+            is_passing = await self._is_served(place, min(shares, default=0))
+            if self.is_passing and not is_passing:
+                logger.warning("%s: the broker does not confirm writes to the group's queues; not ready", self._label)
+            self.is_passing = is_passing
+
+    async def _is_served(self, place: Place, share: int) -> bool:
+        # During a memory or disk alarm the broker confirms nothing, but workers keep consuming
+        if await place.writer.is_blocked():
+            return True
+
+        record = empty_record(place.ledger(share))
+        (fate,) = await place.writer.publish([record], deadline=time.monotonic() + TIMEOUT_SECONDS)
+        return fate is Fate.CONFIRMED or await place.writer.is_blocked()
