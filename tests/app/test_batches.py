@@ -457,3 +457,11 @@ async def test_the_batch_of_the_manual_is_booked(tmp_path: Path, monkeypatch: py
             await anyio.sleep(0.02)
 
     assert amounts == [5, 7]
+
+
+async def test_a_batch_size_above_the_prefetch_is_reported(app: Reliamq, caplog: pytest.LogCaptureFixture) -> None:
+    @app.handler(app.topic("orders", Order), group="g", effects="repeatable", batch=Batch(size=1000))
+    async def handle(orders: list[Order]) -> None: ...
+
+    async with working(app):
+        await eventually(lambda: "raise worker.prefetch to at least 1000" in caplog.text)

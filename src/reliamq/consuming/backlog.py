@@ -24,6 +24,11 @@ class Backlog:
         self._behind = defaultdict[bytes, deque[Held]](deque)  # later messages of those keys; no queue is empty
         self._taken_back: set[bytes] = set()
 
+    @property
+    def ready(self) -> int:
+        """How many deliveries could start now. Those behind an earlier message of their key are not counted."""
+        return len(self._ready)
+
     def expect(self) -> None:
         """Accept the keys that :meth:`take_back` blocked.  Call this once their messages are back at the broker."""
         self._taken_back.clear()
@@ -109,6 +114,15 @@ class Backlog:
         """
         stuck = [key for key in self._behind if self._since[key] <= before]
         return [held for key in stuck for held in self.take_back(key)]
+
+    def take_ready(self) -> list[Held]:
+        """Remove and return the deliveries that could start now, each followed by the later ones of its key."""
+        taken: list[Held] = []
+        while self._ready:
+            held = self._ready.popleft()
+            taken += (held, *self.take_back(held.key))
+            self.finish(held.key)
+        return taken
 
     def clear(self) -> list[Held]:
         """Remove and return all waiting deliveries."""

@@ -122,9 +122,11 @@ class BatchLanes(Lanes):
 
     async def _handle_batch(self, batch: _Gathered, limit: TimeLimit) -> None:
         is_done, began = False, time.monotonic()
+        self._running += 1
         try:
             is_done = not self._halted and await self._attempts.run_batch(batch.held, batch.prepared, limit)
         finally:
+            self._running -= 1
             self._finish(batch, is_done=is_done)
         for held in batch.held if is_done and self._observer.counts else ():
             self._observer.count(held.delivery.message, limit, Ack(held.delivery), began)

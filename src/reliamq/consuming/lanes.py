@@ -30,6 +30,7 @@ class Lanes:
         self._backlog = Backlog()
         self._context = context  # each attempt runs in a copy of the worker's context
         self._resting: list[asyncio.Event] = []
+        self._running = 0
         self._closed = False
         self._halted = False  # no lane begins another message, because the group is paused or the member stops
 
@@ -37,6 +38,15 @@ class Lanes:
     def idle(self) -> bool:
         """True if at least one lane has nothing to do."""
         return bool(self._resting)
+
+    @property
+    def runnable(self) -> int:
+        """How many attempts are running, or could start as soon as a lane is free."""
+        return self._running + self._backlog.ready
+
+    def release_ready(self) -> None:
+        """Release the deliveries that wait only for a free lane, so that other workers can take them."""
+        self._release(self._backlog.take_ready())
 
     def expect(self) -> None:
         """Stop refusing keys whose messages went back to the broker, because the next ``receive`` may bring them."""
@@ -87,9 +97,11 @@ class Lanes:
         delivery, observer = held.delivery, self._observer
         handling.set(delivery)
         traced = observer.enter_trace(delivery) if observer.traces else None
+        self._running += 1
         try:
             conclusion = await self._attempts.run(held, limit)
         finally:
+            self._running -= 1
             conclusion = conclusion or Release(delivery)
             self._settler.add(conclusion)
             if type(conclusion) is not Ack and goes_back(conclusion):

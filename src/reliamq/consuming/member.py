@@ -25,6 +25,7 @@ from reliamq.consuming.held import Holdings
 from reliamq.consuming.lanes import Lanes
 from reliamq.consuming.observing import Observer
 from reliamq.consuming.pipeline import Pipeline
+from reliamq.consuming.prefetch import PrefetchLimit
 from reliamq.consuming.settlement import Settler
 from reliamq.consuming.suspects import Suspects
 from reliamq.consuming.switch import Switch
@@ -41,6 +42,9 @@ LEAST_SETTLING_SECONDS = 5.0
 RECEIVE_WAIT = timedelta(seconds=1)
 STUCK_SECONDS = 1.0
 FEW_SECONDS = 0.1
+SURPLUS_SECONDS = 2.0
+"""Messages beyond the prefetch limit are released if they have not started this long after they were received."""
+BATCH_TOO_LARGE = "%s: batches are limited to worker.prefetch (%d messages); raise worker.prefetch to at least %d"
 
 
 class GroupMember:
@@ -64,6 +68,9 @@ class GroupMember:
 
     async def run(self, stop: anyio.Event) -> None:
         """Consume until ``stop`` is set.  Let handlers finish within ``stop_deadline``, and release the rest (C8)."""
+        if self._pipeline.largest_batch > self._settings.prefetch:
+            logger.warning(BATCH_TOO_LARGE, self._label, self._settings.prefetch, self._pipeline.largest_batch)
+
         # When the subscription closes, after a cancellation too, unsettled messages go to other members
         async with self._opening as subscription:
             holdings = Holdings(subscription, self._settings, self._label)
@@ -73,7 +80,8 @@ class GroupMember:
                 for work in (settler.run, holdings.renew_leases, holdings.watch_attempts):
                     tasks.start_soon(work)
                 tasks.start_soon(self._report, subscription, holdings)
-                receiver = Receiver(subscription, holdings, settler, lanes, self._observer.pulse, self._switch)
+                limit = PrefetchLimit(self._concurrency * self._pipeline.largest_batch)
+                receiver = Receiver(subscription, holdings, settler, lanes, self._observer.pulse, self._switch, limit)
                 await self._consume(receiver, lanes, stop)
                 patient_for = max(LEAST_SETTLING_SECONDS, self._settings.stop_deadline.total_seconds())
                 with anyio.move_on_after(patient_for) as patience:
@@ -141,9 +149,12 @@ class Receiver:
         lanes: Lanes,
         pulse: Pulse,
         switch: Switch,
+        limit: PrefetchLimit,
     ) -> None:
         self._subscription, self._holdings, self._settler, self._lanes = subscription, holdings, settler, lanes
         self._pulse, self._switch = pulse, switch
+        self._limit = limit
+        self._received_at = -inf
         self._released_at = self._asked_for_few_at = -inf
 
     async def run(self) -> None:
@@ -154,13 +165,26 @@ class Receiver:
             elif self._settler.returning:
                 # Before the broker has these messages again it could deliver later ones of their keys.
                 await self._holdings.wait_for_room()
-            elif self._is_worth_asking():
-                # What comes during a cancellation is delivered again after the subscription closes
-                await self._receive()
             else:
-                self._release_behind_stuck()
-                with anyio.move_on_after(STUCK_SECONDS):
-                    await self._holdings.wait_for_room()
+                await self._receive_or_wait()
+
+    async def _receive_or_wait(self) -> None:
+        now = time.monotonic()
+        limit = self._limit.update(self._settler.finished, now)
+        runnable = self._lanes.runnable
+        wanted = limit - runnable
+
+        if wanted < 0 and now >= self._received_at + SURPLUS_SECONDS:
+            self._lanes.release_ready()
+        elif wanted * 4 >= limit or runnable < self._limit.capacity:
+            if self._is_worth_asking():
+                # What comes during a cancellation is delivered again after the subscription closes
+                await self._receive(wanted)
+                return
+            self._release_behind_stuck()
+
+        with anyio.move_on_after(STUCK_SECONDS):
+            await self._holdings.wait_for_room()
 
     def _is_worth_asking(self) -> bool:
         """Return whether to ask the broker for messages now: if there is much room, or a little and an idle lane."""
@@ -176,15 +200,16 @@ class Receiver:
         self._asked_for_few_at = now
         return True
 
-    async def _receive(self) -> None:
+    async def _receive(self, wanted: int) -> None:
         room, size = self._holdings.room
         self._lanes.expect()
         deliveries = await until_reached(
-            lambda: self._subscription.receive(room, max_bytes=size, wait=RECEIVE_WAIT),
+            lambda: self._subscription.receive(min(room, wanted), max_bytes=size, wait=RECEIVE_WAIT),
             f"{self._holdings.label}: nothing can be received",
             logger,
         )
         if deliveries:
+            self._received_at = time.monotonic()
             self._pulse.has_work()
             self._lanes.add(self._holdings.add(deliveries))
         if self._subscription.withholds:

@@ -17,6 +17,7 @@ from typing import Any
 from reliamq.consuming.dead_letters import FOREIGN
 from reliamq.consuming.failure_log import FailureLog
 from reliamq.consuming.gate import Gate, Run, gate_for
+from reliamq.consuming.overflow import Overflow
 from reliamq.consuming.pacer import Timetable
 from reliamq.consuming.postponed import Postponed
 from reliamq.consuming.retry import Conclusion, after_crashes, after_failure, describe
@@ -25,10 +26,11 @@ from reliamq.consuming.time_limit import MIDDLEWARE, TimeLimit
 from reliamq.consuming.unknown import UnknownTypes
 from reliamq.handlers import Backoff, Batch, Handler
 from reliamq.parts.clock import Clock
-from reliamq.spi import Ack, Delivery, EffectGuard, Message, ReliamqError, Retry, Undecodable
+from reliamq.spi import Ack, Delivery, EffectBusy, EffectGuard, Message, ReliamqError, Retry, Undecodable
 from reliamq.spi.messages import JSON
 from reliamq.topics import Topic
 from reliamq.topics.delay import DUE_HEADER, delay_left
+from reliamq.topics.tenant import TENANT_HEADER
 
 __all__ = ["Middleware", "Pipeline"]
 
@@ -86,6 +88,8 @@ class Pipeline:
             name: batch for name, station in self._stations.items() if (batch := self._batch_of(station.handler))
         }
         self.has_batches = bool(self._batches)
+        self.largest_batch = max((batch.size for batch in self._batches.values()), default=1)
+        self._overflow = Overflow(self._clock)
         self.is_sensitive = topic.sensitive
         self._unknown = UnknownTypes(unknown_patience, self._clock, keep_order=topic.unknown == "wait")
         # Most messages need nothing but the topic's own ``decode``
@@ -195,6 +199,8 @@ class Pipeline:
         except Exception as fault:  # for example a subclass of RetryAfter without a delay
             fault.__cause__ = error
             conclusion = after_failure(seen, fault, policy, handler=name)
+        if isinstance(error, EffectBusy) and isinstance(conclusion, Retry) and TENANT_HEADER in seen.message.headers:
+            conclusion = self._overflow.place(conclusion)  # the databases of other tenants may be available
         self._log.write(seen, error, conclusion)
         self._note_error(seen.message, error)
         return replace(conclusion, delivery=delivery)  # the backend gets back what it gave
@@ -204,7 +210,10 @@ class Pipeline:
         self._note_waiting()
         if isinstance(postponed.__cause__, Exception):
             self._note_error(self._as_seen(delivery).message, postponed.__cause__)
-        return Retry(delivery, postponed.delay, keep_order=True, counts=False, reason=str(postponed))
+
+        retry = Retry(delivery, postponed.delay, keep_order=True, counts=False, reason=str(postponed))
+        has_other_handlers = len(self._stations) > 1
+        return self._overflow.place(retry) if has_other_handlers else retry
 
     def _delay_left(self, message: Message) -> timedelta | None:
         return delay_left(message, self._clock.now()) if DUE_HEADER in message.headers else None

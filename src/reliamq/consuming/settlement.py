@@ -53,12 +53,14 @@ class Settler:
         self, subscription: Subscription, dead_letters: DeadLetters, holdings: Holdings, observer: Observer
     ) -> None:
         self._observer = observer
+        self.finished = 0  # settled deliveries, except released ones
         self._buried: set[Hashable] = set()  # receipts in the next batch that are acknowledged as dead letters
         self._subscription, self._dead_letters, self._holdings = subscription, dead_letters, holdings
         self._settlements, self._given_up = Gathered[Settlement](), Gathered[GivenUp]()
         self._pause = Pause(first=0.2, ceiling=5.0)
         # Messages with a key that go back to the broker: in the next batch, and in the one that is on its way
         self._returns = self._returning = 0
+        self._releases = 0  # in the next batch
 
     @property
     def returning(self) -> bool:
@@ -73,6 +75,7 @@ class Settler:
             self._given_up.add(conclusion)
         else:
             self._returns += _returns(conclusion)
+            self._releases += isinstance(conclusion, Release)
             self._settlements.add(conclusion)
 
     async def run(self) -> None:
@@ -86,6 +89,8 @@ class Settler:
     async def _settle(self, settlements: list[Settlement]) -> None:
         what, buried, self._buried = f"{len(settlements)} settlements wait", self._buried, set()
         self._returning, self._returns = self._returns, 0
+        releases = self._releases
+        self._releases = 0
         late = await until_reached(lambda: self._subscription.settle(settlements), what, logger)
         acknowledged_late = [one.delivery.message.id for one in late if isinstance(one, Ack)]
         if acknowledged_late:
@@ -94,6 +99,7 @@ class Settler:
         elif any(isinstance(one, Ack) and one.delivery.receipt not in buried for one in settlements):
             self._observer.made_progress()
         self._returning = 0
+        self.finished += len(settlements) - releases
         self._holdings.remove(settlements)
 
     async def _store_dead_letters(self) -> None:

@@ -30,6 +30,14 @@ WATCH_SECONDS = 0.2
 LONG = timedelta(seconds=30)
 """A message that gives way for longer than this waits outside its share."""
 REMEMBERED = 10_000  # settled receipts at least, so that settling twice is not reported as too late
+MANY_DELAYED = 400
+"""This many delayed messages nearly fill the smallest default read-ahead buffer of a partition."""
+DELAYED_CHECK_SECONDS = 2.0
+DELAYED_LOG_SECONDS = 60.0
+DELAYED = (
+    "group '%s': %d messages of partition %d wait in memory for a retry, a rate limit or a circuit breaker, and may "
+    "block later messages of other keys; give a handler that waits its own group, or use non-blocking retries"
+)
 Receipt = tuple[int, int, int]
 """The share, the position in it, and the number of the delivery."""
 Content = TypeVar("Content")
@@ -71,6 +79,7 @@ class ShareSubscription(ABC, Generic[S, Content]):
         self._applied: dict[Receipt, S] = {}  # the window knows, and the broker does not yet
         self._settled, self._settled_earlier = set[Receipt](), set[Receipt]()
         self._first = 0
+        self._check_delayed_at = 0.0
 
     # --- what the backend does -------------------------------------------------------------------------------------
 
@@ -255,6 +264,19 @@ class ShareSubscription(ABC, Generic[S, Content]):
                     self._logger.warning("group '%s': %d leases ran out; those come again", self._group, len(lost))
                     share.settled.set()
                     self._presence.abandon()
+            self._report_delayed(time.monotonic())
+
+    def _report_delayed(self, now: float) -> None:
+        """Warn of head-of-line blocking if delayed messages take much of the read-ahead buffer of a partition."""
+        if now < self._check_delayed_at:
+            return
+
+        self._check_delayed_at = now + DELAYED_CHECK_SECONDS
+        for share in self._shares.values():
+            if (window := share.window) is not None and (count := window.count_delayed(now)) >= MANY_DELAYED:
+                self._logger.warning(DELAYED, self._group, count, share.number)
+                self._check_delayed_at = now + DELAYED_LOG_SECONDS
+                return
 
 
 class PostponingSubscription(ShareSubscription[S, Content]):

@@ -161,6 +161,12 @@ class Window(Generic[Content]):
         for hold in self._holds.values():
             yield from hold.entries
 
+    def count_delayed(self, now: float) -> int:
+        """Return how many messages wait for a retry that is not due yet, or behind such a message of their key."""
+        alone = sum(due > now for due, _, _ in self._alone)
+        in_order = sum(len(hold.entries) for hold in self._holds.values() if hold.entries and hold.entries[0].due > now)
+        return alone + in_order
+
     # --- delivering ------------------------------------------------------------------------------------------------
 
     def take(self, room: Room[Content], *, now: float) -> Sequence[Entry[Content]]:
