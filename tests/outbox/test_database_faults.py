@@ -34,9 +34,7 @@ from tests.servers.proxy import Proxy
 from .conftest import Base, Booking, Order, Recorder, add, drain, firsts, orders
 from .test_crashes import arrived, relay_process
 
-# A connection that is cut while SQLAlchemy opens it is let go without being closed
-LEFT_OPEN = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-pytestmark = [pytest.mark.anyio, pytest.mark.timeout(300), pytest.mark.xdist_group("own databases"), LEFT_OPEN]
+pytestmark = [pytest.mark.anyio, pytest.mark.timeout(300), pytest.mark.xdist_group("own databases")]
 PORTS = range(16_000, 17_000)
 ROWS = 30
 

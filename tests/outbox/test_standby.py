@@ -17,9 +17,7 @@ from tests.servers.postgresql import PostgresqlServer, run_postgresql, run_stand
 
 from .conftest import Recorder, add, firsts, relaying, until
 
-# A connection that is cut while SQLAlchemy opens it is let go without being closed
-LEFT_OPEN = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-pytestmark = [pytest.mark.anyio, pytest.mark.timeout(300), pytest.mark.xdist_group("own databases"), LEFT_OPEN]
+pytestmark = [pytest.mark.anyio, pytest.mark.timeout(300), pytest.mark.xdist_group("own databases")]
 PORTS = range(16_000, 17_000)
 
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any
 
 from sqlalchemy import URL, Engine, create_engine, event
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
+from sqlalchemy.pool import ConnectionPoolEntry
 
 from reliamq.database.connecting import connect_clearly, leave_lost_servers
 from reliamq.database.pinging import ping_briefly, ping_sparingly
@@ -39,9 +41,11 @@ async def open_engine(url: str, *, stays_busy: bool = False) -> AsyncIterator[As
     for_files = {"async_creator_fn": threads.connect}
     engine = _create(create_async_engine, read_url(url, is_async=True), for_files, stays_busy)
     event.listen(engine.sync_engine, "connect", threads.note_set_up)
+    is_closed = _close_late_connections(engine.sync_engine)
     try:
         yield engine
     finally:  # asyncpg would wait for ever for a server that froze
+        is_closed.set()
         await close_in_time(threads.dispose_of(engine), "the database")
 
 
@@ -49,10 +53,26 @@ async def open_engine(url: str, *, stays_busy: bool = False) -> AsyncIterator[As
 def open_sync_engine(url: str, *, stays_busy: bool = False) -> Iterator[Engine]:
     """Open an engine with a synchronous driver and dispose of it at the end.  The rest is as for ``open_engine``."""
     engine = _create(create_engine, read_url(url, is_async=False), {}, stays_busy)
+    is_closed = _close_late_connections(engine)
     try:
         yield engine
     finally:
+        is_closed.set()
         engine.dispose()
+
+
+def _close_late_connections(engine: Engine) -> threading.Event:
+    """Return an event.  Once it is set, connections that are returned to the engine's pool are closed."""
+    # ``dispose`` closes only idle connections.  A thread that outlives its attempt, or the relay of a tenant that was
+    # removed, returns its connection later, to a pool that nothing would close again.
+    is_closed = threading.Event()
+
+    @event.listens_for(engine, "checkin")
+    def close(_connection: object, record: ConnectionPoolEntry) -> None:
+        if is_closed.is_set():
+            record.close()
+
+    return is_closed
 
 
 def _create(make: Any, url: URL, for_files: dict[str, Any], stays_busy: bool) -> Any:
