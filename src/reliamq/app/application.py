@@ -27,6 +27,7 @@ from reliamq.app.brokers import Brokers, backend_of
 from reliamq.app.brokers.publishing import Publishers, open_publishers
 from reliamq.app.databases import create_tables, open_outbox
 from reliamq.app.declarations import Declarations
+from reliamq.app.deferred import DeferredLocks, DeferredPublisher
 from reliamq.app.departure import Relaying, open_publisher
 from reliamq.app.foreign import joining, specs_on
 from reliamq.app.guards import OwnStores, check_effects
@@ -63,7 +64,7 @@ from reliamq.spi import (
 )
 from reliamq.spi.arguments import check_time, need
 from reliamq.telemetry import otel
-from reliamq.telemetry.health import Health
+from reliamq.telemetry.health import Health, Pulse
 from reliamq.topics import DEFAULT_DEADLINE, Topic
 from reliamq.topics.home import Home
 
@@ -71,6 +72,8 @@ if TYPE_CHECKING:  # an application without a database starts faster without SQL
     from sqlalchemy.ext.asyncio import AsyncSession
 
 __all__ = ["Reliamq"]
+
+AnyPublisher = ConfirmingPublisher | Publishers | DeferredPublisher
 
 
 class Reliamq(Declarations):
@@ -105,7 +108,8 @@ class Reliamq(Declarations):
         super().__init__(OwnStores(lease_store, transactions, tenants))
         self._surroundings, self._lifespan, self.tenants = Surroundings(settings, backend), lifespan, tenants
         self._vitals = Vitals(lambda pulse: look_out(self.backend, self.specs(), self.settings, tenants, pulse))
-        self._publisher: ConfirmingPublisher | Publishers | None = None
+        self._publisher: AnyPublisher | None = None
+        self._is_broker_optional = False
         self._locks: DistributedLock | None = None
         self._sessions: Sessions | None = None
         self._stack: AsyncExitStack | None = None
@@ -196,17 +200,28 @@ class Reliamq(Declarations):
             wait = partial(once_there, self.backend, patience=self.settings.start_deadline.total_seconds())
             otel.find_metrics()  # only now, because the lifespan may set up the SDK
             specs, backend = self.specs(), joining(self.backend, self.topics.values())
-            opening: Callable[[], AbstractAsyncContextManager[ConfirmingPublisher | Publishers]]
+
+            async def audit() -> None:
+                await check_shelter(self.backend, specs, self.required_durability)
+
+            opening: Callable[[], AbstractAsyncContextManager[AnyPublisher]]
             with otel.quiet():
                 if isinstance(backend, Brokers):  # each broker is audited before its own publisher opens
                     opening = partial(open_publishers, backend, self.settings)
+                elif self._is_broker_optional:
+                    opening = DeferredPublisher(backend, self.settings, audit).open
                 else:
-                    await wait(lambda: check_shelter(self.backend, specs, self.required_durability))
+                    await wait(audit)
                     opening = partial(open_publisher, backend, self.settings.publisher)
                 await self._prepare_tables()
-                self._locks = await wait(lambda: stack.enter_async_context(open_locks(self.settings)))
+                self._locks = await wait(lambda: stack.enter_async_context(self._open_locks()))
                 self._publisher = await wait(lambda: stack.enter_async_context(opening()))
             return stack.pop_all()
+
+    def _open_locks(self) -> AbstractAsyncContextManager[DistributedLock | None]:
+        if self._is_broker_optional and self.settings.leases is not None:
+            return DeferredLocks(self.backend, self.settings).open()
+        return open_locks(self.settings)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -307,6 +322,11 @@ class Reliamq(Declarations):
         store: replaces the configured outbox.  It is refused with tenants, whose names its messages would lack.
         """
         need(store is None or self.tenants is None, "run_relay: store", "None if there are tenants", store)
+        if isinstance(self._publisher, DeferredPublisher) and not self._publisher.is_connected:
+            async with self._vitals.running([Pulse("the relay", trouble="it is waiting for the broker")], stop):
+                if not await self._publisher.wait_until_connected(stop):
+                    return
+
         relaying = Relaying(self.settings, joining(self.backend, self.topics.values()), self._vitals, stop)
         if self.tenants is not None:
             await relaying.of_tenants(self.tenants)
@@ -341,6 +361,9 @@ class Reliamq(Declarations):
         """
         if not self._registry.handlers:
             raise ConfigurationError("there is nothing to run: the application has no handlers")
+        if isinstance(self._publisher, DeferredPublisher) and not await self._publisher.wait_until_connected(stop):
+            return
+
         around, registry = self._surroundings, self._surroundings.changed(self._registry)
         worker = Worker(self.settings, self.backend, registry, self._stores, stop, around.clock, around.hears_pauses)
         await worker.run(self._vitals)

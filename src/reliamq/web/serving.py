@@ -16,6 +16,7 @@ from typing import Any, Literal, TypeVar
 import anyio
 
 from reliamq.app import Reliamq
+from reliamq.app.deferred import broker_optional
 from reliamq.parts.closing import end_tasks
 from reliamq.parts.pause import Pause
 from reliamq.spi import ConfigurationError
@@ -59,7 +60,9 @@ class Serving:
             yield
             return
         self._check_worker()
-        async with self._app:
+        async with AsyncExitStack() as stack:
+            with broker_optional(self._app):
+                await stack.enter_async_context(self._app)
             self._has_opened = True
             try:
                 yield
