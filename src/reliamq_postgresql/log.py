@@ -8,6 +8,7 @@ import asyncpg
 from pydantic_core import from_json
 
 from reliamq.logkit import Extent, Note, Record, Refused
+from reliamq.logkit.history import History
 from reliamq.parts.paging import PAGE
 from reliamq.spi import BrokerUnavailable, RejectionReason
 from reliamq_postgresql import audit, statements
@@ -25,6 +26,7 @@ class PostgresqlLog:
     def __init__(self, url: str, dsns: Sequence[str], connections: int, replication: Replication) -> None:
         self._pool = Pool(url, dsns, connections, replication)
         self._news = News(self._pool)
+        self.history = History(lambda: self._pool.connects)
 
     async def create(self, topics: Sequence[str]) -> None:
         if (await self._pool.run(statements.MISSING))[0][0]:

@@ -133,6 +133,7 @@ class Pool:
         self._replication = replication
         self._listener: Line | None = None
         self._warned_at = -inf
+        self.connects = 0
 
     def _log_warning(self, message: str) -> None:
         """Log a warning of the server. Some come with every transaction, so they are rate limited."""
@@ -165,6 +166,7 @@ class Pool:
                     await start_whole(line.open(dsn, hear), line.close, self.url)
                 if hear is not None:
                     self._listener = line
+                self.connects += 1
                 return line
             except Exception as error:
                 self.discard(line)

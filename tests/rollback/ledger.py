@@ -94,8 +94,22 @@ class Ledger:
     async def wait_until_idle(self):
         """Wait until the broker has stored every acknowledgement."""
         with anyio.fail_after(RECOVERY_SECONDS):
-            while any(group.unfinished for group in (await self.app.status()).groups):
+            while [group.unfinished for group in await self.groups()] != [0]:
                 await anyio.sleep(0.2)
+
+    async def wait_until_sent(self):
+        async with self.app.outbox_store() as store:
+            with anyio.fail_after(RECOVERY_SECONDS):
+                while (status := await store.status()).waiting:
+                    await anyio.sleep(0.1)
+        assert status.parked == 0
+
+    async def groups(self):
+        """Return the status of the groups, or nothing while the broker cannot tell it."""
+        try:
+            return (await self.app.status()).groups
+        except BrokerUnavailable:
+            return []
 
     async def checkpoint(self):
         async with self.app.backend.checkpoints() as checkpoints:

@@ -21,7 +21,7 @@ from tests.servers.short_lived import serve, user_for
 
 PORTS = range(15_000, 16_000)
 CONFIGURATION = """[databases]
-* = host={folder} user=postgres
+* = host={host} port={server_port} user=postgres
 [pgbouncer]
 listen_addr = 127.0.0.1
 listen_port = {port}
@@ -34,10 +34,12 @@ default_pool_size = 4
 
 @contextmanager
 def run_pgbouncer(url: str) -> Iterator[str]:
-    """Pool a database of a server that listens on a socket.  Gives the URL of the same database through the pool."""
+    """Pool a database of a server.  Gives the URL of the same database through the pool."""
     folder = Path(tempfile.mkdtemp(prefix="reliamq-pgb-"))
     (port,) = free_ports(1, PORTS)
-    pooled = make_url(url).set(host="127.0.0.1", port=port, query={}).render_as_string()
+    server = make_url(url)
+    host = server.host or server.query["host"]
+    pooled = server.set(host="127.0.0.1", port=port, query={}).render_as_string()
 
     def answers() -> bool:
         try:
@@ -48,7 +50,7 @@ def run_pgbouncer(url: str) -> Iterator[str]:
 
     try:
         user = user_for(folder)
-        (folder / "ini").write_text(CONFIGURATION.format(folder=make_url(url).query["host"], port=port))
+        (folder / "ini").write_text(CONFIGURATION.format(host=host, server_port=server.port or 5432, port=port))
         command = [program("pgbouncer", "pgbouncer"), folder / "ini"]
         with serve("PgBouncer", command, folder, user, answers, signal.SIGINT):
             yield pooled

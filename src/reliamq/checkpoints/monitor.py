@@ -7,6 +7,7 @@ import logging
 import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
+from math import inf
 
 from reliamq.checkpoints.protocols import Checkpoints, GroupKey, KeepsCheckpoints
 from reliamq.parts.closing import running_beside
@@ -48,6 +49,7 @@ class CheckpointMonitor:
         self._activity = {group: pulse.active_at for group, pulse in pulses.items()}
         self._reported: dict[GroupKey, int] = {}
         self._has_loaded = False
+        self._read_all_at = -inf
         self._failing: set[str] = set()
 
     @asynccontextmanager
@@ -79,11 +81,12 @@ class CheckpointMonitor:
                 await asyncio.sleep(IDLE_WRITE_SECONDS)
             finally:
                 self._broker = None
+                self._read_all_at = -inf
 
             await asyncio.sleep(backoff.longer())
 
     async def _wait_for_activity(self) -> None:
-        deadline = time.monotonic() + IDLE_READ_SECONDS
+        deadline = self._read_all_at + IDLE_READ_SECONDS
         await asyncio.sleep(BUSY_INTERVAL_SECONDS)
         while not self._active_groups() and time.monotonic() < deadline:  # noqa: ASYNC110  # keeps the hot path free
             await asyncio.sleep(POLL_SECONDS)
@@ -99,7 +102,10 @@ class CheckpointMonitor:
         expected = dict(self._expected)
         activity = {group: pulse.active_at for group, pulse in self._pulses.items()}
         due = set(self._active_groups())
-        stored = dict(zip(self._groups, await broker.read(self._groups), strict=True))
+        began = time.monotonic()
+        reads_all = began >= self._read_all_at + IDLE_READ_SECONDS
+        groups = self._groups if reads_all else sorted(due)
+        stored = dict(zip(groups, await broker.read(groups), strict=True))
 
         now = time.time_ns() // 1_000_000
         for group, value in stored.items():
@@ -112,6 +118,8 @@ class CheckpointMonitor:
         if due:
             await self._advance(broker, sorted(due), now)
         self._activity = activity
+        if reads_all:
+            self._read_all_at = began
         self._failing.discard("broker")
 
     async def _advance(self, broker: Checkpoints, groups: Sequence[GroupKey], now: int) -> None:

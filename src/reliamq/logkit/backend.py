@@ -11,8 +11,10 @@ from functools import partial
 from typing import Any, Self
 
 from reliamq.logkit.catalog import LogStorage
+from reliamq.logkit.checkpoints import LogCheckpoints
 from reliamq.logkit.contract import ForeignStream, Log
 from reliamq.logkit.dead_letters import LogDeadLetters
+from reliamq.logkit.declarations import Declarations, RedeclaringStorage
 from reliamq.logkit.foreign import ForeignLog, JoiningStatus, JoiningStorage
 from reliamq.logkit.member import Member
 from reliamq.logkit.publisher import LogPublisher
@@ -45,6 +47,7 @@ class LogBackend:
 
     def __post_init__(self) -> None:
         self._logs, self._users = dict[asyncio.AbstractEventLoop, Log](), Counter[asyncio.AbstractEventLoop]()
+        self._declarations = Declarations()
 
     @asynccontextmanager
     async def _log(self) -> AsyncIterator[Log]:
@@ -69,21 +72,30 @@ class LogBackend:
         """Return the topics of other programs, by name."""
         return {}
 
+    def _storage(self, log: Log) -> Storage:
+        return LogStorage(log, self.settings.shares, self.rules)
+
+    def _redeclaring(self, log: Log) -> RedeclaringStorage:
+        return RedeclaringStorage(self._storage(log), partial(self._log_of, log), self._declarations)
+
     @asynccontextmanager
     async def storage(self) -> AsyncIterator[Storage]:
         async with self._log() as log:
-            yield LogStorage(log, self.settings.shares, self.rules)
+            yield self._redeclaring(log)
 
     @asynccontextmanager
     async def publisher(self) -> AsyncIterator[Publisher]:
-        async with self._log() as log, aclosing(LogPublisher(log, self._streams(log))) as publisher:
-            yield publisher
+        async with self._log() as log:
+            publisher = LogPublisher(log, self._streams(log), self._redeclaring(log).redeclare)
+            async with aclosing(publisher):
+                yield publisher
 
     @asynccontextmanager
     async def subscription(self, topic: str, group: str, *, lease: timedelta) -> AsyncIterator[Subscription]:
         check_lease(topic, group, lease)
         async with self._log() as log:
-            member = Member(self._log_of(log, topic), self.url, topic, group, self.settings)
+            redeclare = partial(self._redeclaring(log).redeclare, topic, group)
+            member = Member(self._log_of(log, topic), self.url, topic, group, self.settings, redeclare)
             subscription = LogSubscription(member, group, lease, self.settings.member_timeout_seconds)
             async with present(member, subscription.watch(), name=member.label):
                 yield subscription
@@ -97,6 +109,11 @@ class LogBackend:
     async def status(self) -> AsyncIterator[StatusReader]:
         async with self._log() as log:
             yield LogStatus(log)
+
+    @asynccontextmanager
+    async def checkpoints(self) -> AsyncIterator[LogCheckpoints]:
+        async with self._log() as log:
+            yield LogCheckpoints(log)
 
 
 @dataclass(eq=False)
@@ -126,11 +143,9 @@ class JoiningLogBackend(LogBackend):
     def _streams(self, log: Log) -> Mapping[str, ForeignStream]:
         return {topic: self.open_foreign(log, topic, foreign) for topic, foreign in self._foreign.items()}
 
-    @asynccontextmanager
-    async def storage(self) -> AsyncIterator[Storage]:
-        async with self._log() as log:
-            own = LogStorage(log, self.settings.shares, self.rules)
-            yield JoiningStorage(own, partial(self._foreign_log, log), self.rules)
+    def _storage(self, log: Log) -> Storage:
+        own = LogStorage(log, self.settings.shares, self.rules)
+        return JoiningStorage(own, partial(self._foreign_log, log), self.rules)
 
     @asynccontextmanager
     async def status(self) -> AsyncIterator[StatusReader]:

@@ -2,9 +2,11 @@
 
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
+from math import ceil
 
 from reliamq.logkit.codec import name_of, pack, place_of, values_in
 from reliamq.logkit.contract import Log, Note
+from reliamq.logkit.history import Truncation, history_of
 from reliamq.logkit.share import Progress
 from reliamq.parts.rules import Audit, Rule
 from reliamq.spi import Durability, Finding, GroupSpec, Severity, TopicSpec
@@ -41,6 +43,14 @@ async def progress_of(log: Log, topic: str, group: str, shares: Collection[int])
     return [note for place in places for note in await log.notes(place, 1) or [Note(place, Progress().packed(), 0)]]
 
 
+async def surviving_progress(log: Log, topic: str, note: Note) -> tuple[Progress, Truncation | None]:
+    """Return the progress in a note, rewound if the broker has lost records that the progress covers (S5)."""
+    progress = Progress.read(note)
+    share = int(note.place.rpartition(".")[2])
+    truncation = await history_of(log).truncation(name_of(topic), share, progress.top, progress.stored_until)
+    return progress if truncation is None else progress.rewound_to(truncation.position), truncation
+
+
 async def trim(log: Log, topic: str, shares: Collection[int], now: float) -> None:
     """Remove the records that every group has finished and that are older than the retention (C9)."""
     if (known := await declared(log, topic)) is None:
@@ -48,7 +58,8 @@ async def trim(log: Log, topic: str, shares: Collection[int], now: float) -> Non
     notes = [await progress_of(log, topic, group, shares) for group in known.groups]
     if await declared(log, topic) == known:  # a group that was declared meanwhile may need the records
         for share, *of_groups in zip(shares, *notes, strict=True):
-            if position := min((Progress.read(note).finished for note in of_groups), default=0):
+            finished = [(await surviving_progress(log, topic, note))[0].finished for note in of_groups]
+            if position := min(finished, default=0):
                 await log.trim(name_of(topic), share, position, now - known.retention)
 
 
@@ -83,7 +94,8 @@ class LogStorage:
     async def _declare_group(self, topic: str, group: GroupSpec, shares: int) -> None:
         """Store where a new group starts, and then the group.  What another process has stored stays."""
         for share in range(shares if group.start == "latest" else 0):
-            start = Progress(top=(await self._log.measure(name_of(topic), share, 0)).end)
+            extent = await self._log.measure(name_of(topic), share, 0)
+            start = Progress(top=extent.end, stored_until=ceil(extent.now * 1000 + 1) * 10**6)
             await self._log.write([Note(place_of("progress", topic, group.name, share), start.packed(), 0)])
         await self._log.write([Note(place_of("group", topic, group.name), pack({"members": {}}), 0)])
 

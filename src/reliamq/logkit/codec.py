@@ -30,7 +30,7 @@ def place_of(*parts: str | int | None) -> str:
     """Return the place of a note, or a pattern for places if some of the parts are None.
 
     The places are ``topic.TOPIC``, ``group.TOPIC.GROUP``, ``progress.TOPIC.GROUP.SHARE``,
-    ``retry.TOPIC.GROUP.SHARE.PERIOD.POSITION`` and ``dead.TOPIC.GROUP.ID``.
+    ``retry.TOPIC.GROUP.SHARE.PERIOD.POSITION-HASH``, ``checkpoint.TOPIC.GROUP`` and ``dead.TOPIC.GROUP.ID``.
     """
     return ".".join("*" if part is None else name_of(str(part)) for part in parts)
 

@@ -6,6 +6,7 @@ from dataclasses import replace
 from reliamq.logkit.catalog import LogStorage
 from reliamq.logkit.codec import name_of, place_of, record_of
 from reliamq.logkit.contract import BEYOND, Extent, ForeignStream, Log, Note, Record
+from reliamq.logkit.history import history_of
 from reliamq.logkit.share import Progress
 from reliamq.logkit.status import LogStatus
 from reliamq.parts.rules import Rule
@@ -21,6 +22,7 @@ class ForeignLog:
     def __init__(self, log: Log, stream: ForeignStream, topic: str, foreign: Foreign) -> None:
         self._log, self.stream, self._identify = log, stream, foreign.read
         self._return_topic, self.atomic = name_of(return_topic(topic)), log.atomic
+        self.history = history_of(stream)
 
     @property
     def largest(self) -> int:

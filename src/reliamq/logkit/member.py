@@ -11,6 +11,7 @@ import random
 import socket
 import time
 import uuid
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 from reliamq.logkit.catalog import declared, trim
@@ -38,13 +39,25 @@ def members_in(note: Note, now: float) -> Members:
 
 
 class Member(Presence):
-    """Keeps one member in its group.  url: the broker's URL, for errors."""
+    """Keeps one member in its group.  url: the broker's URL, for errors.  redeclare: repairs a wiped broker."""
 
-    def __init__(self, log: Log, url: str, topic: str, group: str, settings: LogSettings) -> None:
+    def __init__(
+        self,
+        log: Log,
+        url: str,
+        topic: str,
+        group: str,
+        settings: LogSettings,
+        redeclare: Callable[[], Awaitable[None]],
+    ) -> None:
         super().__init__(f"group '{group}' on '{topic}'", logger, ())
         self._log, self._url, self._topic, self._settings = log, url, topic, settings
         self._name = f"{socket.gethostname()}-{os.getpid()}-{uuid.uuid4().hex[:8]}"
-        self._place, self.ownership = place_of("group", topic, group), Ownership(log, topic, group, self)
+        self._place = place_of("group", topic, group)
+        self.ownership = Ownership(log, topic, group, self, redeclare)
+        self._redeclare = redeclare
+        self._share_count = 0
+        self._confirmed_until = 0.0
         self._clock, self._renewed_at, self._surplus_since = 0.0, -float("inf"), 0.0
 
     @property
@@ -59,15 +72,20 @@ class Member(Presence):
         return BrokerUnavailable(self._url, f"{what}: {str(error).removeprefix(f'{self._url}: ')}")
 
     async def join(self) -> None:
-        if (known := await declared(self._log, self._topic)) is None:
-            raise BrokerUnavailable(self._url, f"topic '{self._topic}' is not declared")
+        await self._read_declaration()
         await self._set_clock()
         try:
             async with running_beside(self._trim_for_ever()):
                 while not self.is_idle():  # noqa: ASYNC110  # each turn asks the broker
-                    await asyncio.sleep(await self._beat(known.shares))
+                    await asyncio.sleep(await self._beat())
         finally:
             await to_its_end(self._leave())
+
+    async def _read_declaration(self) -> None:
+        await self._redeclare()
+        if (known := await declared(self._log, self._topic)) is None:
+            raise BrokerUnavailable(self._url, f"topic '{self._topic}' is not declared")
+        self._share_count = known.shares
 
     async def _set_clock(self) -> None:
         """Learn the broker's time, so that the clocks of the workers need not agree."""
@@ -75,10 +93,10 @@ class Member(Presence):
         if not self._clock or time.monotonic() - asked_at < 1:  # a slow answer would put this clock back
             self._clock = extent.now - time.monotonic()
 
-    async def _beat(self, count: int) -> float:
-        """Look at the group once, and return the seconds until the next time.  count: how many shares there are."""
+    async def _beat(self) -> float:
+        """Look at the group once, and return the seconds until the next time."""
         try:
-            if not await self._share_out(count):
+            if not await self._share_out(self._share_count):
                 return QUICK_SECONDS * random.uniform(1, 3)  # noqa: S311  # spreads load, no secret
         except (BrokerUnavailable, ConfigurationError) as error:  # handlers may be running, so the shares are kept
             self.joined = self.is_sure
@@ -89,8 +107,18 @@ class Member(Presence):
         """Renew this member's entry, and take or hand over shares.  Return whether it has exactly its part now."""
         began, timeout, shares = time.monotonic(), self._settings.member_timeout_seconds, self.ownership.shares
         if not (notes := await self._log.notes(self._place, 1)):
+            self.ownership.drop(list(shares.values()))
+            await self._read_declaration()
             raise BrokerUnavailable(self._url, "the group is not declared")
-        listed = values_in(notes[0])["members"].get(self._name, {}).get("shares")
+
+        entry = values_in(notes[0])["members"].get(self._name, {})
+        if entry.get("until", self._confirmed_until) < self._confirmed_until:
+            self.ownership.report_loss(
+                "the group's stored state is older than its last write", entry["until"] - timeout
+            )
+            self.ownership.drop(list(shares.values()))
+
+        listed = entry.get("shares")
         self.ownership.drop([share for share in shares.values() if share.number not in (listed or ())])
         members = {**members_in(notes[0], began + self._clock), self._name: {"shares": list(shares)}}
         part = count // len(members) + (list(members).index(self._name) < count % len(members))
@@ -101,6 +129,7 @@ class Member(Presence):
             if not all(await self._log.write([Note(self._place, pack({"members": members}), notes[0].revision)])):
                 return False
             self._renewed_at, self.joined = began, True
+            self._confirmed_until = members[self._name]["until"]
         if new := set(mine) - shares.keys():
             await self.ownership.take(new, self._clock)
             self.had_share = True

@@ -3,7 +3,7 @@
 import asyncio
 import time
 from collections import defaultdict
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from typing import Any
 from zlib import crc32
@@ -36,9 +36,13 @@ class LogPublisher:
 
     gathering_rounds = 1
 
-    def __init__(self, log: Log, streams: Mapping[str, ForeignStream]) -> None:
+    def __init__(
+        self, log: Log, streams: Mapping[str, ForeignStream], redeclare: Callable[[str], Awaitable[None]]
+    ) -> None:
+        self._redeclare = redeclare
         self._log, self._streams, self._topics = log, streams, dict[str, tuple[Declared | None, float]]()
         self._appending: dict[str, asyncio.Task[Sequence[Outcome]]] = {}  # the last call for each topic
+        self._refused: set[str] = set()  # topics that the broker may have lost
 
     def route(self, message: Message) -> str:
         return message.topic
@@ -76,13 +80,17 @@ class LogPublisher:
     async def _checked(self, topic: str, batch: Sequence[Message], deadline: float) -> Sequence[Record | Rejection]:
         """Return the record or the rejection of each message.  A rejection never rests on a remembered declaration."""
         known, fresh_until = self._topics.get(topic, (None, 0.0))
-        if time.monotonic() < fresh_until:
+        if time.monotonic() < fresh_until and topic not in self._refused:
             checked = [self._record_of(message, known) for message in batch]
             if Rejection not in map(type, checked):
                 return checked
         try:
             async with asyncio.timeout(deadline - time.monotonic()):
                 known = await declared(self._log, topic)
+                if known is None or not known.groups or topic in self._refused:
+                    await self._redeclare(topic)
+                    self._refused.discard(topic)
+                    known = await declared(self._log, topic)
         except (BrokerUnavailable, ConfigurationError, TimeoutError) as error:
             return [_not_sent(message, error) for message in batch]
         self._topics[topic] = known, time.monotonic() + FRESH_SECONDS
@@ -123,6 +131,8 @@ class LogPublisher:
             answers = await self._log.append(name_of(topic), records)
         except (BrokerUnavailable, ConfigurationError) as error:
             return [_not_sent(message, error) for message in messages]
+        if isinstance(answers[0], Refused) and answers[0].reason is RejectionReason.UNAVAILABLE:
+            self._refused.add(topic)
         return [_outcome(*each) for each in zip(messages, [one.share for one in records], answers, strict=True)]
 
     async def aclose(self) -> None:

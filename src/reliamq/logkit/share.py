@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, fields, replace
 from itertools import takewhile
 from typing import Any
+from zlib import crc32
 
 from pydantic_core import from_json, to_json
 
@@ -39,6 +40,8 @@ class Progress:
     suspect_to: a process that died may have had the records up to this position.
     suspects: how many of the records after that position it may have had as well.
     period: the retries of all earlier periods are back in the log; 0: the share never had an owner.
+    stored_until: no record up to ``top`` was stored later, in Unix nanoseconds; 0: unknown. See :mod:`.history`.
+    written_at: when the owner wrote this progress, in Unix seconds by the broker's clock; 0: unknown.
     """
 
     owner: str = ""
@@ -48,18 +51,21 @@ class Progress:
     suspect_to: int = 0
     suspects: int = 0
     period: int = 0
+    stored_until: int = 0
+    written_at: float = 0.0
 
     @classmethod
     def read(cls, note: Note) -> Progress:
         values = from_json(note.content)
-        return cls(*(values[one.name] for one in fields(cls)))  # a later version may store more
+        # An earlier version stores fewer fields, and a later one may store more
+        return cls(**{known.name: values[known.name] for known in fields(cls) if known.name in values})
 
     def packed(self) -> bytes:
         return to_json(self)
 
     def taken_by(self, owner: str, now: float) -> Progress:
         """Return the progress that a new owner stores.  If the last one died, its messages are suspects (C4)."""
-        taken = replace(self, owner=owner, period=self.period or int(now // PERIOD))
+        taken = replace(self, owner=owner, period=self.period or int(now // PERIOD), written_at=now)
         if self.owner:
             taken.suspect_to, taken.suspects = max(self.suspect_to, self.top), STRIDE
             taken.attempts = {
@@ -67,6 +73,16 @@ class Progress:
                 for position, (failures, crashes, begun, gave_way, due, *_) in self.attempts.items()
             }
         return taken
+
+    def rewound_to(self, position: int) -> Progress:
+        """Return the progress without the records after a position, which the broker has lost (S5)."""
+        return replace(
+            self,
+            top=min(self.top, position),
+            open=[unfinished for unfinished in self.open if unfinished <= position],
+            attempts={key: attempts for key, attempts in self.attempts.items() if int(key) <= position},
+            suspect_to=min(self.suspect_to, position),
+        )
 
     @property
     def finished(self) -> int:
@@ -97,6 +113,11 @@ class Share(Window[Message]):
     def wants_more(self) -> bool:
         """True if so few messages wait in memory that more should be read (C10)."""
         return len(self._ready) < READ_AHEAD and len(self._open) < MOST_MESSAGES and self._kept_bytes < MOST_BYTES
+
+    @property
+    def read_to(self) -> int:
+        """The highest position that this or an earlier owner has read."""
+        return self._read_to
 
     @property
     def read_after(self) -> int:
@@ -169,7 +190,8 @@ class Share(Window[Message]):
         carried = json.dumps([retry.delivery.group, entry.failures + retry.counts, entry.crashes, due])
         content = pack({}, replace(record, attributes={**record.attributes, RETRY: carried}))
         period = max(int(due // PERIOD), self.progress.period)
-        self.leaving.append(Note(f"{self.retries}.{period}.{entry.position}", content))
+        name = f"{entry.position}-{crc32(entry.content.id.encode())}"  # a position may be used again after a data loss
+        self.leaving.append(Note(f"{self.retries}.{period}.{name}", content))
         self.finish(entry)
 
     @property
@@ -177,7 +199,8 @@ class Share(Window[Message]):
         """How the places of this share's long retries begin."""
         return f"retry.{self.place.partition('.')[2]}"
 
-    def packed(self) -> bytes:
-        """Return the progress to store now."""
+    def packed(self, now: float) -> bytes:
+        """Return the progress to store.  now: the broker's time."""
         top = max(self.progress.top, self._ready[0].position - 1) if self._ready else self._read_to
-        return replace(self.progress, top=top, open=[*takewhile(top.__ge__, self._open), *self._unread]).packed()
+        unfinished = [*takewhile(top.__ge__, self._open), *self._unread]
+        return replace(self.progress, top=top, open=unfinished, written_at=now).packed()

@@ -2,11 +2,10 @@
 
 from collections.abc import Sequence
 
-from reliamq.logkit.catalog import Declared, declared, progress_of
+from reliamq.logkit.catalog import Declared, declared, progress_of, surviving_progress
 from reliamq.logkit.codec import name_of, place_of
 from reliamq.logkit.contract import Log
 from reliamq.logkit.member import members_in
-from reliamq.logkit.share import Progress
 from reliamq.spi import GroupStatus, MemberStatus, TopicSpec
 
 
@@ -23,7 +22,8 @@ class LogStatus:
 
     async def _of(self, topic: str, group: str, known: Declared) -> GroupStatus:
         log, times, unread = self._log, list[float](), 0
-        stored = [Progress.read(note) for note in await progress_of(log, topic, name_of(group), range(known.shares))]
+        notes = await progress_of(log, topic, name_of(group), range(known.shares))
+        stored = [(await surviving_progress(log, topic, note))[0] for note in notes]
         for share, progress in enumerate(stored):
             extent = await log.measure(name_of(topic), share, progress.top)
             oldest = await log.measure(name_of(topic), share, progress.finished) if progress.open else extent

@@ -3,8 +3,10 @@
 import logging
 from datetime import UTC, datetime
 
-__all__ = ["report_data_loss"]
+__all__ = ["REPORT_INTERVAL_SECONDS", "report_data_loss"]
 
+REPORT_INTERVAL_SECONDS = 30.0
+"""One loss shows in many partitions. Callers report it at most once in this time."""
 CLOCK_MARGIN_SECONDS = 60
 """The reported range starts this much earlier, because the clocks of workers, broker and database may differ."""
 

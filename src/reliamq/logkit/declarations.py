@@ -1,0 +1,79 @@
+"""Remembers the topics that this process has declared, and declares them again if the broker loses them (S5)."""
+
+import logging
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from math import inf
+
+from reliamq.logkit.catalog import declared
+from reliamq.logkit.codec import name_of
+from reliamq.logkit.contract import Log
+from reliamq.logkit.history import history_of
+from reliamq.parts.data_loss import REPORT_INTERVAL_SECONDS, report_data_loss
+from reliamq.spi import Finding, Storage, TopicSpec
+
+logger = logging.getLogger("reliamq.logkit")
+
+
+class Declarations:
+    """The declared topics of one backend."""
+
+    def __init__(self) -> None:
+        self.specs: dict[str, TopicSpec] = {}
+        self.reported_at: dict[str, float] = {}
+
+
+class RedeclaringStorage:
+    """A :class:`reliamq.spi.Storage` that can repeat its backend's declarations.
+
+    Args:
+        storage: Declares and audits.
+        log_of: Returns the log that has a topic's notes.
+        declarations: Shared by all storages of the backend.
+    """
+
+    def __init__(self, storage: Storage, log_of: Callable[[str], Log], declarations: Declarations) -> None:
+        self._storage = storage
+        self._log_of = log_of
+        self._declarations = declarations
+
+    async def declare(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
+        findings = await self._storage.declare(topics)
+        self._declarations.specs.update((spec.name, spec) for spec in topics)
+        return findings
+
+    async def audit(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
+        return await self._storage.audit(topics)
+
+    async def redeclare(self, topic: str, group: str | None = None) -> None:
+        """Declare a topic again if the broker has lost it, or the given group, or all of its groups.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached.
+            ConfigurationError: This process may not declare the topic.
+        """
+        spec = self._declarations.specs.get(topic)
+        if spec is None or not await self._is_lost(spec, group):
+            return
+
+        now = time.monotonic()
+        if now - self._declarations.reported_at.get(topic, -inf) >= REPORT_INTERVAL_SECONDS:
+            self._declarations.reported_at[topic] = now
+            report_data_loss(logger, f"topic '{topic}'", "the topic or its group is gone, and is declared again")
+
+        if spec.foreign is None:  # another process may have declared the topic first, and published to it since
+            spec = replace(spec, groups=tuple(replace(member, start="earliest") for member in spec.groups))
+        await self._storage.declare([spec])
+
+    async def _is_lost(self, spec: TopicSpec, group: str | None) -> bool:
+        log = self._log_of(spec.name)
+        known = await declared(log, spec.name)
+        if known is None or not await history_of(log).exists(name_of(spec.name)):
+            return True
+
+        # A group that an operator has removed is declared again only by its own workers
+        declared_groups = [member.name for member in spec.groups]
+        if group is not None:
+            return group in declared_groups and name_of(group) not in known.groups
+        return bool(declared_groups) and not known.groups

@@ -1,0 +1,43 @@
+"""S5: one PostgreSQL server is both the database and the broker, so a restore also removes effects."""
+
+import anyio
+import pytest
+
+from tests.rollback.ledger import Ledger, wait_for_loss_report
+from tests.servers.pgbouncer import run_pgbouncer
+from tests.servers.restorable import QUICK, run_restorable_postgresql
+
+pytestmark = [pytest.mark.anyio, pytest.mark.timeout(300)]
+
+
+@pytest.fixture
+def server(tmp_path):
+    with run_restorable_postgresql(tmp_path) as restorable:
+        yield restorable
+
+
+@pytest.fixture(params=["direct", "pgbouncer"])
+def broker_url(request, server):
+    if request.param == "direct":
+        yield server.url
+    else:  # it hides the restart from the broker's connections
+        with run_pgbouncer(server.url.partition("?")[0]) as url:
+            yield f"{url}?{QUICK}"
+
+
+async def test_a_message_whose_effect_was_undone_by_a_restore_is_handled_again(server, broker_url, caplog):
+    ledger = Ledger(broker_url, server.url.partition("?")[0])
+
+    async with ledger.running():
+        ledger.blocked = True
+        await ledger.publish([1])
+        await anyio.to_thread.run_sync(server.snapshot)
+        ledger.blocked = False
+        await ledger.wait_until_booked(1)
+        await ledger.wait_until_idle()
+
+        await anyio.to_thread.run_sync(server.restore)
+
+        await ledger.wait_until_booked(1)
+        assert await ledger.booked() == [1]
+        await wait_for_loss_report(caplog)
