@@ -2,7 +2,7 @@
 
 import asyncio
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from http.client import HTTPException
 from typing import Any
@@ -16,6 +16,8 @@ from reliamq_nats.settings import NatsSettings
 REPLICATED, RISKS, ANEW = Durability.REPLICATED, Severity.RISKS, "Let the groups catch up, and delete the stream."
 EDIT, SYNC = "nats stream edit", "Set 'sync_interval: always' in the server's jetstream block."
 LIMITS = ("max_age", "max_bytes", "max_msgs", "max_msgs_per_subject")
+ONLY_COPY_UNFLUSHED = "false with one replica"
+UNFLUSHED = "A power cut loses the messages confirmed since the last flush, by default up to two minutes"
 RULES = (
     Rule("existence", "declared", "Messages are rejected.", "Start the application once.", RISKS),
     Rule("replicas", 3, "The messages are lost with a disk.", f"{EDIT} --replicas 3", needed_for=REPLICATED),
@@ -24,7 +26,8 @@ RULES = (
     Rule("persist_mode", "default", "Messages are confirmed before they are written.", ANEW),
     Rule("retention", "limits", "The server removes messages that no group has finished.", ANEW),
     Rule("limits that drop messages", "none", "They drop unfinished messages, too.", f"{EDIT}, and remove {{found}}."),
-    Rule("sync_always", "true", "A power cut loses the last two minutes, unless a replica survives it.", SYNC, RISKS),
+    Rule("sync_always", lambda value: value != ONLY_COPY_UNFLUSHED, f"{UNFLUSHED}.", SYNC, required="true"),
+    Rule("sync_always", "true", f"{UNFLUSHED}, if it hits several servers, or one while another is down.", SYNC, RISKS),
 )
 OWNER, KEEP_UP = "Ask the stream's owner to change it.", "Keep the workers running, and watch 'reliamq status'."
 UNREAD = "The server removes messages that no group has finished."
@@ -81,10 +84,25 @@ def limits_of(stream: str, info: Mapping[str, Any], max_payload: int, version: t
     return [replace(finding, promise="C13") for finding in audit.findings]
 
 
-async def servers_of(settings: NatsSettings) -> dict[str, Mapping[str, object]]:
-    """Return whether each server flushes every message to its disk, which only its monitoring port tells."""
-    port, hosts = settings.monitoring_port, sorted({server.rpartition(":")[0] for server in settings.servers})
-    return {f"server {host}": {"sync_always": await asyncio.to_thread(_syncs, host, port)} for host in hosts}
+async def servers_of(
+    settings: NatsSettings, streams: Iterable[Mapping[str, object]]
+) -> dict[str, Mapping[str, object]]:
+    """Return whether each server flushes every message to its disk, which only its monitoring port tells.
+
+    Args:
+        settings: Name the servers and their monitoring port.
+        streams: The values of the audited streams. A stream that does not exist yet counts as configured.
+    """
+    has_one_replica = any((stream.get("replicas") or settings.replicas) == 1 for stream in streams)
+
+    servers: dict[str, Mapping[str, object]] = {}
+    for host in sorted({server.rpartition(":")[0] for server in settings.servers}):
+        syncs = await asyncio.to_thread(_syncs, host, settings.monitoring_port)
+        servers[f"server {host}"] = {
+            "sync_always": ONLY_COPY_UNFLUSHED if syncs is False and has_one_replica else syncs
+        }
+
+    return servers
 
 
 def _syncs(host: str, port: int | None) -> bool | Exception:

@@ -49,7 +49,7 @@ class NatsStream:
 
     async def _info(self) -> dict[str, Any]:
         """Return what JetStream says about the stream, or nothing if there is no such stream."""
-        return {} if set(self._name) & set(".*>") else await self._nats.call(f"STREAM.INFO.{self._name}", NO_STREAM)
+        return {} if set(self._name) & set(".*>") else await self._nats.stream_info(self._name, NO_STREAM)
 
     async def _look(self, *, reads: bool = True) -> Span:
         """Return the span of the stream.  Raises ConfigurationError if it is missing, or must not be read."""
@@ -72,7 +72,7 @@ class NatsStream:
     async def inspect(self) -> Mapping[str, Mapping[str, object]]:
         values = audit.values_of(await self._info())
         copies = {name: values.get(name) for name in ("replicas", "replicas behind")}
-        return {f"stream {self._name}": copies, **await audit.servers_of(self._settings)}
+        return {f"stream {self._name}": copies, **await audit.servers_of(self._settings, [copies])}
 
     async def limits(self) -> Sequence[Finding]:
         info, client = await self._info(), self._nats.client
@@ -150,7 +150,9 @@ class NatsStream:
         get = partial(self._nats.call, f"STREAM.MSG.GET.{self._name}", NO_MESSAGE, seq=sequence + 1)
         firsts = [await get(next_by_subj=route) for route in self._routes or (">",)]
         first_at = min((_seconds(one["message"]["time"]) for one in firsts if one), default=None)
-        return Extent(await self._count(sequence), first_at, span.end, span.now)
+        # The consumer that counts may run on a stale replica, whereas the leader has found the first message
+        count = max(await self._count(sequence), int(first_at is not None))
+        return Extent(count, first_at, span.end, span.now)
 
     async def _count(self, sequence: int) -> int:
         """Return how many messages on the routes follow a sequence number.  Only a consumer can tell that."""

@@ -7,17 +7,20 @@ from datetime import UTC, datetime
 from functools import partial
 
 from reliamq.logkit import Extent, Note, Record
-from reliamq.spi import Foreign
+from reliamq.spi import ConfigurationError, Foreign
 from reliamq_nats import audit
-from reliamq_nats.connection import NO_MESSAGE, NO_STREAM, Connection, Request
+from reliamq_nats.connection import NO_MESSAGE, NO_STREAM, NOTES, Connection, Request
 from reliamq_nats.foreign import NatsStream
-from reliamq_nats.notes import NOTE, NOTES, get_all, note_in, scan
+from reliamq_nats.notes import NOTE, get_all, note_in, scan
 from reliamq_nats.records import Reader, headers_of, position_in
 from reliamq_nats.settings import NatsSettings
 
 TOPIC = "reliamq-topic-"
 _subject_of = "reliamq.topic.{}.{}".format  # of a topic and a share
 EXISTS, CHANGED = 10058, (10071, 10164, 10043, 10057)
+MAX_BYTES_REQUIRED = 10113
+PAST_ALL_SUBJECTS = 2**31 - 1
+"""With this offset, ``STREAM.INFO`` counts the matching subjects and lists none."""
 
 
 class NatsLog:
@@ -44,12 +47,26 @@ class NatsLog:
         streams = {TOPIC + topic: {"subjects": [_subject_of(topic, "*")], **limit} for topic in topics}
         for name, own in {NOTES: {"subjects": [f"{NOTE}>"], "max_msgs_per_subject": 1}, **streams}.items():
             if not await self._nats.call(f"STREAM.INFO.{name}", NO_STREAM):
-                await self._nats.call(f"STREAM.CREATE.{name}", EXISTS, name=name, storage="file", **config, **own)
+                await self._create_stream(name, {"name": name, "storage": "file", **config, **own})
+
+    async def _create_stream(self, name: str, config: Mapping[str, object]) -> None:
+        """Create a stream. The notes get a size limit only if the account requires one: full notes stop the workers."""
+        create = partial(self._nats.call, f"STREAM.CREATE.{name}", EXISTS)
+        if await create(MAX_BYTES_REQUIRED, **config) or await self._nats.call(f"STREAM.INFO.{name}", NO_STREAM):
+            return
+
+        if self._settings.max_bytes is None:
+            raise ConfigurationError(
+                f"{self._nats.url}: the account requires a size limit on every stream; "
+                "set 'max_bytes', for example with ?max_bytes=1000000000 in the URL"
+            )
+
+        await create(**{**config, "max_bytes": self._settings.max_bytes, "discard": "new"})
 
     async def inspect(self, topic: str) -> Mapping[str, Mapping[str, object]]:
         infos = {name: await self._nats.call(f"STREAM.INFO.{name}", NO_STREAM) for name in (TOPIC + topic, NOTES)}
         streams = {f"stream {name}": audit.values_of(info) for name, info in infos.items()}
-        return streams | await audit.servers_of(self._settings)
+        return streams | await audit.servers_of(self._settings, streams.values())
 
     async def append(self, topic: str, records: Sequence[Record]) -> Sequence[int | Exception]:
         requests = [(_subject_of(topic, one.share), one.body, headers_of(one)) for one in records]
@@ -59,21 +76,29 @@ class NatsLog:
         return await self._reader.read(TOPIC + topic, _subject_of(topic, share), after)
 
     async def measure(self, topic: str, share: int, after: int) -> Extent:
-        info = await self._nats.call(f"STREAM.INFO.{TOPIC}{topic}")
+        info = await self._nats.stream_info(TOPIC + topic)
         end, now = info["state"]["last_seq"], datetime.fromisoformat(info["ts"]).timestamp()
         first = await self._first(TOPIC + topic, _subject_of(topic, share), after) if after < end else (0, None)
         return Extent(*first, end, now)
 
     async def _first(self, stream: str, subject: str, after: int) -> tuple[int, float | None]:
-        """Return how many messages match a subject after a position, and when the first of them was stored."""
+        """Return how many messages match a subject after a position, and when the first of them was stored.
+
+        The leader says whether there are any. Only a direct get can count them, and a stale replica may answer that,
+        so the count can be too low for a moment, but is never wrongly 0.
+        """
+        first = await self._nats.call(f"STREAM.MSG.GET.{stream}", NO_MESSAGE, seq=after + 1, next_by_subj=subject)
+        if not first:
+            return 0, None
+
         request = json.dumps({"seq": after + 1, "next_by_subj": subject, "batch": 1}).encode()
-        (answer,) = await self._nats.ask_all([(f"$JS.API.DIRECT.GET.{stream}", request, None)])
+        (answer,) = await self._nats.ask_all([(f"{self._nats.api}.DIRECT.GET.{stream}", request, None)])
         headers = {} if isinstance(answer, Exception) else answer.headers or {}
-        if "Nats-Time-Stamp" in headers:
-            return int(headers["Nats-Num-Pending"]) + 1, datetime.fromisoformat(headers["Nats-Time-Stamp"]).timestamp()
-        if headers.get("Status") != "404":
+        if "Nats-Time-Stamp" not in headers and headers.get("Status") != "404":
             self._nats.reply_in(answer)  # it raises the error
-        return 0, None
+
+        count = int(headers.get("Nats-Num-Pending", 0)) + 1
+        return count, datetime.fromisoformat(first["message"]["time"]).timestamp()
 
     async def trim(self, topic: str, share: int, position: int, stored_before: float) -> None:
         stream, subject = TOPIC + topic, _subject_of(topic, share)
@@ -98,10 +123,12 @@ class NatsLog:
         return [note for note in await get_all(self._nats, [{"last_by_subj": NOTE + one} for one in places]) if note]
 
     async def count(self, pattern: str) -> int:
-        return (await self._first(NOTES, NOTE + pattern, 0))[0]
+        # Each note has its own subject
+        info = await self._nats.stream_info(NOTES, NO_STREAM, subjects_filter=NOTE + pattern, offset=PAST_ALL_SUBJECTS)
+        return int(info.get("total", 0))
 
     async def write(self, notes: Sequence[Note]) -> Sequence[int | None]:
-        answers = await self._nats.ask_all([_request_of(note) for note in notes])
+        answers = await self._nats.ask_all([_request_of(note, self._nats.api) for note in notes])
         replies = [self._nats.reply_in(answer, *CHANGED) for answer in answers]
         return [reply.get("seq", note.revision) if reply else None for note, reply in zip(notes, replies, strict=True)]
 
@@ -109,8 +136,8 @@ class NatsLog:
         await self._nats.client.close()
 
 
-def _request_of(note: Note) -> Request:
+def _request_of(note: Note, api: str) -> Request:
     if not note.content:
-        return f"$JS.API.STREAM.MSG.DELETE.{NOTES}", b'{"seq":%d,"no_erase":true}' % (note.revision or 0), None
+        return f"{api}.STREAM.MSG.DELETE.{NOTES}", b'{"seq":%d,"no_erase":true}' % (note.revision or 0), None
     condition = None if note.revision is None else {"Nats-Expected-Last-Subject-Sequence": str(note.revision)}
     return NOTE + note.place, note.content, condition

@@ -6,9 +6,9 @@ from collections.abc import AsyncGenerator, Mapping, Sequence
 from typing import Any
 
 from reliamq.logkit import Note
-from reliamq_nats.connection import NO_MESSAGE, NO_STREAM, Connection
+from reliamq_nats.connection import NO_MESSAGE, NO_STREAM, NOTES, Connection
 
-NOTES, NOTE = "reliamq-notes", "reliamq.note."
+NOTE = "reliamq.note."
 AT_ONCE = 32
 """How many notes are asked for together.  A server drops a client for which 64 MiB wait, and a note may have 1 MiB."""
 PAGE = 250
@@ -27,7 +27,7 @@ async def get_all(nats: Connection, requests: Sequence[Mapping[str, object]]) ->
     replies = []
     for start in range(0, len(requests), AT_ONCE):
         payloads = [json.dumps(one).encode() for one in requests[start : start + AT_ONCE]]
-        answers = await nats.ask_all([(f"$JS.API.STREAM.MSG.GET.{NOTES}", one, None) for one in payloads])
+        answers = await nats.ask_all([(f"{nats.api}.STREAM.MSG.GET.{NOTES}", one, None) for one in payloads])
         replies += [nats.reply_in(answer, NO_STREAM, NO_MESSAGE) for answer in answers]
     return [note_in(reply) if reply else None for reply in replies]
 
@@ -39,7 +39,7 @@ async def scan(nats: Connection, pattern: str) -> AsyncGenerator[Sequence[Note],
         (first,) = await get_all(nats, [_next(pattern, start + 1)])
         if first is None:
             break
-        start = (await nats.call(f"STREAM.INFO.{NOTES}"))["state"]["last_seq"]
+        start = (await nats.stream_info(NOTES))["state"]["last_seq"]
         stretches = [range(first.revision or 0, start + 1)]
         while stretches:
             found, stretches = await _step(nats, pattern, _divided(stretches))

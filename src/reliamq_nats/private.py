@@ -12,6 +12,16 @@ _are_clean = re.compile(r"(?:[A-Za-z0-9%_.~-]+: [!-~]*\r\n)+").fullmatch
 class OwnClient(Client):
     """The client, made to read every subject, and to read and write the usual headers faster."""
 
+    async def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> None:
+        # The limit of an account or a user arrives in a second INFO, after authentication, which the client ignores
+        if info.get("max_payload", 0) > 0:
+            self._max_payload = info["max_payload"]
+        await super()._process_info(info, initial_connection)
+
+    async def parse_headers(self, block: bytes) -> dict[str, str] | None:
+        """Parse the headers of a stored message exactly as those of a delivered one."""
+        return await self._process_headers(block)
+
     def _build_message(self, sid: int, subject: bytes, *rest: Any) -> Any:
         # Other programs may write subjects that are no UTF-8, and the client would stop reading for good
         return super()._build_message(sid, subject.decode(errors="backslashreplace").encode(), *rest)

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import logging
 import re
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
@@ -16,8 +17,11 @@ from reliamq.parts.pause import wait_for_event
 from reliamq.spi import BrokerUnavailable, RejectionReason
 from reliamq.spi.messages import is_structured
 from reliamq_nats.connection import Connection
+from reliamq_nats.polling import poll
 
-ATTRIBUTE, KEY, NEXT = "ce-", "ce-partitionkey", "$JS.API.CONSUMER.MSG.NEXT"
+logger = logging.getLogger("reliamq.nats")
+ATTRIBUTE, KEY = "ce-", "ce-partitionkey"
+TOO_MANY_CONSUMERS = 10026
 BATCH, ATTEMPTS, NANOSECONDS = 500, 10, 10**9
 FULL, TOO_LARGE = re.compile("maximum (bytes|messages)|insufficient|resource limits"), re.compile("exceeds maximum")
 _is_plain = re.compile("[!#$&->@-~]*").fullmatch  # others are percent-encoded; "=?" would mislead a mail parser
@@ -57,6 +61,8 @@ class Reader:
     def __init__(self, connection: Connection) -> None:
         self._nats = connection
         self._resting: dict[object, tuple[str, int]] = {}  # a consumer's name, and how many it has delivered
+        self._batch = BATCH
+        self._polled = set[str]()
 
     async def read(self, stream: str, subject: str, after: int) -> list[Record]:
         """Return the next records of one of reliamq's own logs."""
@@ -67,9 +73,17 @@ class Reader:
         """Return the next messages of a stream by their sequence numbers.  subjects: patterns; empty: all."""
         name, delivered = self._resting.pop((stream, subjects, after), ("", 0))
         for attempt in range(ATTEMPTS):
-            name = name or (await self.new_consumer(stream, subjects, after))["name"]
+            if not name:
+                can_poll = len(subjects) <= 1
+                consumer = await self.new_consumer(stream, subjects, after, *[TOO_MANY_CONSUMERS] if can_poll else [])
+                if not consumer:
+                    return await self._poll(stream, subjects[0] if subjects else ">", after)
+
+                name = consumer["name"]
+                self._batch = min(BATCH, consumer["config"].get("max_batch") or BATCH)  # the server's max_request_batch
+
             found, status = _without_gap(await self._pull(stream, name), delivered)
-            if status in ("404", "408") or len(found) == BATCH or (found and status == "409"):
+            if status in ("404", "408") or len(found) == self._batch or (found and status == "409"):
                 self._resting[stream, subjects, max(found, default=after)] = name, delivered + len(found)
             if found or status in ("404", "408"):
                 return found
@@ -77,6 +91,17 @@ class Reader:
                 name, delivered = "", 0
             await asyncio.sleep(0.02 * attempt)  # the other servers hear of a new consumer a moment later
         raise BrokerUnavailable(self._nats.url, f"no consumer of stream {stream} answers")
+
+    async def _poll(self, stream: str, subject: str, after: int) -> dict[int, Msg]:
+        if stream not in self._polled:
+            self._polled.add(stream)
+            logger.warning(
+                "stream %s has reached max_consumers, so some partitions are polled, which is slower; "
+                "allow at least one consumer for each partition of each group",
+                stream,
+            )
+
+        return await poll(self._nats, stream, subject, after)
 
     async def new_consumer(self, stream: str, subjects: Sequence[str], after: int, *expected: int) -> dict[str, Any]:
         """Make a consumer that ends by itself, and describe it.  expected: codes of errors that return nothing."""
@@ -88,17 +113,19 @@ class Reader:
     async def _pull(self, stream: str, name: str) -> list[Msg]:
         """Return what a consumer sends for one request.  With ``no_wait`` it waits only for the first message."""
         client, messages, complete = await self._nats.connected(), list[Msg](), asyncio.Event()
-        request = {"batch": BATCH, "max_bytes": 2 * client.max_payload, "no_wait": True, "expires": 3 * NANOSECONDS}
+        batch = self._batch
+        subject = f"{self._nats.api}.CONSUMER.MSG.NEXT.{stream}.{name}"
+        request = {"batch": batch, "max_bytes": 2 * client.max_payload, "no_wait": True, "expires": 3 * NANOSECONDS}
 
         async def hear(message: Msg) -> None:
             messages.append(message)
-            if not message.reply or len(messages) == BATCH:
+            if not message.reply or len(messages) == batch:
                 complete.set()
 
         with self._nats.reaching():
             inbox = await client.subscribe(client.new_inbox(), cb=hear)
             try:
-                await client.publish(f"{NEXT}.{stream}.{name}", json.dumps(request).encode(), inbox.subject)
+                await client.publish(subject, json.dumps(request).encode(), inbox.subject)
                 await wait_for_event(complete, 4)  # a second longer than the request lasts
             finally:
                 if client.is_connected:

@@ -11,10 +11,19 @@ import nats
 import nkeys
 import pytest
 import trustme
+from pydantic import BaseModel
 
 from reliamq import Reliamq, Settings
 from reliamq.backends import open_backend
-from reliamq.spi import BrokerUnavailable, ConfigurationError, Durability, NotPermitted, RejectionReason, Severity
+from reliamq.spi import (
+    BrokerUnavailable,
+    ConfigurationError,
+    Durability,
+    DurabilityError,
+    NotPermitted,
+    RejectionReason,
+    Severity,
+)
 from reliamq.testing.conformance.dead_letters import bury, record_of
 from reliamq.testing.harness import Stage, bodies
 from tests.servers.cluster import certificate_with_key
@@ -22,6 +31,10 @@ from tests.servers.nats import run_nats
 
 pytestmark = pytest.mark.anyio
 PAGE = Path(__file__).parents[2] / "docs" / "nats.md"
+
+
+class Order(BaseModel):
+    number: int
 
 
 def stage_on(url: str) -> Stage:
@@ -95,6 +108,22 @@ async def test_one_server_needs_one_replica_and_then_an_application_starts(tmp_p
             assert app.required_durability is Durability.FSYNCED
 
 
+async def test_one_server_that_does_not_flush_is_not_accepted_as_fsynced(tmp_path: Path) -> None:
+    with run_nats(tmp_path, jetstream='sync_interval: "2m"') as server:
+        url = f"{server.url}&monitoring_port={server.monitoring}"
+        fsynced = Reliamq(Settings(broker=url, durability="fsynced"))
+        development = Reliamq(Settings(broker=url, durability="development"))
+        for app in (fsynced, development):
+            app.topic("orders", Order)
+
+        with pytest.raises(DurabilityError, match="sync_interval: always"):
+            async with fsynced:
+                pass
+
+        async with development:
+            pass
+
+
 async def test_the_audit_reads_streams_and_servers_live(tmp_path: Path) -> None:
     with run_nats(tmp_path, jetstream='sync_interval: "2m"') as server:
         stage = stage_on(f"{server.url}&monitoring_port={server.monitoring}")
@@ -109,7 +138,7 @@ async def test_the_audit_reads_streams_and_servers_live(tmp_path: Path) -> None:
     assert {(one.setting, one.found, one.severity) for one in findings} == {
         ("replicas", "1", Severity.LOSES),
         ("limits that drop messages", "max_age, max_bytes", Severity.LOSES),
-        ("sync_always", "false", Severity.RISKS),
+        ("sync_always", "false with one replica", Severity.LOSES),
     }
     assert [(one.setting, "monitoring_port" in one.fix) for one in unseen] == [("sync_always", True)]
 
