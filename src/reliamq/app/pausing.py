@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Collection, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
@@ -82,10 +82,18 @@ class Pauses:
 
 
 @asynccontextmanager
-async def hearing_pauses(settings: Settings, switches: Mapping[str, Switch]) -> AsyncIterator[None]:
-    """Turn the switch of each group as the database says: before the block begins, and every second in it."""
+async def hearing_pauses(
+    settings: Settings, switches: Mapping[str, Switch], note_answer: Callable[[], None]
+) -> AsyncIterator[None]:
+    """Turn the switch of each group as the database says: before the block begins, and every second in it.
+
+    Args:
+        settings: They name the database.
+        switches: The switch of each group.
+        note_answer: Called after each successful read.
+    """
     async with open_pauses(settings) as store:
-        listener = _Listener(store, switches)
+        listener = _Listener(store, switches, note_answer)
         async with running_beside(listener.keep_looking(await listener.look())):
             yield
 
@@ -93,8 +101,9 @@ async def hearing_pauses(settings: Settings, switches: Mapping[str, Switch]) -> 
 class _Listener:
     """Reads the pauses for one worker.  While it cannot, the switches stay as they are."""
 
-    def __init__(self, store: SqlPauses, switches: Mapping[str, Switch]) -> None:
+    def __init__(self, store: SqlPauses, switches: Mapping[str, Switch], note_answer: Callable[[], None]) -> None:
         self._store, self._switches, self._is_deaf = store, switches, False
+        self._note_answer = note_answer
 
     async def keep_looking(self, seconds: float) -> None:
         """Look after ``seconds``, and then again and again, until cancelled."""
@@ -114,6 +123,7 @@ class _Listener:
         if self._is_deaf:
             logger.info("this worker can read the pauses again")
         self._is_deaf = False
+        self._note_answer()
         self._turn(paused)
         return LOOK_SECONDS
 

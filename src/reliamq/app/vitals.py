@@ -37,11 +37,12 @@ class Vitals:
         pulses, beats = [one for one in (*self._pulses.copy().values(), self._broker) if one], self._beats.copy()
         seconds = time.monotonic() - min(beats.values()) if beats else 0.0
         blocked = f"its event loop has not run for {seconds:.0f} s; does an async handler block?"
-        not_live = (blocked,) if seconds > SILENT_SECONDS else ()
+        not_live = [blocked] if seconds > SILENT_SECONDS else []
+        not_live += dict.fromkeys(why for pulse in pulses if (why := pulse.not_live))
         not_ready = (
             [why for pulse in pulses for why in pulse.why_not_ready()] if pulses else ["nothing has started yet"]
         )
-        return Health(not_live, (*not_live, *not_ready), started=bool(beats))
+        return Health(tuple(not_live), (*not_live, *not_ready), started=bool(beats))
 
     def expect(self, pulses: Sequence[Pulse]) -> None:
         """Include these pulses in the health from now on, although their parts may take a long time to start."""

@@ -17,12 +17,14 @@ from reliamq.app.foreign import is_joined, joining
 from reliamq.app.guards import OwnStores, open_guards
 from reliamq.app.pausing import hearing_pauses
 from reliamq.app.rates import open_timetable
+from reliamq.app.reachability import DatabaseMonitor
 from reliamq.app.registry import GroupKey, Registry
 from reliamq.app.scheduling import keeping_schedules
 from reliamq.app.tenants.current import for_its_tenant
 from reliamq.app.vitals import Vitals
 from reliamq.app.waiting import once_open
 from reliamq.consuming import GroupMember, Pipeline
+from reliamq.consuming.hung_threads import HungThreads
 from reliamq.consuming.observing import Observer
 from reliamq.consuming.pacer import Timetable
 from reliamq.consuming.suspects import Suspects
@@ -54,6 +56,8 @@ class Worker:
     clock: Clock
     hears_pauses: bool = True
     _suspects: Suspects = field(default_factory=Suspects)
+    _threads: HungThreads = field(default_factory=HungThreads)
+    _database: DatabaseMonitor | None = None
     _sites: Sites | None = None
     _timetable: Timetable | None = None
     _switches: Mapping[str, Switch] = field(default_factory=dict)
@@ -104,8 +108,26 @@ class Worker:
         """Return a switch for each group, which says until ``stack`` closes whether the group is paused."""
         switches = {group: Switch() for _, group in self.registry.handlers}
         if self.hears_pauses and self.settings.database is not None:
-            await stack.enter_async_context(hearing_pauses(self.settings, switches))
+            monitor = DatabaseMonitor(self.settings.database)
+            await stack.enter_async_context(hearing_pauses(self.settings, switches, monitor.note_answer))
+
+            if not self.settings.database.startswith("sqlite"):  # a file is no closer to any other worker
+                await stack.enter_async_context(monitor.running())
+                self._database = monitor
         return switches
+
+    def _lacks_database(self, key: GroupKey) -> bool:
+        """Return whether a handler of a topic and group needs the database, and this worker cannot reach it."""
+        if self._database is None or not self._database.is_unreachable:
+            return False
+
+        # A tenant with a database of its own must not wait for the one in the settings
+        sites = () if self._sites is None else self._sites.current.values()
+        has_transactions = all(site.tenant.database in (None, self.settings.database) for site in sites)
+        has_leases = self.stores.leases is None and self.settings.leases is None
+        needs = {"transaction": has_transactions, "lease": has_leases, "repeatable": False}
+
+        return any(needs[handler.effects] or handler.rate is not None for handler in self.registry.handlers[key])
 
     def _sources_of(self, topic: str) -> Sequence[str]:
         """Return the topics on the broker from which the messages of a topic come."""
@@ -162,6 +184,8 @@ class Worker:
             concurrency=self.registry.concurrency(key),
             settings=self.settings.worker,
             suspects=self._suspects,
+            threads=self._threads,
             observer=observer,
+            lacks_database=partial(self._lacks_database, key),
             switch=self._switches[group],
         )

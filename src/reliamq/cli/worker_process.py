@@ -19,11 +19,14 @@ from contextlib import nullcontext, suppress
 import anyio
 import typer
 
+from reliamq.app import Reliamq
 from reliamq.cli.application import load_shared_app, log_to_stderr
 from reliamq.cli.arguments import LogFormatOption, LogLevelOption
 from reliamq.cli.reports import reporting_to
 from reliamq.cli.serving import STEADY_SECONDS, TRY_AGAIN, run_async, serve
 from reliamq.cli.terminal import REFUSED
+from reliamq.parts.closing import running_beside
+from reliamq.telemetry.health import BEAT_SECONDS, SILENT_SECONDS
 from reliamq.telemetry.tally import tally
 
 PR_SET_PDEATHSIG = 1
@@ -63,7 +66,15 @@ def main(
         nonlocal began
         began = time.monotonic()
         asyncio.get_running_loop().set_default_executor(_Threads())
-        await app.run_worker(stop)
+        async with running_beside(stop_if_not_live(stop)) if supervisor else nullcontext():
+            await app.run_worker(stop)
+
+    async def stop_if_not_live(stop: anyio.Event) -> None:
+        nonlocal code
+        reasons = await _wait_until_not_live(app)
+        logger.error("the worker stops so that it is restarted: %s; give the calls in handlers a timeout", reasons)
+        code = 1
+        stop.set()
 
     try:
         with nullcontext() if reports is None else reporting_to(reports, app.health):
@@ -76,6 +87,18 @@ def main(
         code = 1
     _leave_threads_behind(code)
     raise typer.Exit(code)
+
+
+async def _wait_until_not_live(app: Reliamq) -> str:
+    """Wait until the application is not live although its event loop runs, and return the reasons."""
+    while True:
+        began = time.monotonic()
+        await anyio.sleep(BEAT_SECONDS)
+
+        # Just after the event loop was blocked, that is still reported, but needs no restart
+        was_blocked = time.monotonic() - began > SILENT_SECONDS / 4
+        if not was_blocked and (reasons := app.health().not_live):
+            return "; ".join(reasons)
 
 
 class _Threads(ThreadPoolExecutor):

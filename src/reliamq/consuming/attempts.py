@@ -7,6 +7,7 @@ import logging
 from collections.abc import Sequence
 
 from reliamq.consuming.held import Held
+from reliamq.consuming.hung_threads import HungThreads
 from reliamq.consuming.pipeline import Pipeline
 from reliamq.consuming.retry import Conclusion, describe
 from reliamq.consuming.station import Prepared
@@ -23,8 +24,11 @@ logger = logging.getLogger("reliamq.consuming")
 class Attempts:
     """Runs the handlers of one member of a group."""
 
-    def __init__(self, subscription: Subscription, pipeline: Pipeline, suspects: Suspects) -> None:
+    def __init__(
+        self, subscription: Subscription, pipeline: Pipeline, suspects: Suspects, threads: HungThreads
+    ) -> None:
         self._subscription, self._pipeline, self._suspects = subscription, pipeline, suspects
+        self._threads = threads
 
     async def run(self, held: Held, limit: TimeLimit) -> Conclusion:
         """Handle a message, if this member may still do so, and return what happens to the message next."""
@@ -39,6 +43,8 @@ class Attempts:
                 raise
         finally:
             held.limit = None
+            if limit.thread_effects:
+                self._threads.add(limit)
             take_back_cancellations(limit.task)
         if isinstance(conclusion, Ack):
             return conclusion
@@ -61,6 +67,8 @@ class Attempts:
         finally:
             for held in batch:
                 held.limit = None
+            if limit.thread_effects:
+                self._threads.add(limit)
             take_back_cancellations(limit.task)
 
     async def _start_batch(self, batch: Sequence[Held], prepared: Sequence[Prepared], limit: TimeLimit) -> bool:

@@ -95,6 +95,13 @@ class Holdings:
             logger.warning("%s: lease of message %s lost, attempt ended", self.label, held.delivery.message.id)
             held.limit.stop_now()
 
+    def cancel_unstarted(self) -> None:
+        """Cancel the attempts whose handlers have not started, so that their messages are released uncounted."""
+        for held in self._held.values():
+            if held.limit is not None and not held.limit.handler_ran:
+                held.lost = True
+                held.limit.stop_now()
+
     async def watch_attempts(self) -> None:
         """Stop each attempt that exceeds its time limit, until cancelled."""
         # One task costs less than a timer for each attempt

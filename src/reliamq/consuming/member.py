@@ -6,12 +6,14 @@ Handlers run in tasks of the member, because a broker's client cancels its own t
 
 While its group is paused, a member releases its deliveries and asks for no more.  A backend then takes it out of the
 group, as it does with every idle member.  So it holds nothing that a broker's timeout or delivery limit could count.
+A member whose database is unreachable is suspended in the same way, so that its partitions go to other workers.
 """
 
 from __future__ import annotations
 
 import logging
 import time
+from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from contextvars import copy_context
 from datetime import timedelta
@@ -22,6 +24,7 @@ import anyio
 from reliamq.consuming.attempts import Attempts
 from reliamq.consuming.batches import BatchLanes
 from reliamq.consuming.held import Holdings
+from reliamq.consuming.hung_threads import HungThreads
 from reliamq.consuming.lanes import Lanes
 from reliamq.consuming.observing import Observer
 from reliamq.consuming.pipeline import Pipeline
@@ -44,11 +47,18 @@ STUCK_SECONDS = 1.0
 FEW_SECONDS = 0.1
 SURPLUS_SECONDS = 2.0
 """Messages beyond the prefetch limit are released if they have not started this long after they were received."""
+SUSPEND_AFTER_BEATS = 10
+"""A consumer that has handled a message within this many beats keeps its partitions, even if probes fail."""
+SUSPENDED = "%s: the database is unreachable; releasing the partitions to other workers until it answers again"
 BATCH_TOO_LARGE = "%s: batches are limited to worker.prefetch (%d messages); raise worker.prefetch to at least %d"
 
 
 class GroupMember:
-    """Consumes one topic as one member of a group.  switch: says whether the group is paused; None: it never is."""
+    """Consumes one topic as one member of a group.
+
+    switch: says whether the group is paused; None: it never is.
+    lacks_database: returns whether the handlers need a database that this worker cannot reach.
+    """
 
     def __init__(
         self,
@@ -59,12 +69,18 @@ class GroupMember:
         concurrency: int,
         settings: WorkerSettings,
         suspects: Suspects,
+        threads: HungThreads,
         observer: Observer,
+        lacks_database: Callable[[], bool],
         switch: Switch | None = None,
     ) -> None:
         self._opening, self._dead_letters, self._pipeline = subscription, dead_letters, pipeline
         self._concurrency, self._settings, self._suspects = concurrency, settings, suspects
         self._observer, self._label, self._switch = observer, observer.pulse.label, switch or Switch()
+        self._threads = threads
+        self._lacks_database = lacks_database
+        self._suspension = Switch()
+        self._switches = (self._switch, self._suspension)
 
     async def run(self, stop: anyio.Event) -> None:
         """Consume until ``stop`` is set.  Let handlers finish within ``stop_deadline``, and release the rest (C8)."""
@@ -75,13 +91,16 @@ class GroupMember:
         async with self._opening as subscription:
             holdings = Holdings(subscription, self._settings, self._label)
             settler = Settler(subscription, self._dead_letters, holdings, self._observer)
-            lanes = self._lanes(Attempts(subscription, self._pipeline, self._suspects), settler, holdings)
+            lanes = self._lanes(
+                Attempts(subscription, self._pipeline, self._suspects, self._threads), settler, holdings
+            )
             async with anyio.create_task_group() as tasks:
                 for work in (settler.run, holdings.renew_leases, holdings.watch_attempts):
                     tasks.start_soon(work)
                 tasks.start_soon(self._report, subscription, holdings)
+                tasks.start_soon(self._suspend_without_database, holdings)
                 limit = PrefetchLimit(self._concurrency * self._pipeline.largest_batch)
-                receiver = Receiver(subscription, holdings, settler, lanes, self._observer.pulse, self._switch, limit)
+                receiver = Receiver(subscription, holdings, settler, lanes, self._observer.pulse, self._switches, limit)
                 await self._consume(receiver, lanes, stop)
                 patient_for = max(LEAST_SETTLING_SECONDS, self._settings.stop_deadline.total_seconds())
                 with anyio.move_on_after(patient_for) as patience:
@@ -104,7 +123,11 @@ class GroupMember:
         try:
             while True:
                 is_missing = member is not None and not member.joined and not self._switch.is_paused
-                pulse.trouble = "it is not in its group" if is_missing else None
+                if self._suspension.is_paused:
+                    pulse.trouble = "its database is unreachable"
+                else:
+                    pulse.trouble = "it is not in its group" if is_missing else None
+                pulse.not_live = self._threads.why_not_live(is_stalled=pulse.is_stalled)
                 if holdings:
                     pulse.has_work()
                 await anyio.sleep(BEAT_SECONDS)
@@ -114,13 +137,33 @@ class GroupMember:
         finally:
             self._observer.flush()
 
+    async def _suspend_without_database(self, holdings: Holdings) -> None:
+        """Until cancelled, suspend consuming while the database is unreachable."""
+        progress_at = self._observer.progress_at
+        beats_without_progress = 0
+
+        while True:
+            await anyio.sleep(BEAT_SECONDS)
+            beats_without_progress = beats_without_progress + 1 if progress_at == self._observer.progress_at else 0
+            progress_at = self._observer.progress_at
+
+            if not self._lacks_database():
+                if self._suspension.is_paused:
+                    logger.warning("%s: the database answers again; rejoining the group", self._label)
+                    self._suspension.turn(is_paused=False)
+            elif not self._suspension.is_paused and beats_without_progress >= SUSPEND_AFTER_BEATS:
+                logger.error(SUSPENDED, self._label)
+                self._suspension.turn(is_paused=True)
+                holdings.cancel_unstarted()
+
     async def _consume(self, receiver: Receiver, lanes: Lanes, stop: anyio.Event) -> None:
         async with anyio.create_task_group() as working:
             for _ in range(self._concurrency):
                 working.start_soon(lanes.work)
             async with anyio.create_task_group() as receiving:
                 receiving.start_soon(receiver.run)
-                receiving.start_soon(self._halt_in_pauses, lanes)
+                for switch in self._switches:
+                    receiving.start_soon(self._halt_in_pauses, lanes, switch)
                 await stop.wait()
                 receiving.cancel_scope.cancel()
             lanes.close()
@@ -130,12 +173,12 @@ class GroupMember:
         if working.cancel_scope.cancel_called:
             logger.warning("%s: some handlers did not finish in time; their messages are released", self._label)
 
-    async def _halt_in_pauses(self, lanes: Lanes) -> None:
+    async def _halt_in_pauses(self, lanes: Lanes, switch: Switch) -> None:
         """Until cancelled, halt the lanes whenever a pause begins, even while the receiver waits for the broker."""
         while True:
-            await self._switch.wait_until(is_paused=True)
+            await switch.wait_until(is_paused=True)
             lanes.halt()
-            await self._switch.wait_until(is_paused=False)
+            await switch.wait_until(is_paused=False)
 
 
 class Receiver:
@@ -148,11 +191,12 @@ class Receiver:
         settler: Settler,
         lanes: Lanes,
         pulse: Pulse,
-        switch: Switch,
+        switches: Sequence[Switch],
         limit: PrefetchLimit,
     ) -> None:
         self._subscription, self._holdings, self._settler, self._lanes = subscription, holdings, settler, lanes
-        self._pulse, self._switch = pulse, switch
+        self._pulse = pulse
+        self._switches = switches
         self._limit = limit
         self._received_at = -inf
         self._released_at = self._asked_for_few_at = -inf
@@ -160,8 +204,8 @@ class Receiver:
     async def run(self) -> None:
         """Receive messages until cancelled."""
         while True:
-            if self._switch.is_paused:
-                await self._switch.wait_until(is_paused=False)
+            if paused := [switch for switch in self._switches if switch.is_paused]:
+                await paused[0].wait_until(is_paused=False)
             elif self._settler.returning:
                 # Before the broker has these messages again it could deliver later ones of their keys.
                 await self._holdings.wait_for_room()

@@ -66,6 +66,11 @@ class Observer:
             for name in self._attempts:
                 self._count(name, _Attempts())
 
+    @property
+    def progress_at(self) -> float:
+        """When the broker last accepted the acknowledgement of a handled message, as Unix time; 0 if it never has."""
+        return self._progress_at
+
     # --- attempts --------------------------------------------------------------------------------------------------
 
     def count(self, message: Message, limit: TimeLimit, conclusion: Conclusion, began: float) -> None:

@@ -111,9 +111,11 @@ class Station:
     def _call_plainly(self, model: Any, delivery: Any, limit: TimeLimit, resource: Any) -> None:
         limit.enter(HANDLER, self._seconds)
         limit.handler_ran = True
+        limit.thread_effects = self.handler.effects
         try:
             _refuse_unfinished(self.handler.function(**self._arguments(model, delivery, resource)))
         finally:
+            limit.thread_effects = ""
             limit.enter()
 
     def _call_plainly_for_all(

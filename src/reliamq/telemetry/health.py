@@ -1,6 +1,7 @@
 """Judges whether a process is live, and whether its work gets done.
 
-*Live* requires only that the event loop runs, because a restart fixes nothing else.  *Ready* also requires progress.
+*Live* requires only what a restart can restore: an event loop that runs, and no hung threads that block the worker.
+*Ready* also requires progress.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class Health:
 
     @property
     def live(self) -> bool:
-        """True unless an event loop has been blocked for ten seconds.  Restart a process that is not live."""
+        """False if the event loop is blocked, or hung threads block the worker.  Restart the process then."""
         return not self.not_live
 
     @property
@@ -50,18 +51,25 @@ class Pulse:
     patience: how many seconds the part may have work without finishing any.
     trouble: why the part cannot work now, or None.  The text quotes no error, because anybody may read it in a probe.
     ended: a text saying that the part is stopping or has stopped, or None.  It takes precedence over ``trouble``.
+    not_live: why only a restart of the process lets the part work again, or None.
     """
 
     def __init__(self, label: str, patience: float = STUCK_SECONDS, trouble: str = "it is starting") -> None:
         self.label, self._patience = label, patience
         self.trouble: str | None = trouble
         self.ended: str | None = None
+        self.not_live: str | None = None
         self._since = self._busy_at = -inf
 
     @property
     def active_at(self) -> float:
         """When this part last finished work or stopped being idle, in monotonic seconds."""
         return self._since
+
+    @property
+    def is_stalled(self) -> bool:
+        """True if this part has work, and has finished none for longer than it may."""
+        return time.monotonic() - self._busy_at <= IDLE_SECONDS and self._busy_at - self._since > self._patience
 
     def has_work(self) -> None:
         """Note that this part has work.  Call this every few seconds while work remains."""
@@ -79,5 +87,5 @@ class Pulse:
         now = time.monotonic()
         if why := self.ended or self.trouble:
             yield f"{self.label}: {why}"
-        elif now - self._busy_at <= IDLE_SECONDS and self._busy_at - self._since > self._patience:
+        elif self.is_stalled:
             yield f"{self.label}: messages wait, and none was finished for {now - self._since:.0f} s"
