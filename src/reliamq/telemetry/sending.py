@@ -52,7 +52,9 @@ class _Counting:
 
     def _count(self, topic: str, counts: dict[type, int], seconds: float) -> None:
         labels: Labels = ((names.SYSTEM, self._system), (names.OPERATION, "send"), (names.TOPIC, topic))
-        tally.observe(names.SEND_TIME, labels, [seconds])
+        failure = next((ERRORS[kind] for kind in (InDoubt, Rejection) if counts[kind]), None)
+        tally.observe(names.SEND_TIME, labels if failure is None else (*labels, (names.ERROR, failure)), [seconds])
+
         for kind, number in counts.items():
             if number or topic not in self._topics:
                 error = ((names.ERROR, ERRORS[kind]),) if kind in ERRORS else ()

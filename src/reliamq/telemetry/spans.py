@@ -3,13 +3,14 @@
     create (added to the outbox) or send (published)      its context goes into the message
     send (by a relay), process (one for each attempt)     they link to that context, or continue its trace
 
-Even an unsampled span costs the SDK half as much time as handling a message.  So if a trace is known to be unsampled,
-this module does not call the SDK and only passes the context on.
+Even an unsampled span costs the SDK half as much time as handling a message.  So if a trace is unsampled and the
+sampler is known to follow that decision, this module does not call the SDK and only passes the context on.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Iterator, Sequence
+import re
+from collections.abc import Awaitable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import Token
 from copy import copy
@@ -52,6 +53,10 @@ QUIET = Context(
     }
 )
 """This context suppresses spans.  Most instrumentations obey one of its keys; the others see an unsampled parent."""
+_DROPS_UNSAMPLED = re.compile(
+    r"AlwaysOffSampler|ParentBased\{.*,remoteParentNotSampled:AlwaysOffSampler,"
+    r"localParentSampled:[^,]*,localParentNotSampled:AlwaysOffSampler\}"
+)
 
 
 class Spans:
@@ -67,6 +72,7 @@ class Spans:
         if hasattr(self._tracer, "sampler"):  # the tracer of OpenTelemetry's own SDK has these attributes
             self._sampler, self._ids = self._tracer.sampler, getattr(self._tracer, "id_generator", None)
             self._tracer.sampler = _SamplerOfLinks(self._sampler)
+        self._drops_unsampled = _drops_unsampled(self._sampler)
 
     @contextmanager
     def quiet(self) -> Iterator[None]:
@@ -87,23 +93,24 @@ class Spans:
         """
         present: Any = context.get_current().get(SPAN, INVALID_SPAN)  # ``get_current_span`` takes three times as long
         trace_id, span_id, _, flags, state, in_trace = present.get_span_context()[:6]
-        if in_trace and not flags & TraceFlags.SAMPLED:
+        if in_trace and not flags & TraceFlags.SAMPLED and (self._drops_unsampled or present is QUIET[SPAN]):
             _put_into(message, trace_id, span_id, flags, state, most_bytes)
             return None
         name, tracer = f"{operation} {message.topic}", self._tracer
+        attributes = _attributes(operation, message, system)
         if not in_trace and self._ids is not None and TRACEPARENT not in message.headers:
             trace_id = self._ids.generate_trace_id()
-            verdict = self._sampler.should_sample(NOTHING, trace_id, name, PRODUCER)
+            verdict = self._sampler.should_sample(NOTHING, trace_id, name, PRODUCER, attributes)
             if verdict.decision._name_ == "DROP":  # the SDK would make a span only to drop it
                 _put_into(message, trace_id, self._ids.generate_span_id(), 0, verdict.trace_state, most_bytes)
                 return None
             tracer = _Decided(self._ids, trace_id, verdict).lent_to(tracer)
         own = _context_of(message)
         kind, links = (SpanKind.CLIENT, [Link(own)]) if own.is_valid else (PRODUCER, None)
-        span = tracer.start_span(name, kind=kind, links=links)
+        span = tracer.start_span(name, kind=kind, attributes=attributes, links=links)
         if (made := span.get_span_context()).is_valid:
             _put_into(message, made.trace_id, made.span_id, made.trace_flags, made.trace_state, most_bytes)
-        return _described(span, operation, message, system) if span.is_recording() else None
+        return _described(span, attributes) if span.is_recording() else None
 
     async def end_after(self, span: Span, sending: Awaitable[Confirmation]) -> Confirmation:
         """Wait for the confirmation of a message, and end its span."""
@@ -118,27 +125,32 @@ class Spans:
     # --- where a message continues ---------------------------------------------------------------------------------
 
     def relay(self, message: Message, system: str, *, continues: bool) -> Span | None:
-        """Start the span in which a relay sends a message; None if the message is in no sampled trace."""
-        if is_unsampled(message) or parts_of(message) is None:
+        """Start the span in which a relay sends a message; None if the message is in no trace that may be sampled."""
+        if (self._drops_unsampled and is_unsampled(message)) or parts_of(message) is None:
             return None
-        return self._follow("send", SpanKind.CLIENT, message, system, continues)
+        return self._follow("send", SpanKind.CLIENT, message, _attributes("send", message, system), continues)
 
     def enter_attempt(self, delivery: Delivery, system: str, continues: bool) -> Traced:
         """Make an attempt's trace the current trace, until the caller passes the returned token to ``leave``."""
-        if is_unsampled(delivery.message):
+        if self._drops_unsampled and is_unsampled(delivery.message):
             return None, context.attach(Context({SPAN: _Unsampled(delivery.message)}))
-        span = self._follow("process", SpanKind.CONSUMER, delivery.message, system, continues)
-        span.set_attributes({names.GROUP: delivery.group, names.ATTEMPT: delivery.attempt})
+
+        attributes = _attributes("process", delivery.message, system)
+        attributes[names.GROUP] = delivery.group
+        attributes[names.ATTEMPT] = delivery.attempt
+        span = self._follow("process", SpanKind.CONSUMER, delivery.message, attributes, continues)
         return span, context.attach(Context({SPAN: span}))
 
     leave = staticmethod(context.detach)
 
-    def _follow(self, operation: str, kind: SpanKind, message: Message, system: str, continues: bool) -> Span:
+    def _follow(
+        self, operation: str, kind: SpanKind, message: Message, attributes: Mapping[str, Any], continues: bool
+    ) -> Span:
         """Start a span that links to the message's context.  With ``continues``, the span is also its child."""
         own = _context_of(message)
         parent, links = _below(own) if continues else NOTHING, [Link(own)] if own.is_valid else None
-        span = self._tracer.start_span(f"{operation} {message.topic}", parent, kind, links=links)
-        return _described(span, operation, message, system) if span.is_recording() else span
+        span = self._tracer.start_span(f"{operation} {message.topic}", parent, kind, attributes, links)
+        return _described(span, attributes) if span.is_recording() else span
 
     def end(self, span: Span, outcome: str, error: str | None = None) -> None:
         """End a span.  outcome: what became of its message.  error: the class of its error, if any."""
@@ -221,9 +233,28 @@ def _fail(span: Span, kind: str) -> None:
     span.set_status(StatusCode.ERROR)
 
 
-def _described(span: Span, operation: str, message: Message, system: str) -> Span:
-    span.set_attributes({names.SYSTEM: system, names.OPERATION: operation, names.OPERATION_TYPE: operation})
-    span.set_attributes({names.TOPIC: message.topic, names.MESSAGE_ID: message.id, names.TYPE: message.type})
+def _drops_unsampled(sampler: Any) -> bool:
+    """Return whether this is one of the SDK's own samplers, and certain to drop a span whose parent is unsampled."""
+    if sampler is None or sampler.should_sample.__module__ != "opentelemetry.sdk.trace.sampling":
+        return False
+    return _DROPS_UNSAMPLED.fullmatch(sampler.get_description()) is not None
+
+
+def _attributes(operation: str, message: Message, system: str) -> dict[str, Any]:
+    return {
+        names.SYSTEM: system,
+        names.OPERATION: operation,
+        names.OPERATION_TYPE: operation,
+        names.TOPIC: message.topic,
+        names.MESSAGE_ID: message.id,
+        names.TYPE: message.type,
+    }
+
+
+def _described(span: Span, attributes: Mapping[str, Any]) -> Span:
+    """Set the attributes again if the sampler has not passed them on to the span."""
+    if names.MESSAGE_ID not in (getattr(span, "attributes", None) or ()):
+        span.set_attributes(attributes)
     return span
 
 
