@@ -46,8 +46,9 @@ def stored(folder: Path) -> list[int]:
         (json.dumps(ORDERS, indent=1).encode("utf-8-sig"), "one JSON array", "jq -c '.[]' file"),
         (json.dumps(ORDERS[0], indent=1).encode(), "JSON over several lines", "jq -c . file"),
         (b"number;account\r\n1;ada\r\n", "CSV", "mlr --icsv --ojsonl cat file"),
+        (LINES.replace("\n", "\r").encode(), "lines that end with a carriage return only", r"tr '\r' '\n' < file"),
     ],
-    ids=["gzip", "UTF-16", "UTF-16 without its mark", "array", "array over lines", "object over lines", "CSV"],
+    ids=["gzip", "UTF-16", "UTF-16 without its mark", "array", "array over lines", "object over lines", "CSV", "CR"],
 )
 def test_a_file_in_another_form_is_refused_once_with_the_command_that_mends_it(
     run: Run, folder: Path, content: bytes, form: str, command: str

@@ -57,6 +57,7 @@ FORMS = (
     (rb"\xff\xfe|\xfe\xff|.?\x00", "UTF-16 text", "iconv -f UTF-16 -t UTF-8"),
     (rb"\s*\[\s*\{", "one JSON array", "jq -c '.[]'"),
     (rb"\s*\{\s*\n", "JSON over several lines", "jq -c ."),
+    (rb"[^\n]*\}\r+\{", "lines that end with a carriage return only", "tr '\\r' '\\n' <"),
     (rb"[^{]*[,;\t][^{]*\Z", "CSV", "mlr --icsv --ojsonl cat"),
 )
 """How a file in another form begins, the name of the form, and the command that turns it into lines of JSON."""
@@ -139,7 +140,8 @@ def _check_form(topic: Topic[Any], file: Path, lines: BufferedReader, app: str) 
     for pattern, form, command in FORMS:
         if re.match(pattern, start, re.DOTALL):
             name = "" if file == STDIN else f" {quote(str(file))}"
-            again = f"{command}{name} | reliamq publish {topic.name} --app {app} --file -"
+            convert = command.removesuffix(" <") if file == STDIN else command
+            again = f"{convert}{name} | reliamq publish {topic.name} --app {app} --file -"
             refuse(f"--file {file}: holds {form}, not one JSON object a line; try {again}")
 
 

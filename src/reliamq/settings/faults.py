@@ -29,6 +29,7 @@ Origins = Callable[[], Sequence[tuple[str, Mapping[str, Any]]]]
 _reading: ContextVar[bool] = ContextVar("reading", default=False)
 _SENTENCES = {
     "extra_forbidden": "is unknown",
+    "bool": "must be true or false",
     "int": "must be a whole number",
     "time_delta": f"must be {FORMS}",
     "greater_than": "must be more than {gt}",

@@ -28,7 +28,7 @@ _KEYWORD = re.compile(r"(?:^|[\s;])\w*(?:password|pwd)\s*=\s*(?P<secret>'(?:\\.|
 def masked(url: str) -> str:
     """Return the URL with ``***`` for its password or token, and for the values of parameters that look secret."""
     # The patterns overlap in a URL that is not percent-encoded, so all of them are applied to the original text
-    parts = []
+    parts: list[str] = []
     position = 0
     for start, end in sorted(_secret_spans(url)):
         if not parts or start > position:

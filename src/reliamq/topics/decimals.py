@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, fields, is_dataclass
 from decimal import Context, Decimal
 from typing import Any
@@ -89,11 +90,11 @@ class _ExactValidator:
 
     def _validate_candidates(self, body: bytes, document: list[Any], candidates: Sequence[_Candidate]) -> BaseModel:
         """Validate, and validate again with quotes around the candidates that arrived as a rounded `Decimal`."""
-        try:
+        first: BaseModel | None = None
+        with suppress(ValidationError):  # rounding may be the cause; if not, the second validation fails too
             first = self._validate(body)
-        except ValidationError:  # rounding may be the cause; if not, the second validation fails too
-            first = None
-        else:
+
+        if first is not None:
             found = set(_decimals_in(first))
             candidates = [candidate for candidate in candidates if candidate.number.rounded in found]
             if not candidates:
