@@ -50,14 +50,25 @@ def request_of(message: Message, config: Mapping[str, Any], largest: int, *, pla
     if closed := [name for name in ("no_ack", "sealed") if config.get(name)]:
         return Refused(RejectionReason.REFUSED, f"stream {message.topic} confirms no message: it has {closed[0]} set")
     try:
-        subject, headers = _subject_of(message, config.get("subjects", ())), _headers_of(message, plain=plain)
+        subject = _subject_of(message, config.get("subjects", ()))
+    except ValueError as error:
+        return Refused(RejectionReason.INVALID, str(error))
+
+    headers = checked_headers(message, largest, plain=plain)
+    return headers if isinstance(headers, Refused) else (subject, message.body, headers or None)
+
+
+def checked_headers(message: Message, largest: int, *, plain: bool) -> dict[str, str] | Refused:
+    """Return the headers to send, or why NATS cannot carry the message.  largest: in bytes."""
+    try:
+        headers = _headers_of(message, plain=plain)
         lines = "".join(f"{name}: {text}\r\n" for name, text in headers.items())
         size = len(message.body) + len(f"NATS/1.0\r\n{lines}\r\n".encode())
     except ValueError as error:
         return Refused(RejectionReason.INVALID, str(error))
     if size > largest:
         return Refused(RejectionReason.TOO_LARGE, f"it has {size} bytes with its headers; max_payload is {largest}")
-    return subject, message.body, headers or None
+    return headers
 
 
 def _subject_of(message: Message, patterns: Sequence[str]) -> str:

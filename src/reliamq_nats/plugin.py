@@ -3,9 +3,9 @@
 from collections.abc import Mapping
 from dataclasses import replace
 
-from reliamq.logkit import JoiningLogBackend
 from reliamq.spi import Backend, Capabilities, Durability, hookimpl
 from reliamq_nats.audit import RULES
+from reliamq_nats.backend import NatsBackend
 from reliamq_nats.log import NatsLog
 from reliamq_nats.settings import read_settings
 
@@ -22,4 +22,4 @@ def reliamq_schemes() -> Mapping[str, Capabilities]:
 def reliamq_backend(url: str, settings: Mapping[str, object]) -> Backend:
     own = read_settings(url, settings)
     can = ONE_COPY if own.replicas == 1 else CLUSTER
-    return JoiningLogBackend("nats", own.url, can, lambda: NatsLog(own), RULES, own, open_foreign=NatsLog.foreign)
+    return NatsBackend("nats", own.url, can, lambda: NatsLog(own), RULES, own, open_foreign=NatsLog.foreign)

@@ -7,15 +7,16 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 
 from reliamq.parts.backend import NetworkBackend
-from reliamq.spi import Capabilities, Durability
+from reliamq.spi import Capabilities, Durability, Foreign, Message, Rejection
 from reliamq_rabbitmq.catalog.checkpoints import RabbitmqCheckpoints, open_checkpoints
 from reliamq_rabbitmq.catalog.dead_letters import open_dead_letters
 from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.consuming.subscription import open_subscription
-from reliamq_rabbitmq.publisher import open_publisher
+from reliamq_rabbitmq.publisher import encode_or_reject, open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings, read_settings
 from reliamq_rabbitmq.status import open_status
 from reliamq_rabbitmq.storage import open_storage
+from reliamq_rabbitmq.wire.channel import FRAME_MAX, HEADER_OVERHEAD
 
 __all__ = ["CAPABILITIES", "RabbitmqBackend"]
 
@@ -41,6 +42,11 @@ class RabbitmqBackend(NetworkBackend[RabbitmqSettings]):
             open_dead_letters,
             open_status,
         )
+
+    def check_limits(self, message: Message, *, max_message_bytes: int, foreign: Foreign | None) -> Rejection | None:
+        """Check a message against the default frame size; see :class:`reliamq.parts.limits.KnowsLimits`."""
+        encoded = encode_or_reject(message, FRAME_MAX - HEADER_OVERHEAD, foreign)
+        return encoded if isinstance(encoded, Rejection) else None
 
     def checkpoints(self) -> AbstractAsyncContextManager[RabbitmqCheckpoints]:
         """Open the checkpoints by which the core detects that the broker went back in time."""

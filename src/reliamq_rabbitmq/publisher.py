@@ -203,6 +203,11 @@ def _outgoing(
         return replace(limit, message_id=message.id)
     if message.size > limit:
         return too_large(message, limit)
+    return encode_or_reject(message, room, foreign)
+
+
+def encode_or_reject(message: Message, room: int, foreign: Foreign | None) -> Outgoing | Rejection:
+    """Encode a message, or reject it if AMQP cannot carry it.  room: how many bytes of headers fit into a frame."""
     try:
         outgoing, room = _encode(message, foreign), room - min(KEPT_FREE, room // 4)
         if len(outgoing.headers) > room:

@@ -7,11 +7,11 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any
 
 from reliamq.parts.backend import NetworkBackend
-from reliamq.spi import Capabilities, Durability, Foreign
+from reliamq.spi import Capabilities, Durability, Foreign, Message, Rejection
 from reliamq_redis.catalog.checkpoints import RedisCheckpoints, open_checkpoints
 from reliamq_redis.catalog.dead_letters import open_dead_letters
 from reliamq_redis.consuming.foreign import open_any_subscription
-from reliamq_redis.publisher import open_publisher
+from reliamq_redis.publisher import open_publisher, rejection_of
 from reliamq_redis.settings import RedisSettings, read_settings
 from reliamq_redis.status import open_status
 from reliamq_redis.storage.storage import open_storage
@@ -37,6 +37,10 @@ class RedisBackend(NetworkBackend[RedisSettings]):
         backend = super().with_foreign(topics)
         backend._external_topics = frozenset(topics)
         return backend
+
+    def check_limits(self, message: Message, *, max_message_bytes: int, foreign: Foreign | None) -> Rejection | None:
+        """Check that a stream entry can hold a message; see :class:`reliamq.parts.limits.KnowsLimits`."""
+        return rejection_of(message, foreign)
 
     def checkpoints(self) -> AbstractAsyncContextManager[RedisCheckpoints]:
         """Open the checkpoints by which the core detects that the server went back in time."""

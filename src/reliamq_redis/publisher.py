@@ -323,6 +323,15 @@ class _Part:
         return refused(self._settings, message.id, answer)
 
 
+def rejection_of(message: Message, foreign: Foreign | None) -> Rejection | None:
+    """Return the rejection of a message that no stream can hold, or None."""
+    try:
+        _arguments(message, None, foreign)
+    except _NotSentError as error:
+        return error.outcome
+    return None
+
+
 def _arguments(message: Message, place: Place | None, foreign: Foreign | None) -> Sequence[Any]:
     """Return the arguments with which the script stores a message.  Raises _NotSentError if no stream can hold it."""
     try:

@@ -158,7 +158,12 @@ class Reliamq(Declarations):
             self._bind(topic)
 
     def _bind(self, topic: Topic[Any]) -> None:
-        home = Home(lambda: self.settings, self._surroundings.clock, has_tenants=self.tenants is not None)
+        home = Home(
+            lambda: self.settings,
+            self._surroundings.clock,
+            has_tenants=self.tenants is not None,
+            get_backend=lambda: backend_of(self.backend, topic.name),
+        )
         topic.bind(self._hand_over, home)
 
     # --- life ------------------------------------------------------------------------------------------------------

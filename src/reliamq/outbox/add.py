@@ -22,12 +22,12 @@ from reliamq.outbox.connections import need_transaction, refuse_autocommit
 from reliamq.outbox.due import Due, cancellation, checked_id, due_of, missing_table, needing, replacement
 from reliamq.outbox.duplicates import SESSION_TABLE, IgnorableId, ignore_duplicates_on
 from reliamq.outbox.key_locks import check_locked, key_locks, lock_number, locked_position
+from reliamq.outbox.messages import create_message
 from reliamq.outbox.table import OutboxMessage, columns_of
 from reliamq.outbox.target import Target, target_of
 from reliamq.outbox.waking import wake_relays
 from reliamq.spi import Message
 from reliamq.spi.messages import NO_HEADERS
-from reliamq.telemetry.otel import with_trace
 from reliamq.topics import Topic
 
 __all__ = ["add", "add_all", "cancel"]
@@ -140,7 +140,7 @@ def add(
     session that commits each statement by itself.  If only its connection does so, the flush raises the error.
     Raises ConfigurationError if ``at`` or ``delay`` is wrong; so does the flush if the database has no table for them.
     """
-    message = with_trace(topic.message(model, id=id, headers=headers), topic.room)
+    message = create_message(topic, model, id=id, headers=headers)
     _add(session, target_of(topic), [message], due_of(topic.name, at, delay), ignore_duplicate)
     return explain_if_awaited(message.id)
 
@@ -158,9 +158,8 @@ def add_all(
 
     If one of the models cannot be sent, no message is added.  headers, at, delay: they hold for every message.
     """
-    messages = [topic.message(model, headers=headers) for model in models]
-    traced = [with_trace(message, topic.room) for message in messages]
-    _add(session, target_of(topic), traced, due_of(topic.name, at, delay))
+    messages = [create_message(topic, model, headers=headers) for model in models]
+    _add(session, target_of(topic), messages, due_of(topic.name, at, delay))
     return explain_if_awaited([message.id for message in messages])
 
 

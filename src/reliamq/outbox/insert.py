@@ -22,12 +22,12 @@ from reliamq.outbox.connections import dialect_of, drivers_of, need_transaction
 from reliamq.outbox.due import Due, cancellation, checked_id, due_of, needing, replacement
 from reliamq.outbox.duplicates import describe_duplicate, insert_or_skip, is_duplicate
 from reliamq.outbox.key_locks import check_locked, key_locks, lock_number, locked_position
+from reliamq.outbox.messages import create_message
 from reliamq.outbox.table import columns_of
 from reliamq.outbox.target import Target, target_of
 from reliamq.outbox.waking import wake_relays
 from reliamq.spi import ConfigurationError, Message, TransactionRequired
 from reliamq.spi.messages import NO_HEADERS
-from reliamq.telemetry.otel import with_trace
 from reliamq.topics import Topic
 
 __all__ = ["cancel_inserted", "cancel_inserted_async", "insert", "insert_async"]
@@ -62,7 +62,7 @@ def insert(
     table of key locks lacks its rows on MySQL.
     """
     driver_connection, dialect = _synchronous(connection, "insert")
-    message = with_trace(topic.message(model, id=id, headers=headers), topic.room)
+    message = create_message(topic, model, id=id, headers=headers)
     target = target_of(topic)
     if (due := due_of(topic.name, at, delay)) is not None:
         with needing(target.tables.later), _explaining(message), closing(driver_connection.cursor()) as cursor:
@@ -100,7 +100,7 @@ async def insert_async(
     Cancelled: the message may be in the transaction, so roll the transaction back.
     """
     dialect, target = _asynchronous(connection, "insert", "add"), target_of(topic)
-    message = with_trace(topic.message(model, id=id, headers=headers), topic.room)
+    message = create_message(topic, model, id=id, headers=headers)
     if (due := due_of(topic.name, at, delay)) is not None:
         text, parameters = _for_later(target.tables.later, message, due, dialect, ignore_duplicate)
         with needing(target.tables.later), _explaining(message):

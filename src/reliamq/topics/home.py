@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from functools import cached_property
 
 from reliamq.parts.clock import Clock
+from reliamq.parts.limits import KnowsLimits, limits_of
 from reliamq.settings import Settings
 
 __all__ = ["Home"]
@@ -18,12 +19,18 @@ class Home:
 
     read_settings: is not called before the first message is made, because topics are declared during imports.
     has_tenants: whether the application has an outbox for each tenant.
+    get_backend: returns the backend of the topic's broker, without connecting.
     """
 
     read_settings: Callable[[], Settings]
     clock: Clock
     has_tenants: bool = False
+    get_backend: Callable[[], object] | None = None
 
     @cached_property
     def settings(self) -> Settings:
         return self.read_settings()
+
+    @cached_property
+    def limits(self) -> KnowsLimits | None:
+        return None if self.get_backend is None else limits_of(self.get_backend)

@@ -1,0 +1,68 @@
+"""Creates the messages for the outbox, and refuses those that their broker can never accept."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import cache
+from typing import Any, TypeVar
+
+from pydantic import BaseModel
+
+from reliamq.backends import open_backend
+from reliamq.parts.limits import KnowsLimits, limits_of
+from reliamq.settings import Settings
+from reliamq.settings.brokers import DEFAULT_BROKER
+from reliamq.spi import Message, Rejection
+from reliamq.spi.errors import publish_error
+from reliamq.telemetry.otel import with_trace
+from reliamq.topics import Topic
+from reliamq.topics.tenant import of_tenant
+
+__all__ = ["create_message"]
+
+M = TypeVar("M", bound=BaseModel)
+
+LONGEST_TENANT_NAME = "x" * 63
+
+
+def create_message(topic: Topic[M], model: M, *, id: str | None = None, headers: Mapping[str, str]) -> Message:
+    """Create a message with the current trace context. The context is left out if the message only fits without it.
+
+    Raises:
+        TooLarge: The message exceeds a size limit of the topic or of its broker.
+        InvalidMessage: The model cannot be serialized, or the broker cannot carry the key or a header.
+    """
+    message = topic.message(model, id=id, headers=headers)
+    limits = _configured_limits(topic.broker) if topic.home is None else topic.home.limits
+    if limits is None:
+        return with_trace(message, topic.room)
+
+    untraced_headers = message.headers
+    message = with_trace(message, topic.room)
+    rejection = _check(limits, topic, message)
+
+    if rejection is not None and message.headers is not untraced_headers:
+        message = replace(message, headers=untraced_headers)
+        rejection = _check(limits, topic, message)
+
+    if rejection is not None:
+        raise publish_error(topic.name, rejection)
+    return message
+
+
+def _check(limits: KnowsLimits, topic: Topic[Any], message: Message) -> Rejection | None:
+    """Check the message with what a relay adds to it: the sequence number and the name of the tenant."""
+    relayed = replace(message, sequence=0)
+    if topic.has_tenants:
+        relayed = replace(of_tenant(LONGEST_TENANT_NAME, relayed), id=message.id)
+
+    return limits.check_limits(relayed, max_message_bytes=topic.max_message_bytes, foreign=topic.reader.for_backend())
+
+
+@cache
+def _configured_limits(broker: str | None) -> KnowsLimits | None:
+    """Return the limits for a topic without an application, whose broker is named by the environment and the files."""
+    settings = Settings()
+    url = settings.broker_urls.get(broker or DEFAULT_BROKER)
+    return None if url is None else limits_of(lambda: open_backend(url, settings.backends))
