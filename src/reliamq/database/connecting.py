@@ -6,23 +6,25 @@ them.  Their errors distinguish a wrong argument from an outage.
 
 from __future__ import annotations
 
+import asyncio
 import socket
-import ssl
 import time
 from collections.abc import Callable
-from importlib import import_module
 from typing import Any
-from urllib.parse import urlencode
 
-from sqlalchemy import Engine, event
+from sqlalchemy import URL, Engine, event
 from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.pool import ConnectionPoolEntry
+from sqlalchemy.util import await_only
 
+from reliamq.database.credentials import current_url, has_provider
 from reliamq.database.faults import codes_of
+from reliamq.database.mysql import connect_to_mysql
+from reliamq.database.postgresql import connect_to_postgresql, session_settings
 from reliamq.database.urls import shown
 from reliamq.spi import ConfigurationError
 
-__all__ = ["SOCKETS", "connect_clearly", "driver_of", "leave_lost_servers"]
+__all__ = ["REFUSES_WRITES", "SOCKETS", "connect_clearly", "driver_of", "leave_lost_servers"]
 
 UNPREPARED: dict[str, dict[str, Any]] = {
     "psycopg": {"prepare_threshold": None},
@@ -61,8 +63,13 @@ def driver_of(connection: Any) -> Any:
     return getattr(connection, "driver_connection", connection)
 
 
-def connect_clearly(engine: Engine) -> None:
-    """Make an engine use TLS as its URL asks, prepare no statements behind a pooler, and raise clear errors."""
+def connect_clearly(engine: Engine, url: str) -> None:
+    """Make an engine use TLS as its URL asks, prepare no statements behind a pooler, and raise clear errors.
+
+    Args:
+        engine: The engine, which has not connected yet.
+        url: Its URL as the settings have it, which may have a provider of credentials.
+    """
     pooled: dict[str, Any] | None = None  # options for a pool, once it is known whether there is one
 
     @event.listens_for(engine, "do_connect")
@@ -70,8 +77,9 @@ def connect_clearly(engine: Engine) -> None:
         nonlocal pooled
         client = dialect.loaded_dbapi
         try:
-            _ask_for_tls(dialect.driver, options)
-            connection = dialect.connect(*arguments, **options, **(pooled or {}))
+            if has_provider(url):
+                arguments, options = dialect.create_connect_args(_current_url(url, is_async=dialect.is_async))
+            connection = _connect(dialect, arguments, {**options, **(pooled or {})})
             if pooled is None:
                 found = None
                 try:
@@ -81,7 +89,7 @@ def connect_clearly(engine: Engine) -> None:
                         dialect.do_terminate(connection)
                 pooled = found
                 if pooled:
-                    connection = dialect.connect(*arguments, **options, **pooled)
+                    connection = _connect(dialect, arguments, {**options, **pooled})
             return connection
         except (client.Error, OSError, ConfigurationError):
             raise
@@ -96,21 +104,37 @@ def connect_clearly(engine: Engine) -> None:
             raise client.OperationalError(f"{type(error).__name__}: {error}") from error
 
 
-def _ask_for_tls(driver: str, options: Any) -> None:
-    """Change the options of a connection so that the driver understands what the URL says about TLS."""
-    if driver == "asyncpg":  # it reads the names of libpq, such as sslmode, in a URL alone
-        names = [name for name in options if name.startswith("ssl") and name != "ssl"]
-        if names:
-            options["dsn"] = f"postgresql://?{urlencode({name: options.pop(name) for name in names})}"
-    elif driver in ("aiomysql", "pymysql") and "ssl" in options:
-        asked = options["ssl"]  # ?ssl=true, or what SQLAlchemy has made of ssl_ca, ssl_cert and so on
-        options["ssl"] = ssl.create_default_context() if isinstance(asked, str) else _mysql_context(asked)
+def _current_url(url: str, *, is_async: bool) -> URL:
+    if is_async:
+        return await_only(asyncio.to_thread(current_url, url, is_async=True))
+    return current_url(url, is_async=False)
 
 
-def _mysql_context(asked: dict[str, Any]) -> Any:
-    """Return the TLS context that PyMySQL makes of the options ``asked``."""
-    # aiomysql gets it too, so that both check certificates alike
-    return import_module("pymysql.connections").Connection._create_ssl_ctx(None, asked)
+def _connect(dialect: Any, arguments: Any, options: dict[str, Any]) -> Any:
+    if dialect.driver in ("aiomysql", "pymysql"):
+        return connect_to_mysql(dialect, options)
+    if dialect.driver not in (*UNPREPARED, "psycopg2"):
+        return dialect.connect(*arguments, **options)
+
+    connection = connect_to_postgresql(dialect, arguments, options)
+    try:
+        _apply_session_settings(dialect.driver, connection)
+    except BaseException:
+        dialect.do_terminate(connection)
+        raise
+    return connection
+
+
+def _apply_session_settings(driver: str, connection: Any) -> None:
+    if driver == "asyncpg":
+        connection.run_async(lambda plain: plain.execute(session_settings(plain.get_server_pid())))
+        return
+
+    connection.autocommit = True  # saves two round trips
+    cursor = connection.cursor()
+    cursor.execute(session_settings(driver_of(connection).info.backend_pid))
+    cursor.close()
+    connection.autocommit = False
 
 
 def _is_pooled(driver: str, connection: Any) -> bool:

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import Any
 
-from sqlalchemy import URL, Engine, create_engine, event
+from sqlalchemy import Engine, create_engine, event
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 from sqlalchemy.pool import ConnectionPoolEntry
 
@@ -19,6 +19,7 @@ from reliamq.database.threaded import Threads
 from reliamq.database.urls import read_url
 from reliamq.parts.closing import close_in_time
 from reliamq.spi import MissingExtra
+from reliamq.spi.arguments import check_whole_number
 
 __all__ = ["open_engine", "open_sync_engine"]
 
@@ -29,17 +30,20 @@ _EXTRAS = {"postgresql": "postgres", "mysql": "mysql", "mariadb": "mysql"}
 
 
 @asynccontextmanager
-async def open_engine(url: str, *, stays_busy: bool = False) -> AsyncIterator[AsyncEngine]:
+async def open_engine(
+    url: str, *, stays_busy: bool = False, pool_size: int = CONNECTIONS
+) -> AsyncIterator[AsyncEngine]:
     """Open an async engine for the URL and dispose of it at the end.
 
     If the URL names no driver, or a synchronous driver, an async driver is chosen.
-    stays_busy: keep all 15 connections once they are open, instead of five.  Many tasks that use an engine all the time
-        would close and open the other ten again and again.
+    stays_busy: keep all connections once they are open, instead of five.  Many tasks that use an engine all the time
+        would close and open the others again and again.
+    pool_size: the most connections to a server.  A SQLite file always has one.
     Raises ConfigurationError if the URL cannot be right, and MissingExtra if its driver is not installed.
     """
     threads = Threads()
     for_files = {"async_creator_fn": threads.connect}
-    engine = _create(create_async_engine, read_url(url, is_async=True), for_files, stays_busy)
+    engine = _create(create_async_engine, url, for_files, stays_busy, pool_size)
     event.listen(engine.sync_engine, "connect", threads.note_set_up)
     is_closed = _close_late_connections(engine.sync_engine)
     try:
@@ -50,9 +54,9 @@ async def open_engine(url: str, *, stays_busy: bool = False) -> AsyncIterator[As
 
 
 @contextmanager
-def open_sync_engine(url: str, *, stays_busy: bool = False) -> Iterator[Engine]:
+def open_sync_engine(url: str, *, stays_busy: bool = False, pool_size: int = CONNECTIONS) -> Iterator[Engine]:
     """Open an engine with a synchronous driver and dispose of it at the end.  The rest is as for ``open_engine``."""
-    engine = _create(create_engine, read_url(url, is_async=False), {}, stays_busy)
+    engine = _create(create_engine, url, {}, stays_busy, pool_size)
     is_closed = _close_late_connections(engine)
     try:
         yield engine
@@ -75,14 +79,17 @@ def _close_late_connections(engine: Engine) -> threading.Event:
     return is_closed
 
 
-def _create(make: Any, url: URL, for_files: dict[str, Any], stays_busy: bool) -> Any:
+def _create(make: Any, text: str, for_files: dict[str, Any], stays_busy: bool, pool_size: int) -> Any:
     """Return an engine.  for_files: the arguments with which it connects if the database is a SQLite file."""
+    check_whole_number("pool_size", pool_size, least=1)
+    url = read_url(text, is_async=make is create_async_engine)
     try:
         if url.get_backend_name() != "sqlite":
-            kept = CONNECTIONS if stays_busy else KEPT
+            kept = pool_size if stays_busy else min(KEPT, pool_size)
             # The connection that came back last goes out first: it needs no test, and has its statements prepared
-            engine = make(url, pool_pre_ping=True, pool_use_lifo=True, pool_size=kept, max_overflow=CONNECTIONS - kept)
-            for mend in (connect_clearly, leave_lost_servers, ping_briefly, ping_sparingly, check_every_commit):
+            engine = make(url, pool_pre_ping=True, pool_use_lifo=True, pool_size=kept, max_overflow=pool_size - kept)
+            connect_clearly(getattr(engine, "sync_engine", engine), text)
+            for mend in (leave_lost_servers, ping_briefly, ping_sparingly, check_every_commit):
                 mend(getattr(engine, "sync_engine", engine))
             return engine
         if url.database in (None, "", ":memory:"):

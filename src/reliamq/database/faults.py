@@ -33,7 +33,7 @@ WRONG_FILES = ("SQLITE_CANTOPEN", "SQLITE_NOTADB", "SQLITE_PERM", "SQLITE_READON
 WRONG_FOR_TLS = (ssl.SSLError, ssl.SSLCertVerificationError)  # others of its kind tell of a connection that broke
 WRONG_WORDS = re.compile(
     'authentication failed|no password supplied|(?:role|database) ".*" does not exist|permission denied for database|'
-    "no pg_hba.conf entry|no such (?:user|database)|SSL was required|rejected SSL upgrade|"
+    "no pg_hba.conf entry|no such (?:user|database)|SSL was required|TLS is required|rejected SSL upgrade|"
     "certificate verify failed|root certificate file|"
     "invalid (?:connection option|port number|sslmode value)|insecure transport"
 )

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import os
+import re
 
 from sqlalchemy import URL, make_url
 from sqlalchemy.exc import ArgumentError, NoSuchModuleError
 
 from reliamq.spi import ConfigurationError
 
-__all__ = ["read_url", "shown"]
+__all__ = ["parse_url", "read_url", "shown"]
 
 DRIVERS = {
     "sqlite": ("aiosqlite", "pysqlite"),
@@ -24,11 +25,52 @@ SYNC_ONLY = {"pysqlite", "psycopg2", "pg8000", "pymysql", "mysqldb"}
 FILES = {"sslrootcert", "sslcert", "sslkey", "ssl_ca", "ssl_cert", "ssl_key"}
 """Parameters that name files.  When such a file is missing, a driver says that the server is missing."""
 
+HOST_LIST = re.compile(r"(postgres(?:ql)?(?:\+\w+)?://(?:[^:/]*(?::[^@]*)?@)?+)([^/?@]*,[^/?@]*)([/?].*)?")
+HOST = re.compile(r"(?:\[(?P<ipv6>[^\]]+)\]|(?P<name>[^:\[\]]+))(?::(?P<port>\d+))?")
+DEFAULT_PORT = "5432"
+
+
+def parse_url(text: str) -> URL:
+    """Parse a URL as SQLAlchemy does, and also libpq's spellings ``postgres://`` and ``host1:port1,host2:port2``.
+
+    Raises:
+        ArgumentError: The text is no URL.
+        ValueError: A host or a port is malformed.  The error may quote the password.
+    """
+    listed = HOST_LIST.fullmatch(text)
+    url = make_url(text if listed is None else listed[1] + (listed[3] or ""))
+
+    backend, plus, driver = url.drivername.partition("+")
+    if backend == "postgres":
+        url = url.set(drivername=f"postgresql{plus}{driver}")
+    if listed is None:
+        return url
+    return url.update_query_dict({**_host_parameters(listed[2], needs_ports=driver == "asyncpg"), **url.query})
+
+
+def _host_parameters(hosts: str, *, needs_ports: bool) -> dict[str, str]:
+    """Return a list of hosts as the query parameters that SQLAlchemy understands."""
+    names = []
+    ports = []
+    for host in hosts.split(","):
+        parts = HOST.fullmatch(host)
+        if parts is None:
+            raise ValueError("a host in the list is malformed")
+        names.append(parts["ipv6"] or parts["name"])
+        ports.append(parts["port"])
+
+    if not any(ports) and not needs_ports:
+        return {"host": ",".join(names)}
+    # A single port at the end applies to every host, as it does in SQLAlchemy and Django
+    common_port = None if any(ports[:-1]) else ports[-1]
+    default = common_port or os.environ.get("PGPORT") or DEFAULT_PORT
+    return {"host": ",".join(names), "port": ",".join(port or default for port in ports)}
+
 
 def read_url(text: str, *, is_async: bool) -> URL:
     """Read a URL and choose its driver, async or not.  Raises ConfigurationError if the URL cannot be right."""
     try:
-        url = make_url(text)
+        url = parse_url(text)
     except ArgumentError:
         raise ConfigurationError("database is no SQLAlchemy URL; write something like sqlite:///app.db") from None
     except ValueError:  # it says what it took for the port, which may be the password
@@ -42,6 +84,8 @@ def read_url(text: str, *, is_async: bool) -> URL:
         path = str(url.query[name])
         if path != "system" and not os.path.isfile(path):
             raise ConfigurationError(f"{shown(url)}: '{name}' must name a file; {path} is none")
+    if backend in ("mysql", "mariadb") and any(name.startswith("ssl") for name in url.query):
+        driver = ""  # reliamq can enforce TLS only with its default drivers
     if backend in DRIVERS and (not driver or driver in (SYNC_ONLY if is_async else ASYNC_ONLY)):
         url = url.set(drivername=f"{backend}+{DRIVERS[backend][0 if is_async else 1]}")
     try:
@@ -54,6 +98,9 @@ def read_url(text: str, *, is_async: bool) -> URL:
 def shown(url: URL) -> str:
     """Return the URL of a database for an error message, without its secrets."""
     # Parameters may be secret too
+    hosts = url.query.get("host")
+    if url.host is None and isinstance(hosts, str) and "," in hosts:
+        url = url.set(host=hosts)
     return f"database {url.set(query={}).render_as_string()}"
 
 
@@ -67,7 +114,7 @@ def _unreadable(text: str) -> ConfigurationError:
 
 
 def _known(backend: str, driver: str) -> str:
-    if backend in ("postgres", "psql"):
+    if backend == "psql":
         return "write postgresql:// instead"
     if backend in DRIVERS:
         return f"there is no driver '{driver}' for it; write {backend}://, and a driver is chosen"

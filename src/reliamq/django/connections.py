@@ -19,13 +19,24 @@ from typing import Any
 from asgiref.sync import ThreadSensitiveContext
 from django.db import Error, close_old_connections, connections, reset_queries, transaction
 
+from reliamq.database.connecting import REFUSES_WRITES
+from reliamq.database.faults import codes_of
+from reliamq.database.postgresql import failover_options, session_settings
 from reliamq.spi import TransactionRequired
 
-__all__ = ["fresh_connections", "give_up", "in_transactions", "with_fresh_connections"]
+__all__ = [
+    "follow_primary",
+    "fresh_connections",
+    "give_up",
+    "in_transactions",
+    "limit_orphaned_transactions",
+    "with_fresh_connections",
+]
 
 logger = logging.getLogger("reliamq.django")
 _this_thread = threading.local()
 _idle_threads: LifoQueue[ThreadPoolExecutor] = LifoQueue()
+_limited_sessions: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def with_fresh_connections(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -55,8 +66,42 @@ def fresh_connections() -> Iterator[None]:
         yield
         if aliases := [one.alias for one in in_transactions()]:
             raise TransactionRequired(f"the handler left an atomic() open on {aliases}, so its changes are rolled back")
+    except Error as error:
+        _leave_demoted_primary(error)
+        raise
     finally:
         _close_stale()
+
+
+def follow_primary(connection: Any) -> None:
+    """Make Django connect to the primary if ``HOST`` lists several PostgreSQL servers and ``OPTIONS`` do not choose."""
+    if connection.vendor != "postgresql":
+        return
+
+    options = connection.settings_dict["OPTIONS"]  # the connections of all threads share this dict
+    defaults = failover_options(connection.settings_dict["HOST"] or options.get("host"))
+    missing = {name: value for name, value in defaults.items() if name not in options}
+    if missing:
+        options.update(missing)
+        connection.close_pool()  # a pool keeps the options that it was created with
+
+
+def limit_orphaned_transactions(connection: Any) -> None:
+    """Have PostgreSQL end the session of an open connection soon after this machine has become unreachable."""
+    driver = connection.connection
+    if connection.vendor != "postgresql" or driver in _limited_sessions:
+        return
+
+    with connection.wrap_database_errors, driver.cursor() as cursor:
+        cursor.execute(session_settings(driver.info.backend_pid))
+    _limited_sessions.add(driver)
+
+
+def _leave_demoted_primary(error: Error) -> None:
+    """Give up this thread's connections if a server refused a write, because they still look healthy to Django."""
+    if not codes_of(error.__cause__).isdisjoint(REFUSES_WRITES):
+        for connection in connections.all(initialized_only=True):
+            give_up(connection)
 
 
 def in_transactions() -> Sequence[Any]:
@@ -71,11 +116,17 @@ class _Life:
 def _close_all(of_a_thread: Sequence[Any]) -> None:
     for connection in of_a_thread:
         connection.inc_thread_sharing()  # when the process ends, another thread calls this
-        give_up(connection)
+        _close(connection)
 
 
 def give_up(connection: Any) -> None:
     """Close a connection that may be broken, so that its next use makes a new one.  Errors are only logged."""
+    if connection.vendor == "postgresql" and connection.connection is not None:
+        connection.connection.close()  # Django would return it to its pool, which discards only closed connections
+    _close(connection)
+
+
+def _close(connection: Any) -> None:
     try:
         connection.close()
     except Error as error:
@@ -108,6 +159,9 @@ async def _in_a_thread_for_queries() -> AsyncIterator[None]:
     try:
         async with ThreadSensitiveContext(executor=thread):
             yield
+    except Error as error:
+        thread.submit(_leave_demoted_primary, error)
+        raise
     finally:  # after a timeout a query may still run there
         thread.submit(_close_stale).add_done_callback(lambda _: _idle_threads.put(thread))
 

@@ -7,6 +7,7 @@ from typing import Any
 
 from sqlalchemy import URL
 
+from reliamq.database.credentials import provide_url
 from reliamq.spi.arguments import need
 
 __all__ = ["database_url"]
@@ -36,9 +37,35 @@ SSL_MODES = ("DISABLED", "PREFERRED", "REQUIRED", "VERIFY_CA", "VERIFY_IDENTITY"
 
 
 def database_url(connection: Any) -> str | None:
-    """Return the SQLAlchemy URL of a Django connection's database, or None if reliamq does not know its kind."""
+    """Return the SQLAlchemy URL of a Django connection's database, or None if reliamq does not know its kind.
+
+    If the backend overrides ``get_connection_params()``, for example to get a token from IAM or Vault, reliamq calls
+    that method for each connection that it opens to this URL.
+    """
     write = {"sqlite": _sqlite, "postgresql": _postgresql, "mysql": _mysql}.get(connection.vendor)
-    return None if write is None else write(connection.settings_dict).render_as_string(hide_password=False)
+    if write is None:
+        return None
+
+    url = write(connection.settings_dict).render_as_string(hide_password=False)
+    if connection.vendor != "sqlite" and _has_own_parameters(connection):
+        provide_url(url, lambda: write(_current_entry(connection)).render_as_string(hide_password=False))
+    return url
+
+
+def _has_own_parameters(connection: Any) -> bool:
+    method = getattr(connection, "get_connection_params", None)
+    return method is not None and not getattr(method, "__module__", "").startswith("django.db.")
+
+
+def _current_entry(connection: Any) -> dict[str, Any]:
+    """Return the backend's connection parameters in the form of an entry of ``DATABASES``."""
+    options = dict(connection.get_connection_params())
+    if role := connection.settings_dict["OPTIONS"].get("assume_role"):
+        options["assume_role"] = role
+
+    entry = {name.upper(): options.pop(name, "") for name in ("host", "port", "user", "password")}
+    name = options.pop("dbname", "") or options.pop("database", "")
+    return {**entry, "NAME": name, "OPTIONS": options}
 
 
 def _sqlite(entry: Mapping[str, Any]) -> URL:
@@ -77,8 +104,12 @@ def _mysql_tls(given: Mapping[str, Any]) -> dict[str, object]:
     if not (mode := str(options.pop("ssl_mode", None) or "").upper()):
         return options
     _check_ssl_mode(mode, has_authority=bool(options.get("ssl_ca") or options.get("ssl_capath")))
-    # Any of these options turns TLS on, and with an authority the certificate is verified
-    return {} if mode == "DISABLED" else {**options, "ssl_check_hostname": mode == "VERIFY_IDENTITY"}
+    if mode == "PREFERRED":
+        options["ssl_mode"] = mode
+    # Without that mode any of these options requires TLS, and with an authority the certificate is verified
+    if mode == "DISABLED":
+        return {"ssl_mode": mode} if "read_default_file" in given else {}
+    return {**options, "ssl_check_hostname": mode == "VERIFY_IDENTITY"}
 
 
 def _check_ssl_mode(mode: str, *, has_authority: bool) -> None:

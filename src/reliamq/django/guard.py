@@ -24,7 +24,7 @@ from reliamq.app.guards import CLEAN_EVERY, FOR_THREADS, LONGEST_IDLE
 from reliamq.app.leases import database_of
 from reliamq.database import open_engine
 from reliamq.database.replication import UnreplicatedCommit, watch_for_cancelled_wait
-from reliamq.django.connections import fresh_connections, give_up
+from reliamq.django.connections import follow_primary, fresh_connections, give_up, limit_orphaned_transactions
 from reliamq.django.fence import ADVICE, ENDED, fenced
 from reliamq.django.statements import execute
 from reliamq.idempotency import TransactionGuard, is_conflict, run_cleaning
@@ -46,6 +46,7 @@ async def open_guard(settings: Settings, alias: str, longest: timedelta) -> Asyn
     """Open the guard, and remove old processed ids meanwhile (I5).  longest: the longest timeout of its handlers."""
     if not connections[alias].settings_dict["AUTOCOMMIT"]:
         raise ConfigurationError(f"DATABASES['{alias}'] has AUTOCOMMIT off, so no effect would commit; turn it on")
+    follow_primary(connections[alias])
     url = database_of(settings, 'effects="transaction"')
     async with open_engine(url) as engine, anyio.create_task_group() as tasks:
         guard = AtomicGuard(engine, alias, settings, longest)
@@ -117,6 +118,7 @@ class _Transaction:
         """Run the block in a transaction that has inserted the processed id.  Raises _ProcessedBefore, EffectBusy."""
         with _outages_count_no_attempt(self.connection), ExitStack() as beginning:
             self.connection.ensure_connection()
+            limit_orphaned_transactions(self.connection)
             self.was_wait_cancelled = beginning.enter_context(watch_for_cancelled_wait(self.connection.connection))
             beginning.enter_context(transaction.atomic(using=self.connection.alias, durable=True))
             beginning.enter_context(fenced(self.connection))

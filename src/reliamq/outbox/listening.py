@@ -13,10 +13,13 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
 
-from sqlalchemy import Connection, Engine, make_url
+from sqlalchemy import URL, Connection, Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import full_name
+from reliamq.database.credentials import current_url, has_provider
+from reliamq.database.postgresql import libpq_options
+from reliamq.database.urls import parse_url
 from reliamq.outbox.table import outbox_tables
 from reliamq.outbox.waking import wake_relays
 from reliamq.parts.closing import running_beside
@@ -93,28 +96,36 @@ async def listening(url: str, tables: TableSettings = DEFAULT_TABLES) -> AsyncIt
 
     Raises ConfigurationError if ``url`` is no PostgreSQL URL that psycopg takes, MissingExtra if psycopg is missing.
     """
-    place = make_url(url)
+    place = parse_url(url)
     if place.get_backend_name() != "postgresql":
         raise ConfigurationError(f"relay.listen needs PostgreSQL, and the database is {place.get_backend_name()}")
     try:
         import psycopg
     except ImportError as error:
         raise MissingExtra("postgresql", "psycopg", "pip install 'reliamq[postgres]'") from error
+    if not has_provider(url):
+        await _conninfo(psycopg, url)  # a wrong URL is refused at startup
+    async with running_beside(_listen_for_ever(psycopg, url, tables)):
+        yield
+
+
+async def _conninfo(psycopg: Any, url: str) -> str:
+    """Return psycopg's connection string for a URL, with current credentials."""
+    place: URL = await asyncio.to_thread(current_url, url, is_async=True) if has_provider(url) else parse_url(url)
     place = place.set(drivername="postgresql+psycopg")
     try:
         # SQLAlchemy's URLs name several hosts in another way than PostgreSQL's
-        plain = psycopg.conninfo.make_conninfo(**place.get_dialect()().create_connect_args(place)[1])
+        options = place.get_dialect()().create_connect_args(place)[1]
+        return str(psycopg.conninfo.make_conninfo(**libpq_options(options)))
     except psycopg.ProgrammingError as error:
         raise ConfigurationError(f"relay.listen connects by psycopg, which does not take this URL: {error}") from error
-    async with running_beside(_listen_for_ever(psycopg, plain, tables)):
-        yield
 
 
 async def _listen_for_ever(psycopg: Any, url: str, tables: TableSettings) -> None:
     while True:
         try:
             async with await psycopg.AsyncConnection.connect(
-                url, autocommit=True, prepare_threshold=None
+                await _conninfo(psycopg, url), autocommit=True, prepare_threshold=None
             ) as connection:
                 await connection.execute(f"LISTEN {_channel(tables)}")
                 wake_relays(tables)  # messages may have come while nobody listened

@@ -77,11 +77,12 @@ def _by_name(listed: Iterable[Any], settings: Settings) -> Mapping[str, Tenant]:
 
 def _place_of(tenant: Tenant, settings: Settings) -> Hashable:
     """Return where the tables of a tenant are, whatever driver, user and options its URL names."""
-    from sqlalchemy import make_url
     from sqlalchemy.exc import ArgumentError
 
+    from reliamq.database.urls import parse_url
+
     try:
-        url = make_url(text := tenant.database or settings.database or "")
+        url = parse_url(text := tenant.database or settings.database or "")
     except (ArgumentError, ValueError):  # that is reported when this tenant alone is served
         return text, tenant.schema
     server = url.host or url.query.get("host"), url.port or url.query.get("port")

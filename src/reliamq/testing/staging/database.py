@@ -10,11 +10,11 @@ from contextlib import asynccontextmanager
 from tempfile import TemporaryDirectory
 
 import anyio
-from sqlalchemy import MetaData, make_url
+from sqlalchemy import MetaData
 from sqlalchemy.exc import DBAPIError
 
 from reliamq.database import open_engine
-from reliamq.database.urls import shown
+from reliamq.database.urls import parse_url, shown
 from reliamq.spi import ConfigurationError
 
 __all__ = ["check_is_for_tests", "create_all", "new_database"]
@@ -30,10 +30,10 @@ async def new_database(server: str | None) -> AsyncIterator[str]:
     name = f"reliamq_test_{uuid.uuid4().hex[:12]}"
     await _execute(server, f"CREATE DATABASE {name}")
     try:
-        yield make_url(server).set(database=name).render_as_string(hide_password=False)
+        yield parse_url(server).set(database=name).render_as_string(hide_password=False)
     finally:
         with anyio.CancelScope(shield=True):  # the user's own engine may still be connected
-            await _execute(server, f"DROP DATABASE {name}{' WITH (FORCE)' if server.startswith('postgresql') else ''}")
+            await _execute(server, f"DROP DATABASE {name}{' WITH (FORCE)' if server.startswith('postgres') else ''}")
 
 
 async def _execute(server: str, statement: str) -> None:
@@ -51,7 +51,7 @@ async def _execute(server: str, statement: str) -> None:
 
 def check_is_for_tests(url: str) -> None:
     """Raise ConfigurationError unless a stage may empty this database's outbox.  Django chooses its own database."""
-    parsed = make_url(url)
+    parsed = parse_url(url)
     if parsed.query.get("mode") == "memory":
         raise ConfigurationError(
             "a stage cannot reach Django's database in memory; add 'TEST': {'NAME': 'test.db'} to it in DATABASES"

@@ -1,0 +1,137 @@
+"""Connects to MySQL and MariaDB with the TLS that the URL asks for.
+
+If the server offers no TLS, PyMySQL and aiomysql authenticate in plain text, whatever they were told.  Neither has a
+public hook between the server's greeting and authentication, so this module uses private names of both.
+"""
+
+from __future__ import annotations
+
+import os
+import ssl
+from collections.abc import Mapping
+from functools import cache
+from importlib import import_module
+from typing import Any
+
+from reliamq.spi.arguments import need
+
+__all__ = ["connect_to_mysql"]
+
+CLIENT_SSL = 1 << 11
+"""The capability flag with which a server offers TLS."""
+CR_SSL_CONNECTION_ERROR = 2026
+NO_TLS = "TLS is required, but the server does not offer it; no credentials were sent"
+MODES = ("DISABLED", "PREFERRED", "REQUIRED", "VERIFY_CA", "VERIFY_IDENTITY")
+OPTION_FILE_KEYS = ("ca", "capath", "cert", "key", "cipher", "mode")
+
+
+def connect_to_mysql(dialect: Any, options: Mapping[str, Any]) -> Any:
+    """Open a connection with PyMySQL or aiomysql.
+
+    Args:
+        dialect: The engine's dialect.
+        options: The driver's arguments, as SQLAlchemy has made them from the URL.
+
+    Raises:
+        OperationalError: The driver's own, also if TLS is required and the server does not offer it.
+        ConfigurationError: ``ssl_mode`` is not a mode of MySQL.
+    """
+    options = dict(options)
+    mode, tls = _take_tls_options(options)
+    if mode == "DISABLED":
+        if dialect.driver == "pymysql":
+            options["ssl_disabled"] = True  # it reads the option file too
+        return dialect.connect(**options)
+
+    options["ssl"] = _context(mode, tls)
+    if mode == "PREFERRED":
+        return dialect.connect(**options)
+    if dialect.driver == "aiomysql":
+        return dialect.connect(**options, async_creator_fn=_connect_async)
+    return _requiring_tls("pymysql")(**options)
+
+
+def _take_tls_options(options: dict[str, Any]) -> tuple[str, dict[str, Any]]:
+    """Remove the TLS options, and return the mode and the options for a TLS context."""
+    tls = _read_option_file(options)
+    file_mode = tls.pop("mode", None)
+    given = options.pop("ssl", None)  # text from ?ssl=true, or a dict of ssl_ca, ssl_cert and so on
+    if isinstance(given, dict):
+        tls |= given
+    if "ssl_key_password" in options:
+        tls["password"] = options.pop("ssl_key_password")
+
+    mode = options.pop("ssl_mode", None)
+    is_disabled = _is_true(options.pop("ssl_disabled", False))
+    verifies_certificate = _is_true(options.pop("ssl_verify_cert", False))
+    verifies_identity = _is_true(options.pop("ssl_verify_identity", False))
+
+    if mode is not None:
+        mode = str(mode)
+    elif is_disabled:
+        mode = "DISABLED"
+    elif verifies_identity:
+        mode = "VERIFY_IDENTITY"
+    elif verifies_certificate:
+        mode = "VERIFY_CA"
+    elif isinstance(given, str):
+        mode = "VERIFY_IDENTITY" if _is_true(given) else "DISABLED"
+    elif given:
+        mode = "REQUIRED"
+    else:
+        mode = file_mode or ("REQUIRED" if tls else "DISABLED")
+
+    need(mode.upper() in MODES, "database: ssl_mode", f"one of {MODES}", mode)
+    return mode.upper(), tls
+
+
+def _is_true(value: object) -> bool:
+    return str(value).lower() not in ("false", "no", "off", "0", "none", "disabled")
+
+
+def _read_option_file(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the TLS options in ``read_default_file``, which aiomysql ignores."""
+    path = options.get("read_default_file")
+    if not path:
+        return {}
+
+    parser = import_module("pymysql.optionfile").Parser()
+    parser.read(os.path.expanduser(path))
+    group = options.get("read_default_group") or "client"
+    return {key: parser.get(group, f"ssl-{key}") for key in OPTION_FILE_KEYS if parser.has_option(group, f"ssl-{key}")}
+
+
+def _context(mode: str, tls: Mapping[str, Any]) -> ssl.SSLContext:
+    """Return the same context for both drivers.  A given authority is used for verification in every mode."""
+    context: ssl.SSLContext = import_module("pymysql.connections").Connection._create_ssl_ctx(None, tls)
+    if mode.startswith("VERIFY"):
+        context.verify_mode = ssl.CERT_REQUIRED
+        context.check_hostname = mode == "VERIFY_IDENTITY" or tls.get("check_hostname") is True
+    return context
+
+
+@cache
+def _requiring_tls(driver: str) -> Any:
+    """Return a subclass of the driver's connection that does not authenticate without TLS."""
+    module = import_module("pymysql.connections" if driver == "pymysql" else "aiomysql.connection")
+    base: Any = module.Connection
+
+    class Connection(base):  # type: ignore[misc]  # the drivers are optional, and have no annotations
+        __module__ = base.__module__  # the outbox and the pool recognize a driver by its module
+
+        def _request_authentication(self) -> Any:
+            if not self.server_capabilities & CLIENT_SSL:
+                raise import_module("pymysql").OperationalError(CR_SSL_CONNECTION_ERROR, NO_TLS)
+            return super()._request_authentication()
+
+    return Connection
+
+
+async def _connect_async(**options: Any) -> Any:
+    connection = _requiring_tls("aiomysql")(**options)
+    try:
+        await connection._connect()
+    except BaseException:
+        connection.close()
+        raise
+    return connection
