@@ -181,3 +181,8 @@ class Named(BaseModel):
 
 def test_a_model_can_name_its_messages(app: Reliamq) -> None:
     assert app.topic("named", Named).message(Named(number=1)).type == "order.named"
+
+
+def test_a_handler_without_effects_is_told_the_choices(app):
+    with pytest.raises(TypeError, match=r'needs effects=.*"transaction".*"lease".*"repeatable"'):
+        app.handler(app.topic("orders", Order), group="billing")

@@ -8,10 +8,11 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import ExitStack
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from itertools import islice
 from pathlib import Path
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import anyio
 import pytest
@@ -220,6 +221,7 @@ async def test_two_processes_whose_clocks_are_a_minute_apart_run_each_time_once(
         ({"expression": "at three"}, "expression must be a cron expression.*Wrong number of fields"),
         ({"expression": "0 25 * * *"}, "Bad hour"),
         ({"expression": "0 0 30 2 *"}, "Bad day-of-month"),
+        ({"expression": "@reboot"}, "or one of @hourly, @daily"),
         ({"expression": DAY}, "expression must be a cron expression"),
         ({"zone": "Europe/Bonn"}, "zone must be the name of a time zone"),
         ({"zone": "Europe"}, "zone must be the name of a time zone"),
@@ -256,3 +258,42 @@ def test_declaring_a_schedule_loads_no_sqlalchemy() -> None:
         "app.every('0 3 * * *')(lambda: None); assert 'sqlalchemy' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+@pytest.mark.parametrize(
+    ("written", "meant"),
+    [
+        ("@daily", "0 0 * * *"),
+        ("@Hourly", "0 * * * *"),
+        ("0 9 * * SAT-SUN", "0 9 * * 6,0"),
+        ("0 9 * * mon,5-0", "0 9 * * 1,5,6,0"),
+        ("0 9 * * 1, 3", "0 9 * * 1,3"),
+    ],
+)
+def test_common_spellings_of_an_expression_are_accepted(written, meant):
+    start = int(time.time())
+
+    assert list(islice(Times(written, "UTC").after(start), 10)) == list(islice(Times(meant, "UTC").after(start), 10))
+
+
+@pytest.mark.parametrize(("zone", "name"), [(ZoneInfo("Europe/Berlin"), "Europe/Berlin"), (UTC, "UTC")])
+def test_a_zone_object_means_the_same_schedule_as_its_name(zone, name):
+    assert scheduled("0 3 * * *", zone=zone).schedules["schedule.job"].times.rule == Times("0 3 * * *", name).rule
+
+
+@pytest.mark.parametrize(("missed", "skips"), [("latest", True), ("skip", True), ("all", False)])
+async def test_runs_that_pile_up_behind_a_slow_run_are_skipped_as_chosen(tmp_path, missed, skips):
+    app = Reliamq(settings(f"embedded:///{tmp_path}/broker.db", tmp_path))
+    due_times = []
+
+    @app.every(EACH_SECOND, missed=missed, effects="repeatable")
+    async def report(run: ScheduledRun) -> None:
+        due_times.append(int(run.due_at.timestamp()))
+        while len(due_times) == 1 and (await app.status()).groups[0].unfinished < 5:
+            await anyio.sleep(0.1)
+
+    async with app, running(app.run_worker, app.run_relay):
+        await eventually(lambda: len(due_times) >= 2, seconds=60)
+
+    gap = due_times[1] - due_times[0]
+    assert gap >= 3 if skips else gap == 1

@@ -6,7 +6,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from datetime import timedelta
+from functools import wraps
 from typing import Any, ParamSpec, TypeAlias, TypeVar, Unpack, overload
+from zoneinfo import ZoneInfo
 
 from pydantic import BaseModel
 
@@ -32,6 +34,21 @@ Entered: TypeAlias = AbstractAsyncContextManager[T] | AbstractContextManager[T]
 Provided: TypeAlias = T | Entered[T] | Callable[[], T | Awaitable[T] | Entered[T]]
 
 DEFAULT_TIMEOUT = timedelta(seconds=60)
+
+
+def _explaining_missing_effects(method: Callable[P, R]) -> Callable[P, R]:
+    """Raise a TypeError that lists the choices if ``effects`` is missing. Type checkers still require it."""
+
+    @wraps(method)
+    def checked(*arguments: P.args, **options: P.kwargs) -> R:
+        if "effects" not in options:
+            raise TypeError(
+                'handler() needs effects=, which decides how duplicates are prevented: "transaction" if the handler '
+                'writes to the database, "lease" if it calls an external system, or "repeatable" if it is idempotent'
+            )
+        return method(*arguments, **options)
+
+    return checked
 
 
 class Declarations(ABC):
@@ -125,6 +142,7 @@ class Declarations(ABC):
         for topic in topics:
             self._bind(topic)
 
+    @_explaining_missing_effects
     def handler(
         self,
         topic: Topic[Any],
@@ -182,7 +200,7 @@ class Declarations(ABC):
         self,
         expression: str,
         *,
-        zone: str = "UTC",
+        zone: str | ZoneInfo = "UTC",
         missed: Missed = "latest",
         name: str | None = None,
         effects: Effects | None = None,
@@ -196,8 +214,8 @@ class Declarations(ABC):
         :class:`reliamq.ScheduledRun`, and whatever else a handler may take.
         expression: minute, hour, day, month and weekday, such as ``"0 3 * * *"``; a sixth field in front is the second.
         zone: the time zone of the expression, such as ``"Europe/Berlin"``.  The clock is the database's (O8).
-        missed: which of the runs are made up for that were due while no worker ran: the ``"latest"``, ``"all"``, or
-            with ``"skip"`` none that is more than a minute late.
+        missed: which of the runs are made up for that were due during a slow run, or while no worker ran:
+            the ``"latest"``, ``"all"``, or with ``"skip"`` none that is more than a minute late.
         name: the topic and the group are called ``schedule.NAME``; None: the function's name.
         effects: None means ``"transaction"`` if the function takes a session, and otherwise ``"lease"``.
         timeout, retry: as in :meth:`handler`.  broker: as in :meth:`topic`.
@@ -211,7 +229,8 @@ class Declarations(ABC):
             topic, chosen = schedule.topic, effects_for(function) if effects is None else effects
             if topic.name in self.topics:
                 raise ConfigurationError(f"there is a topic '{topic.name}' already; give the schedule another name=…")
-            called, backoff = taking_the_run(self._adapted(function, chosen)), Backoff() if retry is None else retry
+            called = taking_the_run(self._adapted(function, chosen), schedule)
+            backoff = Backoff() if retry is None else retry
             handler = self._read(
                 called, topic=topic, group=topic.name, effects=chosen, concurrency=1, timeout=timeout, retry=backoff
             )

@@ -52,6 +52,9 @@ async def keeping_schedules(
 
     Raises ConfigurationError at the start if there is no database, no table or no right.  A tenant's errors are logged.
     """
+    for schedule in registry.schedules.values():
+        schedule.backlog.reset()
+
     add = partial(add_due_runs, registry, settings=settings, clock=clock)
     async with AsyncExitStack() as stack:
         if registry.schedules and sites is not None:

@@ -64,6 +64,8 @@ class Runs:
             async with AsyncSession(self._engine) as session, session.begin():
                 if await self._replace(await session.connection(), schedule.name, stored, progress):
                     _add(session, schedule, runs)
+
+        schedule.backlog.added_until = progress.done_until
         return bool(runs)
 
     async def _begin(self, name: str, progress: Progress) -> None:

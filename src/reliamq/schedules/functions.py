@@ -3,21 +3,26 @@
 from __future__ import annotations
 
 import inspect
+import logging
 import sys
 import typing
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import wraps
 from typing import Any
 
 from reliamq.handlers import Effects
 from reliamq.handlers.functions import label_of
-from reliamq.schedules.schedule import ScheduledRun
-from reliamq.spi import HandlerSignatureError
+from reliamq.schedules.schedule import Schedule, ScheduledRun
+from reliamq.spi import Delivery, HandlerSignatureError
 
 __all__ = ["effects_for", "taking_the_run"]
 
+logger = logging.getLogger("reliamq.schedules")
+
+# The names of the parameters that are added to a scheduled function
 RUN = "reliamq_run"
-"""The name of the parameter that is added for the run."""
+DELIVERY = "reliamq_delivery"
 
 
 def effects_for(function: Callable[..., Any]) -> Effects:
@@ -30,25 +35,43 @@ def effects_for(function: Callable[..., Any]) -> Effects:
     return "transaction" if _takes(function, AsyncSession, Session) else "lease"
 
 
-def taking_the_run(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return the function if it has a parameter for the run, or else a function around it that has one."""
-    if _takes(function, ScheduledRun):
-        return function
+def taking_the_run(function: Callable[..., Any], schedule: Schedule) -> Callable[..., Any]:
+    """Return a handler that calls a scheduled function, except for runs that have piled up behind a slow run."""
+    hints = _hints(function)
+    parameters = list(inspect.signature(function).parameters.values())
+    run_name = next((parameter.name for parameter in parameters if hints.get(parameter.name) is ScheduledRun), RUN)
+    added = {DELIVERY: Delivery, RUN: ScheduledRun} if run_name == RUN else {DELIVERY: Delivery}
+
+    @contextmanager
+    def running(arguments: dict[str, Any]) -> Iterator[bool]:
+        """Remove the added arguments, and yield whether to call the function."""
+        run = arguments[run_name]
+        is_replay = arguments[DELIVERY].message.only_group is not None
+        for name in added:
+            del arguments[name]
+
+        due_at = int(run.due_at.timestamp())
+        if schedule.missed == "all" or is_replay:
+            yield True
+        elif schedule.backlog.is_superseded(due_at):
+            logger.info("schedule '%s': skipping the run for %s, because a later one is due", run.schedule, run.due_at)
+            yield False
+        else:
+            with schedule.backlog.running(due_at):
+                yield True
 
     def call(**arguments: Any) -> Any:
-        del arguments[RUN]
-        return function(**arguments)
+        with running(arguments) as is_wanted:
+            return function(**arguments) if is_wanted else None
 
     async def call_async(**arguments: Any) -> Any:
-        return await call(**arguments)
+        with running(arguments) as is_wanted:
+            return await function(**arguments) if is_wanted else None
 
     handler: Callable[..., Any] = wraps(function)(call_async if inspect.iscoroutinefunction(function) else call)
-    parameters = [
-        *inspect.signature(function).parameters.values(),
-        inspect.Parameter(RUN, inspect.Parameter.KEYWORD_ONLY),
-    ]
-    vars(handler)["__signature__"] = inspect.Signature(sorted(parameters, key=lambda one: one.kind))
-    handler.__annotations__ = {**_hints(function), RUN: ScheduledRun}
+    parameters += [inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY) for name in added]
+    vars(handler)["__signature__"] = inspect.Signature(sorted(parameters, key=lambda parameter: parameter.kind))
+    handler.__annotations__ = {**hints, **added}
     return handler
 
 

@@ -9,6 +9,7 @@ from typing import Literal, NamedTuple, get_args
 
 from pydantic import BaseModel, ConfigDict
 
+from reliamq.schedules.backlog import Backlog
 from reliamq.schedules.times import Times
 from reliamq.spi.arguments import check_name, need
 from reliamq.topics import Topic
@@ -45,6 +46,7 @@ class Schedule:
         check_name("every: name", name)
         need(missed in get_args(Missed), f"schedule '{name}': missed", f"one of {get_args(Missed)}", missed)
         self.name, self.times, self.missed = name, times, missed
+        self.backlog = Backlog(times)
         # All runs have one key, so that they are handled one after another
         self.topic = Topic(f"schedule.{name}", ScheduledRun, key=lambda run: run.schedule, source=None, broker=broker)
 

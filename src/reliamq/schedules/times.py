@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 import time
 import zlib
 from collections.abc import Iterator
-from datetime import datetime
+from datetime import UTC, datetime
 from itertools import takewhile
+from typing import Any
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from reliamq.spi import ConfigurationError
@@ -15,6 +17,16 @@ from reliamq.spi.arguments import need, shown
 __all__ = ["Times"]
 
 FORM = "a cron expression (minute, hour, day, month, weekday), such as '0 3 * * *'"
+NICKNAMES = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
+UNTIL_SUNDAY = re.compile(r"\b([1-6]|MON|TUE|WED|THU|FRI|SAT)-(?:SUN|0)\b", re.IGNORECASE)
 
 
 class Times:
@@ -23,17 +35,17 @@ class Times:
     rule: a number that changes when the expression or the zone does.
     """
 
-    def __init__(self, expression: str, zone: str) -> None:
+    def __init__(self, expression: str, zone: str | ZoneInfo) -> None:
         from cronsim import CronSimError
 
         need(isinstance(expression, str), "every: expression", FORM, expression)
-        self.expression, self.zone = " ".join(expression.split()), _zone_named(zone)
+        self.expression, self.zone = _normalized(expression), _zone_of(zone)
         try:
             first = next(self.after(int(time.time())), None)
         except CronSimError as error:
             raise ConfigurationError(f"every: expression must be {FORM}, not {shown(expression)}: {error}") from error
         need(first is not None, "every: expression", "one whose time comes within 50 years", expression)
-        self.rule = zlib.crc32(f"{self.expression} {zone}".encode())
+        self.rule = zlib.crc32(f"{self.expression} {self.zone.key}".encode())
 
     def after(self, moment: int) -> Iterator[int]:
         """Yield the times after a moment, in their order."""
@@ -60,9 +72,24 @@ class Times:
         return last
 
 
-def _zone_named(name: str) -> ZoneInfo:
+def _normalized(expression: str) -> str:
+    """Return an expression in the form that cronsim reads."""
+    fields = re.sub(r"\s*,\s*", ",", expression).split()
+    if len(fields) == 1 and fields[0].startswith("@"):
+        need(
+            fields[0].lower() in NICKNAMES, "every: expression", f"{FORM}, or one of {', '.join(NICKNAMES)}", expression
+        )
+        return NICKNAMES[fields[0].lower()]
+
+    if fields:
+        fields[-1] = UNTIL_SUNDAY.sub(r"\1-7", fields[-1])  # a range must ascend, and Sunday is both 0 and 7
+    return " ".join(fields)
+
+
+def _zone_of(zone: object) -> ZoneInfo:
+    name: Any = "UTC" if zone is UTC else zone.key if isinstance(zone, ZoneInfo) else zone
     try:
         return ZoneInfo(name)
     except (ZoneInfoNotFoundError, ValueError, TypeError, OSError) as error:
         wanted = "the name of a time zone, such as 'Europe/Berlin' (a system without any needs the package tzdata)"
-        raise ConfigurationError(f"every: zone must be {wanted}, not {shown(name)}") from error
+        raise ConfigurationError(f"every: zone must be {wanted}, not {shown(zone)}") from error
