@@ -6,13 +6,14 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 
 from reliamq.handlers import Backoff, DeadLetter, RetryAfter
+from reliamq.parts.tracebacks import shortened
 from reliamq.spi import Ack, DeadLetterRecord, Delivery, EffectBusy, Release, Retry, Undecodable
 from reliamq.telemetry.errors import describe, format_traceback
 
 __all__ = ["Conclusion", "GivenUp", "after_crashes", "after_failure", "describe"]
 
 MAX_REASON_CHARACTERS = 2_000
-MAX_TRACEBACK_CHARACTERS = 100_000  # from its end, which says most
+MAX_TRACEBACK_BYTES = 100_000
 LEAST_CRASHES = 2
 """After one crash nobody knows which of the running messages caused it.  From then on the message runs alone (C4)."""
 
@@ -60,7 +61,7 @@ def _give_up(delivery: Delivery, reason: str, trace: str, handler: str, starts: 
         group=delivery.group,
         handler=handler,
         reason=reason[:MAX_REASON_CHARACTERS],
-        traceback=trace[-MAX_TRACEBACK_CHARACTERS:],
+        traceback=shortened(trace, MAX_TRACEBACK_BYTES),
         attempts=starts,
         died_at=datetime.now(UTC),
         position=delivery.position,

@@ -1,6 +1,7 @@
 """Keeps each dead letter in a note.  A newer dead letter of the same message and group replaces the older one."""
 
 import asyncio
+import json
 import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
@@ -11,10 +12,14 @@ from reliamq.logkit.codec import message_of, pack, place_of, record_in, record_o
 from reliamq.logkit.contract import Log, Note, PagedNotes
 from reliamq.parts import dead_letters
 from reliamq.parts.paging import PAGE, pages_by_limit, remove_pages, unheard
+from reliamq.parts.tracebacks import shortened
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Confirmation, DeadLetterRecord, InDoubt, Outcome
 
 LONGEST = 2_000
-"""The most bytes of a reason and of a traceback.  Even fully escaped, both fit into the publisher's reserve."""
+"""The limit of a reason. Even fully escaped, a reason and a traceback this long fit the publisher's reserve."""
+LONGEST_TRACEBACK = 14_000
+MAX_ESCAPED_TRACEBACK = 16_000
+"""A traceback of ordinary text needs little escaping, so it may be longer."""
 
 
 class LogDeadLetters:
@@ -74,6 +79,10 @@ def _place(dead: DeadLetterRecord) -> str:
 
 def _content(dead: DeadLetterRecord) -> bytes:
     facts = {"topic": dead.message.topic, "group": dead.group, **dead_letters.facts_of(dead, longest=LONGEST)}
+    traceback = shortened(dead.traceback, LONGEST_TRACEBACK)
+    if len(json.dumps(traceback)) <= MAX_ESCAPED_TRACEBACK:
+        facts["traceback"] = traceback
+
     return pack(facts, record_of(dead.message, 0))
 
 

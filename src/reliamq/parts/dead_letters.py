@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
 from typing import TypeVar
 
+from reliamq.parts.tracebacks import shortened
 from reliamq.spi.contracts import DeadLetterRecord
 from reliamq.spi.messages import Message
 from reliamq.spi.outcomes import Outcome, Rejection, RejectionReason
@@ -32,12 +33,12 @@ def facts_of(record: DeadLetterRecord, *, longest: int) -> dict[str, str]:
     """Return what is known about a dead letter, as texts to store beside its message.
 
     longest: how many bytes the reason may have, and how many the traceback.  A longer reason loses its end, and a
-        longer traceback its beginning, because a broker might refuse the message with a huge text.
+        longer traceback its least useful parts, because a broker might refuse the message with a huge text.
     """
     return {
         "handler": record.handler,
         "reason": record.reason.encode(errors="backslashreplace")[:longest].decode(errors="ignore"),
-        "traceback": record.traceback.encode(errors="backslashreplace")[-longest:].decode(errors="ignore"),
+        "traceback": shortened(record.traceback, longest),
         "attempts": str(record.attempts),
         "died-at": record.died_at.isoformat(),
         "position": record.position,
