@@ -35,8 +35,9 @@ TOPIC_THERE = Rule("topic", "declared", "Publishing to it is rejected as unrouta
 FILE_THERE = Rule(
     "file",
     "there",
-    "The messages in it are gone, and nothing can be published.",
-    f"Correct the URL or put the file back. Where it is to be a new one: {DECLARE}",
+    "If the file existed before, the messages in it are gone.",
+    "Correct the URL or restore the file. In a new project, start the application once to create it.",
+    required="an existing file",
 )
 FILE_RULES = (
     FILE_THERE,

@@ -27,7 +27,7 @@ SELECT g.name, g.cursor, t.last, g.claims + 1,
   (SELECT min(due_at) FROM delivery d WHERE d.group_id = g.id AND d.state = 1),
   (SELECT min(due_at) FROM delivery d WHERE d.group_id = g.id AND d.state = 2),
   (SELECT min(due_at) FROM delivery d WHERE d.group_id = g.id AND d.state = 3)
-FROM group_ g JOIN topic t ON t.id = g.topic_id WHERE g.id = :group"""
+FROM group_ g JOIN topic t ON t.id = g.topic_id WHERE g.id = :group AND g.name = :name AND t.name = :topic"""
 
 HEADS = """
 SELECT json_group_array(json_array(position, size, keyed)) FROM (
@@ -63,7 +63,7 @@ INSERT INTO delivery (group_id, position, seq, chain, state, due_at, owner, clai
 SELECT :group, m.seq, m.seq, m.key, :state, :until, :owner, :claim
 FROM json_each(:seqs) s CROSS JOIN message m ON m.seq = s.value"""
 
-ADVANCE = "UPDATE group_ SET cursor = :cursor, claims = :claim WHERE id = :group"
+ADVANCE = "UPDATE group_ SET cursor = :cursor, claims = :claim, members = max(members, :owner) WHERE id = :group"
 
 FETCH = f"""
 SELECT json_group_array(json_array(d.position, d.failures, d.crashes, d.handed_out, {MESSAGE_JSON}))
@@ -77,10 +77,15 @@ ROUNDS = 3  # readings of the log in one transaction, so that it stays short
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """Identifies a member.  group: the number of its group.  owner: the member's own number in the group."""
+    """Identifies a member.  group: the number of its group.  owner: the member's own number in the group.
+
+    topic, name: of its group.  After a restore of the file, the number may belong to another group.
+    """
 
     group: int
     owner: int
+    topic: str
+    name: str
 
 
 @dataclass(slots=True)
@@ -112,7 +117,7 @@ Taken = tuple[int, Sequence[Sequence[Any]]]
 
 def look(connection: sqlite3.Connection, member: Member, now: float) -> float | None:
     """Return the seconds until the member may get messages.  None: it gets none until somebody publishes or settles."""
-    found = connection.execute(READ_GROUP, {"group": member.group}).fetchone()
+    found = _read_group(connection, member)
     if found is None:
         return 0.0
     _, cursor, last, _, passed, *due_at = found
@@ -132,12 +137,15 @@ def claim(
     read_on: whether to take new messages from the topic's log too.
     """
     values = {"group": member.group, "owner": member.owner, "now": now, "until": until}
-    state = connection.execute(READ_GROUP, values).fetchone()
+    state = _read_group(connection, member)
     if state is None:
         return None
     name, cursor, last, number, passed, *due_at = state
     ready, expired, due = (time is not None and time <= now for time in due_at)
     last = last if read_on else cursor
+    # A restore sets the counter back. A receipt from before must not match a new claim, or it would settle another
+    # message (S5). Microseconds stay far ahead of the counter.
+    number = max(number, int(now * 1_000_000))
     values |= {"name": name, "claim": number}
     if expired:
         recover_expired(connection, member.group, now)
@@ -156,6 +164,12 @@ def claim(
         positions = _take_ready(connection, values, wanted)
     connection.execute(ADVANCE, {**values, "cursor": cursor})
     return number, _fetch(connection, member.group, positions) if positions else ()
+
+
+def _read_group(connection: sqlite3.Connection, member: Member) -> Sequence[Any] | None:
+    values = {"group": member.group, "topic": member.topic, "name": member.name}
+    row: Sequence[Any] | None = connection.execute(READ_GROUP, values).fetchone()
+    return row
 
 
 def _take_ready(connection: sqlite3.Connection, values: dict[str, Any], wanted: Wanted) -> list[int]:

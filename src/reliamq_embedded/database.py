@@ -14,7 +14,7 @@ from typing import TypeVar
 
 import anyio
 
-from reliamq.spi import RejectionReason
+from reliamq.spi import RejectionReason, TopicSpec
 from reliamq_embedded.errors import StoreFailure
 from reliamq_embedded.settings import Location
 from reliamq_embedded.worker import Job, Worker
@@ -36,6 +36,7 @@ class Database:
         self._worker: Worker | None = None
         self._users = 0  # running ``opened`` blocks
         self._process = os.getpid()
+        self.declared: dict[str, TopicSpec] = {}  # by this process, to declare them again after a restore
 
     @asynccontextmanager
     async def opened(self) -> AsyncIterator[None]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import sqlite3
 from collections.abc import Sequence
 from typing import Any
@@ -13,11 +14,14 @@ from reliamq_embedded.database import Database
 from reliamq_embedded.errors import StoreFailure
 from reliamq_embedded.opening import publishing_limit
 from reliamq_embedded.rows import BEHIND, LARGEST_MESSAGE, LEASED, columns_of, insert_messages, number_in_topic
+from reliamq_embedded.storage import redeclare
 
 __all__ = ["EmbeddedPublisher"]
 
 Row = tuple[Any, ...] | Rejection
 """The columns of a message, or why it has none."""
+
+logger = logging.getLogger(__name__)
 
 ALLOCATE = """
 UPDATE topic SET last = last + :count
@@ -70,11 +74,34 @@ class EmbeddedPublisher:
         rows, topics = [_row_of(message) for message in batch], frozenset([message.topic for message in batch])
         try:
             # Cancelled here: the transaction runs to its end all the same; whoever repeats it gets duplicates (P4)
-            return await self._database.write(job, wakes=topics, deadline=deadline)
+            outcomes = await self._database.write(job, wakes=topics, deadline=deadline)
         except StoreFailure as failure:
             if failure.reason is RejectionReason.UNAVAILABLE:
                 raise
             return [failure.outcome(message.id) for message in batch]
+
+        return await self._after_redeclaring(batch, outcomes) if Rejection in map(type, outcomes) else outcomes
+
+    async def _after_redeclaring(self, batch: Sequence[Message], outcomes: list[Outcome]) -> list[Outcome]:
+        """Declare lost topics again, and turn the rejections of their messages into transient ones (S5)."""
+        unroutable = {
+            index: outcome
+            for index, outcome in enumerate(outcomes)
+            if isinstance(outcome, Rejection) and outcome.reason is RejectionReason.UNROUTABLE
+        }
+        lost = set[str]()
+        for topic in {batch[index].topic for index in unroutable}:
+            try:
+                if await redeclare(self._database, topic):
+                    lost.add(topic)
+            except StoreFailure as failure:  # other messages of the batch are stored, so their outcomes must return
+                logger.warning("cannot check whether topic '%s' must be declared again: %s", topic, failure)
+
+        for index, outcome in unroutable.items():
+            if batch[index].topic in lost:
+                detail = "the file had lost the topic, which is declared again now"
+                outcomes[index] = Rejection(outcome.message_id, RejectionReason.UNAVAILABLE, detail)
+        return outcomes
 
 
 def _row_of(message: Message) -> Row:

@@ -2,15 +2,20 @@
 
 from __future__ import annotations
 
+import logging
 import sqlite3
 from collections.abc import Sequence
+from dataclasses import replace
 
+from reliamq.parts.data_loss import report_data_loss
 from reliamq.spi import Durability, Finding, TopicSpec
-from reliamq_embedded.audit import audit_of, check_file, check_file_system, check_missing_file, check_topic
+from reliamq_embedded.audit import GROUPS, audit_of, check_file, check_file_system, check_missing_file, check_topic
 from reliamq_embedded.database import Database
 from reliamq_embedded.rows import TOPIC_SHIFT
 
-__all__ = ["EmbeddedStorage"]
+__all__ = ["EmbeddedStorage", "redeclare"]
+
+logger = logging.getLogger(__name__)
 
 CREATE_TOPIC = """
 INSERT INTO topic (id, name, last, retention, max_message_bytes)
@@ -45,7 +50,10 @@ class EmbeddedStorage:
 
         async with self._database.opened():
             # Cancelled here: all of them are created, or none
-            return await self._database.write(job, wakes=frozenset(spec.name for spec in topics))
+            findings = await self._database.write(job, wakes=frozenset(spec.name for spec in topics))
+
+        self._database.declared.update((spec.name, spec) for spec in topics)
+        return findings
 
     async def audit(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
         """Return a finding for each thing that is unsafe; see :meth:`reliamq.spi.Storage.audit`."""
@@ -64,6 +72,27 @@ class EmbeddedStorage:
             async with self._database.opened():
                 await self._database.read(job)
         return audit.findings
+
+
+async def redeclare(database: Database, topic: str) -> bool:
+    """Declare a topic again if the file has lost groups that this process declared, and return whether it had (S5)."""
+    spec = database.declared.get(topic)
+    if spec is None:
+        return False
+
+    def job(connection: sqlite3.Connection) -> bool:
+        existing = {name for (name,) in connection.execute(GROUPS, (topic,))}
+        if all(group.name in existing for group in spec.groups):
+            return False
+
+        # Another process may have declared the topic first, and published to it since
+        _create(connection, replace(spec, groups=tuple(replace(group, start="earliest") for group in spec.groups)))
+        return True
+
+    was_lost = await database.write(job, wakes=frozenset({topic}))
+    if was_lost:
+        report_data_loss(logger, f"topic '{topic}'", "the topic or its group is gone, and is declared again")
+    return was_lost
 
 
 def _create(connection: sqlite3.Connection, spec: TopicSpec) -> None:

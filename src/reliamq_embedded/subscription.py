@@ -24,6 +24,7 @@ from reliamq_embedded.database import Database
 from reliamq_embedded.errors import StoreFailure
 from reliamq_embedded.rows import LARGEST_MESSAGE, message_of, number_in_topic
 from reliamq_embedded.settling import BEGIN, EXTEND, Receipt, keep, settle
+from reliamq_embedded.storage import redeclare
 
 __all__ = ["EmbeddedSubscription", "join"]
 
@@ -50,7 +51,7 @@ async def join(database: Database, topic: str, group: str) -> Member:
         raise BrokerUnavailable(
             database.location.url, f"topic '{topic}' has no group '{group}'; declare it before subscribing"
         )
-    return Member(*row)
+    return Member(row[0], row[1], topic, group)
 
 
 class EmbeddedSubscription:
@@ -114,7 +115,9 @@ class EmbeddedSubscription:
             )
             raise
         if taken is None:
-            raise BrokerUnavailable(self._database.location.url, f"group '{self._group}' is gone from the file")
+            await redeclare(self._database, self._topic)
+            self._member = await join(self._database, self._topic, self._group)
+            return ()
         return [self._delivery(number, row) for row in taken[1]]
 
     async def _run_claim(self, job: Callable[..., Taken | None]) -> Taken | None:

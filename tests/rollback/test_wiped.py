@@ -1,17 +1,23 @@
-"""S5: a broker that keeps logs loses everything, while a worker or a relay runs."""
+"""S5: a broker loses an application's topics, while a worker or a relay runs."""
 
 import anyio
 import pytest
 
+from reliamq.backends import open_backend
+from reliamq.spi import Durability
+from reliamq.testing.harness import Stage
 from tests.rollback.conftest import BROKERS
 from tests.rollback.ledger import RECOVERY_SECONDS, Ledger, wait_for_loss_report
 
 pytestmark = [pytest.mark.anyio, pytest.mark.timeout(300)]
 
 
-@pytest.fixture(params=["nats", "postgresql"])
-def empty_snapshot(request, tmp_path):
+@pytest.fixture(params=["embedded", "nats", "postgresql"])
+async def empty_snapshot(request, tmp_path):
+    """A broker whose snapshot is older than the application."""
     with BROKERS[request.param](tmp_path) as broker:
+        if request.param == "embedded":  # a file cannot be wiped while it is open, but it can be restored
+            await Stage(lambda: open_backend(broker.url)).declare(durability=Durability.DEVELOPMENT)
         broker.snapshot()
         yield broker
 
@@ -25,7 +31,7 @@ async def test_a_running_worker_declares_a_wiped_broker_again(empty_snapshot, tm
         await anyio.to_thread.run_sync(empty_snapshot.restore)
 
         with anyio.fail_after(RECOVERY_SECONDS):
-            while not any(group.members for group in await ledger.groups()):
+            while not await ledger.groups():
                 await anyio.sleep(0.2)
         await ledger.publish([2])
 
