@@ -53,7 +53,7 @@ async def test_a_file_that_is_not_there_is_found_and_not_made(tmp_path: Path) ->
     (finding,) = await audited(f"sqlite:///{tmp_path}/app.db")
 
     assert (finding.severity, finding.setting) == (Severity.LOSES, "file")
-    assert "app.db is missing" in finding.found
+    assert f"file is missing ({tmp_path}/app.db), required an existing file." in str(finding)
     assert list(tmp_path.iterdir()) == []
 
 

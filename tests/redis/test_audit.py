@@ -397,7 +397,7 @@ async def test_what_may_not_be_read_is_unseen_and_never_a_pass(
 
 
 async def test_a_topic_that_is_missing_or_was_declared_otherwise_is_named(pair: OwnPair, own: RedisSettings) -> None:
-    assert await said_of(own, f"missing-{uuid.uuid4()}") == [(LOSES, "topic", "missing")]
+    assert await said_of(own, f"missing-{uuid.uuid4()}") == [(RISKS, "topic", "missing")]
 
     topic = await declare(own, "g", durability=FSYNCED, max_message_bytes=1000, retention=timedelta(days=8))
     assert await said_of(own.model_copy(update={"lanes": 4}), topic) == [

@@ -8,9 +8,12 @@ from datetime import timedelta
 from pathlib import Path
 
 import pytest
+from sqlalchemy import update
 
 from reliamq import Reliamq, Settings
 from reliamq.backends import open_backend
+from reliamq.database import open_sync_engine
+from reliamq.outbox import OutboxMessage
 from reliamq.spi import Retry
 from reliamq.testing.harness import Stage
 from reliamq_kafka.catalog.groups import DeclaredGroup, Groups
@@ -157,3 +160,14 @@ async def test_a_kafka_group_whose_offsets_were_deleted_has_all_its_messages_bef
         (status,) = await reader.read([stage.spec("forgotten")])
 
     assert (status.unfinished, status.oldest_seconds > 0) == (3, True)
+
+
+def test_the_status_says_when_no_relay_sends_the_outbox(service):
+    service.publish()
+    assert "no relay" not in service.reliamq("status", TARGET).stdout
+
+    service.add(Job(number=1))
+    with open_sync_engine(service.settings["database"]) as engine, engine.begin() as connection:
+        connection.execute(update(OutboxMessage).values(created_at=OutboxMessage.created_at - 60))
+
+    assert "no relay is running" in service.reliamq("status", TARGET).stdout

@@ -302,3 +302,15 @@ async def test_the_page_works_below_any_path_of_another_application(shop: Shop) 
         '="/' in one.text or "//" in one.text.replace("sqlite://", "").replace("embedded://", "") for one in pages
     )
     assert (paused.url.path, list(await shop.app.paused())) == ("/ops/queues/", ["billing"])
+
+
+async def test_the_group_of_another_service_has_no_pause_button(tmp_path):
+    shop = Shop(tmp_path, groups=["shipping"])
+    await shop.app.create_tables()
+
+    async with operating(shop.app) as client:
+        page = (await client.get("/", headers=HTML)).text
+
+    assert "<code>shipping</code>" in page
+    assert "Pause group billing" in page
+    assert "Pause group shipping" not in page

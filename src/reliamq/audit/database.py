@@ -254,7 +254,7 @@ async def audit_database(engine: AsyncEngine, *, tables: TableSettings = DEFAULT
         fix = "Check its durability by hand."
         audit.unseen(subject, "durability", f"reliamq does not know {engine.dialect.name}", fix)
     elif (missing := _missing_file(engine)) is not None:  # a connection would create it
-        audit.say(NO_FILE, subject, f"{missing} is missing")
+        audit.say(NO_FILE, subject, f"missing ({missing})")
     else:
         try:
             async with engine.connect() as connection:
@@ -266,9 +266,9 @@ async def audit_database(engine: AsyncEngine, *, tables: TableSettings = DEFAULT
 
 NO_FILE = _rule(
     "file",
-    "there",
-    "The database is not there: no order and no message can be in it.",
-    "Correct the URL, or, where it is to be a new one: start the application once, which makes it.",
+    "an existing file",
+    "If the database existed before, the messages in its outbox are gone.",
+    "Correct the URL or restore the file. In a new project, start the application once to create it.",
 )
 
 

@@ -27,6 +27,11 @@ from reliamq.spi import GroupStatus, OutboxStatus
 __all__ = ["status"]
 
 WATCH_SECONDS = 2.0
+UNATTENDED_SECONDS = 5.0
+NO_RELAY = (
+    "outbox: no relay is running, or the relays are behind or cannot reach the broker; "
+    "'reliamq relay MODULE:APP' starts one"
+)
 COLUMNS = ("topic", "group", "unfinished", "oldest", "retrying", "dead", "members")
 NAMES = 2  # this many columns at the left hold names; the other columns hold numbers
 
@@ -150,6 +155,8 @@ def _lines(found: Status) -> Iterator[str]:
     yield from _pauses(found.paused)
     if found.outbox is not None:
         yield from ("", f"outbox: {_outbox(found.outbox)}")
+        if _seems_unattended(found.outbox):
+            yield NO_RELAY
     for name, rows in (found.tenants or {}).items():
         if isinstance(rows, Exception):
             yield f"tenant {name}: not counted: {in_one_line(rows)}"
@@ -190,6 +197,11 @@ def _outbox(rows: OutboxStatus) -> str:
     age = "" if rows.oldest_seconds is None else f", the oldest for {_age(rows.oldest_seconds)}"
     retrying = f", {rows.retrying:,} of them rejected before" if rows.retrying else ""
     return f"{rows.waiting:,} waiting{age}{retrying}; {rows.parked:,} parked"
+
+
+def _seems_unattended(rows: OutboxStatus) -> bool:
+    """Return whether rows are old although no relay has tried to send one. Relays do not register anywhere."""
+    return not rows.retrying and (rows.oldest_seconds or 0) >= UNATTENDED_SECONDS
 
 
 def _age(seconds: float) -> str:

@@ -32,13 +32,17 @@ Asking = AbstractAsyncContextManager[Callable[[], Awaitable[Any]]]
 
 @dataclass(frozen=True, slots=True)
 class GroupRow:
-    """One group on one topic.  status: None if its broker has not told it.  paused_by: None unless it is paused."""
+    """One group on one topic.  status: None if its broker has not told it.  paused_by: None unless it is paused.
+
+    has_handlers: False for the group of another service, which only that service can pause.
+    """
 
     topic: str
     group: str
     status: GroupStatus | None
     paused_by: str | None
     paused_since: datetime | None
+    has_handlers: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -159,10 +163,12 @@ class Lookout:
 
     def _rows(self) -> list[GroupRow]:
         told, pauses = {(one.topic, one.group): one for one in self._told()}, self._answers.get(PAUSES)
+        own_groups = {handler.group for handler in self._app.handlers}
         rows = []
         for topic, group in ((spec.name, one.name) for spec in self._specs for one in spec.groups):
             pause = pauses.get(group) if isinstance(pauses, Mapping) else None
-            rows.append(GroupRow(topic, group, told.get((topic, group)), pause and pause.by, pause and pause.since))
+            status = told.get((topic, group))
+            rows.append(GroupRow(topic, group, status, pause and pause.by, pause and pause.since, group in own_groups))
         return rows
 
     def _outbox(self) -> OutboxStatus | None:

@@ -61,7 +61,7 @@ STUCK = "What waits in the broker for a late retry does not come back to these q
 HIDDEN = "What no queue of the group gets goes there, and is confirmed instead of refused."
 
 TOPIC = (
-    always("declaration", "declared", UNROUTABLE, DECLARE),
+    always("declaration", "declared", UNROUTABLE, DECLARE, RISKS),
     always("facts", "declared", NO_FACTS, DECLARE),
     always("groups", ("bound", "none bound"), NOBODY, DECLARE, required="bound"),
     always("groups", "bound", UNROUTABLE, DECLARE, RISKS),

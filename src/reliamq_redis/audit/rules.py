@@ -247,8 +247,9 @@ EXPIRES = AlwaysRule(
 TOPIC = AlwaysRule(
     "topic",
     "declared",
-    "Nobody can publish to it, or handle what was there.",
+    "Publishing to it is rejected as unroutable.",
     "{declare} If it was there before, its messages are gone: {replay}.",
+    Severity.RISKS,
 )
 STREAM = AlwaysRule(
     "streams",
