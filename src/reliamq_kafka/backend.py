@@ -2,21 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import AsyncIterator, Mapping
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from datetime import timedelta
 from functools import partial
+from typing import TypeVar
 
 from reliamq.parts.backend import NetworkBackend
-from reliamq.spi import Capabilities, Durability
+from reliamq.spi import Capabilities, Durability, Publisher, Subscription
+from reliamq_kafka.catalog.checkpoints import KafkaCheckpoints, open_checkpoints
 from reliamq_kafka.catalog.dead_letters import open_dead_letters
+from reliamq_kafka.catalog.declarations import Declarations
 from reliamq_kafka.consuming.subscription import open_subscription
 from reliamq_kafka.delays.delays import SharedDelays
 from reliamq_kafka.publisher import open_publisher
 from reliamq_kafka.settings import KafkaSettings, read_settings
 from reliamq_kafka.status import open_status
+from reliamq_kafka.storage.recovery import SharedRecovery
 from reliamq_kafka.storage.storage import open_storage
+from reliamq_kafka.wire.client_log import limit_client_log
 
 __all__ = ["CAPABILITIES", "KafkaBackend"]
 
+T = TypeVar("T")
 CAPABILITIES = Capabilities(durability=Durability.REPLICATED, networked=True)
 
 
@@ -28,5 +36,32 @@ class KafkaBackend(NetworkBackend[KafkaSettings]):
 
     def __init__(self, url: str, settings: Mapping[str, object] | None = None) -> None:
         checked = read_settings(url, settings or {})
-        subscribe = partial(open_subscription, shared=SharedDelays(checked))
-        super().__init__(checked, open_storage, open_publisher, subscribe, open_dead_letters, open_status)
+        declarations = Declarations()
+        self._recovery = SharedRecovery(checked, declarations)
+        limit_client_log()
+
+        super().__init__(
+            checked,
+            partial(open_storage, declarations=declarations),
+            partial(open_publisher, declarations=declarations),
+            partial(open_subscription, shared=SharedDelays(checked), declarations=declarations),
+            open_dead_letters,
+            open_status,
+        )
+
+    def publisher(self) -> AbstractAsyncContextManager[Publisher]:
+        """Open a publisher; see :meth:`reliamq.spi.Backend.publisher`."""
+        return self._with_recovery(super().publisher())
+
+    def subscription(self, topic: str, group: str, *, lease: timedelta) -> AbstractAsyncContextManager[Subscription]:
+        """Join a declared group as a new member; see :meth:`reliamq.spi.Backend.subscription`."""
+        return self._with_recovery(super().subscription(topic, group, lease=lease))
+
+    def checkpoints(self) -> AbstractAsyncContextManager[KafkaCheckpoints]:
+        """Open the checkpoints by which workers notice that the cluster went back in time."""
+        return open_checkpoints(self.settings)
+
+    @asynccontextmanager
+    async def _with_recovery(self, opening: AbstractAsyncContextManager[T]) -> AsyncIterator[T]:
+        async with self._recovery.running(), opening as opened:
+            yield opened

@@ -19,6 +19,7 @@ from aiokafka.errors import KafkaError, TopicAuthorizationFailedError
 
 from reliamq.parts.chains import Chains, held_back, is_behind, too_large
 from reliamq.spi import NO_FOREIGN, NOBODY_RECEIVES, Foreign, Message, Outcome, Rejection, RejectionReason, redirected
+from reliamq_kafka.catalog.declarations import Declarations
 from reliamq_kafka.catalog.permissions import Missing, not_permitted
 from reliamq_kafka.catalog.topics import KnownTopics, TopicFacts
 from reliamq_kafka.settings import KafkaSettings
@@ -45,6 +46,7 @@ class KafkaPublisher:
 
     partitions: how many partitions each topic had when the publisher was opened.
     foreign: how the topics of other programs are written, by their names.
+    declarations: tells a topic that the cluster has lost from one that was never declared.
     """
 
     # A request costs the brokers about the same whatever it holds, so callers who were just told may join the next one
@@ -57,7 +59,9 @@ class KafkaPublisher:
         partitions: Mapping[str, int],
         settings: KafkaSettings,
         foreign: Mapping[str, Foreign] = NO_FOREIGN,
+        declarations: Declarations | None = None,
     ) -> None:
+        self._declarations = declarations or Declarations()
         self._topics, self._counts, self._settings, self._foreign = topics, partitions, settings, foreign
         self._queues = PartitionQueues(producers, plain={name for name, how in foreign.items() if how.plain})
         self._doubtful: dict[Name, Sending] = {}
@@ -103,6 +107,8 @@ class KafkaPublisher:
         group: the only group that the messages are for; None: all groups.
         began: monotonic seconds.  If Kafka said before then that the topic or the group is missing, it is asked again.
         """
+        if topic in self._declarations.lost:
+            return _awaiting_declaration(topic)
         try:
             facts = await self._topics.of(topic, group=group, since=began, deadline=deadline)
         except KafkaError as error:
@@ -111,6 +117,9 @@ class KafkaPublisher:
             return Rejection("", reason, f"topic '{topic}' cannot be looked up: {error!r}", error)
         if facts is not None and facts.serves(group):
             return facts
+        if self._declarations.was_routable(topic, group):
+            self._declarations.needs_refresh = True  # an operator may have removed the group on purpose
+            return _awaiting_declaration(topic)
         why = "is not there" if facts is None else "has no group" + (f" '{group}'" if facts.groups else "")
         detail = f"topic '{topic}' {why}, {NOBODY_RECEIVES}"
         return Rejection("", RejectionReason.UNROUTABLE, detail)
@@ -172,6 +181,11 @@ class KafkaPublisher:
         await self._queues.aclose()
 
 
+def _awaiting_declaration(topic: str) -> Rejection:
+    detail = f"topic '{topic}' has lost its declaration on the cluster; waiting until it is declared again"
+    return Rejection("", RejectionReason.UNAVAILABLE, detail)
+
+
 def _name(message: Message) -> Name:
     return message.topic, message.id
 
@@ -183,13 +197,17 @@ def _is_replay(message: Message) -> bool:
 
 @asynccontextmanager
 async def open_publisher(
-    settings: KafkaSettings, *, foreign: Mapping[str, Foreign] = NO_FOREIGN
+    settings: KafkaSettings, *, foreign: Mapping[str, Foreign] = NO_FOREIGN, declarations: Declarations | None = None
 ) -> AsyncIterator[KafkaPublisher]:
     """Open a publisher, and close it at the end of the ``with`` block.  Raises BrokerUnavailable, NotPermitted."""
+    declarations = declarations or Declarations()
     async with (
         open_admin(settings) as admin,
         open_producers(settings) as producers,
         aclosing(KnownTopics(admin, settings, foreign)) as topics,
-        aclosing(KafkaPublisher(producers, topics, await topics.preload(), settings, foreign)) as publisher,
     ):
-        yield publisher
+        partitions = await topics.preload(declarations)
+        async with aclosing(
+            KafkaPublisher(producers, topics, partitions, settings, foreign, declarations)
+        ) as publisher:
+            yield publisher

@@ -1,5 +1,8 @@
 """Kafka, three brokers on three racks, keeps every promise."""
 
+from collections.abc import Iterator
+from pathlib import Path
+
 import pytest
 
 from reliamq.backends import open_backend
@@ -7,6 +10,7 @@ from reliamq.testing.conformance import *  # noqa: F403  # the kit's tests
 from reliamq.testing.harness import MakeBackend
 from reliamq.testing.proxy import Proxy
 from tests.servers.kafka import KafkaCluster
+from tests.servers.restorable_kafka import RestorableKafka, run_restorable_kafka
 
 pytestmark = pytest.mark.xdist_group("kafka")
 QUICK = "session_timeout_seconds=6"
@@ -22,6 +26,12 @@ def make_backend(kafka: KafkaCluster, request: pytest.FixtureRequest) -> MakeBac
 @pytest.fixture
 def backend_url(kafka: KafkaCluster) -> str:
     return f"{kafka.url}?{QUICK}"
+
+
+@pytest.fixture
+def restorable_broker(tmp_path: Path) -> Iterator[RestorableKafka]:
+    with run_restorable_kafka(tmp_path) as broker:
+        yield broker
 
 
 @pytest.fixture

@@ -235,7 +235,7 @@ async def test_a_group_that_stands_outside_the_log_is_named_with_how_much_it_mis
 async def test_a_group_that_goes_on_while_it_is_looked_at_is_within_the_log(
     admin: Admin, settings: KafkaSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    topic, committed = await topic_with(admin), admin.committed
+    topic, committed = await topic_with(admin), admin.commits
 
     async def after_more_was_handled(*asked: Any) -> dict[int, int]:
         await write(settings, topic, 3)
@@ -243,7 +243,7 @@ async def test_a_group_that_goes_on_while_it_is_looked_at_is_within_the_log(
         return await committed(*asked)
 
     await commit(settings, topic, "g", 0, range(3))
-    monkeypatch.setattr(admin, "committed", after_more_was_handled)
+    monkeypatch.setattr(admin, "commits", after_more_was_handled)
 
     assert await findings_on(admin, settings, TopicSpec(topic)) == []
 
@@ -265,7 +265,7 @@ async def test_what_may_not_be_read_is_unseen_and_no_pass(admin: Admin, settings
         admin,
         topic_settings=fail(errors.TopicAuthorizationFailedError()),
         broker_settings=fail(errors.ClusterAuthorizationFailedError()),
-        committed=fail(errors.GroupAuthorizationFailedError()),
+        commits=fail(errors.GroupAuthorizationFailedError()),
     )
 
     found = await planted.audit(settings, TopicSpec(topic, (GroupSpec("g"),)))

@@ -3,11 +3,13 @@
 import pytest
 
 from tests.servers.restorable import run_restorable_embedded, run_restorable_nats, run_restorable_postgresql
+from tests.servers.restorable_kafka import run_restorable_kafka
 from tests.servers.restorable_rabbitmq import run_restorable_rabbitmq
 from tests.servers.restorable_redis import run_restorable_redis
 
 BROKERS = {
     "embedded": run_restorable_embedded,
+    "kafka": run_restorable_kafka,
     "nats": run_restorable_nats,
     "postgresql": run_restorable_postgresql,
     "rabbitmq": run_restorable_rabbitmq,

@@ -23,6 +23,7 @@ from reliamq_kafka.catalog.permissions import lacking, not_permitted
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import HEARD_SECONDS, Admin, Broker, Partition, group_id
 from reliamq_kafka.wire.consumers import log_bounds, open_consumer
+from reliamq_kafka.wire.progress import anchor_of
 
 __all__ = ["audit"]
 
@@ -144,15 +145,15 @@ class _Questions:
         led = [partition.number for partition in partitions if partition.leader >= 0]
         # In this order: a group that goes on meanwhile must be seen within its log
         before = await self._answer(log_bounds(self._reader, spec.name, led), subject, "offsets") or {}
-        committed: dict[str, Mapping[int, int] | None] = {}
+        committed: dict[str, Mapping[int, tuple[int, str]] | None] = {}
         for group in groups:
-            question = self._admin.committed(group, spec.name, numbers)
+            question = self._admin.commits(group, spec.name, numbers)
             committed[group] = await self._answer(question, f"group {group}", "position")
         after = await self._answer(log_bounds(self._reader, spec.name, led), subject, "offsets") or {}
         for group, offsets in committed.items():
             if offsets is not None:
                 positions: dict[int, tuple[int, int, int] | None] = dict.fromkeys(numbers)
-                for number, offset in offsets.items():
+                for number, (offset, _) in offsets.items():
                     known = number in before and number in after
                     positions[number] = offset, *((before[number][0], after[number][1]) if known else (offset, offset))
                 judge_group(
@@ -161,6 +162,7 @@ class _Questions:
                     positions,
                     is_wanted=group in asked,
                     is_undeclared=group in asked - self._declared,
+                    anchored=[number for number, commit in offsets.items() if anchor_of(*commit)],
                 )
 
     # --- the cluster -----------------------------------------------------------------------------------------------

@@ -23,6 +23,7 @@ __all__ = [
     "NOT_TRIMMED",
     "REMOVED_UNREAD",
     "REPLICAS",
+    "TRUNCATED",
     "UNDECLARED",
     "broker_rules",
     "topic_rules",
@@ -192,6 +193,14 @@ CUT_OFF = Rule(
     "Messages that the group handled are no longer there (an unclean election, or the topic was made anew); as many "
     "new ones would be skipped.",
     RESET,
+    needed_for=ALWAYS,
+)
+TRUNCATED = Rule(
+    "position",
+    "within the log",
+    "The log has lost its last records (a power cut, an unclean election or a restore).",
+    "Start the group's workers: they resume where the log was truncated, and log the command that replays the loss.",
+    Severity.RISKS,
     needed_for=ALWAYS,
 )
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
 from reliamq.parts.rules import Audit, names_of
@@ -73,6 +73,7 @@ def judge_group(
     *,
     is_wanted: bool,
     is_undeclared: bool,
+    anchored: Collection[int] = (),
 ) -> None:
     """Add findings to the audit if a group may never get some messages of a topic.
 
@@ -82,15 +83,18 @@ def judge_group(
     positions: by partition, the committed offset, and where the log begins and ends; None if nothing is committed.
     is_wanted: the audited application has this group.  Nobody may need another one any more, so it stops no start.
     is_undeclared: the audited application has this group, but nobody has declared it.
+    anchored: the partitions whose commits have an anchor, from which workers recover after a truncation.
     """
     known = {number: position for number, position in positions.items() if position is not None}
     missing = dict.fromkeys(positions.keys() - known.keys(), 0)
     removed = {number: start - offset for number, (offset, start, _) in known.items() if start > offset}
     cut_off = {number: offset - end for number, (offset, _, end) in known.items() if offset > end}
+    truncated = {number: cut_off.pop(number) for number in anchored if number in cut_off}
     for rule, found, where in (
         (rules.UNDECLARED if is_undeclared else rules.FORGOTTEN, "missing", missing),
         (rules.REMOVED_UNREAD, "{} messages before the start of the log", removed),
         (rules.CUT_OFF, "{} messages beyond the end of the log", cut_off),
+        (rules.TRUNCATED, "{} messages beyond the end of the log", truncated),
     ):
         if where:
             numbers = [str(number) for number in sorted(where)]

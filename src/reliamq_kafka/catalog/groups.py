@@ -108,7 +108,7 @@ class Groups:
         topics = {group.topic for group in groups} | ({own_topic} if own_topic is not None else set())
         if not topics:
             return
-        ids = {topic: await self._topic_id(topic) for topic in topics}
+        ids = {topic: await self.topic_id(topic) for topic in topics}
         rows = [_row(group.id, _value_of(group, ids[group.topic])) for group in groups]
         if own_topic is not None:
             rows.append(_row(_topic_key(own_topic), Value(topic_id=ids[own_topic])))
@@ -121,13 +121,13 @@ class Groups:
     async def own(self, topic: str) -> bool:
         """Return whether reliamq made or adopted a topic, and so may remove its records.  The topic must exist."""
         key = _topic_key(topic).encode()
-        topic_id = await self._topic_id(topic)
+        topic_id = await self.topic_id(topic)
         if any(self._value(row).topic_id == topic_id for row in await self._table.rows(lambda one: one == key)):
             return True
         # The first version stored no rows for topics, but gave them settings that nobody else uses
         return is_as_declared(await self._admin.topic_settings(topic, its_own=True))
 
-    async def _topic_id(self, topic: str) -> str:
+    async def topic_id(self, topic: str) -> str:
         """Wait until the broker knows a topic that was just created, and return Kafka's id of the topic."""
         async with bounded(self._settings, f"finding topic {topic}"):
             while True:

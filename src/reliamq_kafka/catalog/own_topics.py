@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
+from functools import partial
 
 from aiokafka.admin import NewTopic
 from aiokafka.errors import InvalidConfigurationError, InvalidReplicationFactorError, PolicyViolationError
@@ -17,10 +18,12 @@ from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin, Partition
 
 __all__ = [
+    "CHECKPOINTS_TOPIC",
     "DEAD_LETTERS_TOPIC",
     "DELAYS_TOPIC",
     "GROUPS_TOPIC",
     "KEPT",
+    "LARGEST_CHECKPOINTS",
     "LARGEST_RECORD",
     "LOG",
     "PARTITIONS",
@@ -28,6 +31,7 @@ __all__ = [
     "TABLE",
     "check_topic_name",
     "copies",
+    "create_checkpoints",
     "create_delays",
     "create_own_topic",
     "is_as_declared",
@@ -36,6 +40,7 @@ __all__ = [
 GROUPS_TOPIC = "reliamq.groups"
 DEAD_LETTERS_TOPIC = "reliamq.dead-letters"
 DELAYS_TOPIC = "reliamq.delays"
+CHECKPOINTS_TOPIC = "reliamq.checkpoints"
 TABLE, LOG = "compact", "delete"
 POLICIES: Mapping[str, str] = {GROUPS_TOPIC: TABLE, DEAD_LETTERS_TOPIC: TABLE, DELAYS_TOPIC: LOG}
 """The ``cleanup.policy`` of each own topic."""
@@ -50,6 +55,9 @@ LARGEST_RECORD = 99 * 1024 * 1024
 
 SEGMENT_BYTES, SEGMENT_MILLISECONDS = 128 * 1024 * 1024, 24 * 3600 * 1000
 """The files are small, because Kafka never removes the newest one of a partition; each must hold the largest record."""
+LARGEST_CHECKPOINTS = 512 * 1024
+CHECKPOINT_SEGMENTS = {"segment.bytes": str(1024 * 1024), "segment.ms": str(3600 * 1000)}
+"""Kafka does not compact the newest segment, and a starting worker reads the whole topic."""
 PERMITTED_BYTES = (20 * 1024 * 1024, 8 * 1024 * 1024)
 """The largest ``max.message.bytes`` of hosted clusters (Confluent Cloud: dedicated ones, and all others)."""
 
@@ -126,6 +134,26 @@ async def create_delays(
         admin, settings, name, PARTITIONS, configs, may_have_fewer_copies=may_have_fewer_copies
     )
     return len(made)
+
+
+async def create_checkpoints(admin: Admin, settings: KafkaSettings, *, may_have_fewer_copies: bool) -> bool:
+    """Create the topic of checkpoints if it is missing, and return whether it exists.
+
+    Arguments and errors are those of :func:`create_own_topic`.
+    """
+    create = partial(
+        create_own_topic, admin, settings, CHECKPOINTS_TOPIC, 1, may_have_fewer_copies=may_have_fewer_copies
+    )
+    configs = {
+        "cleanup.policy": TABLE,
+        "max.message.bytes": str(LARGEST_CHECKPOINTS),
+        "message.timestamp.type": "LogAppendTime",
+    }
+
+    try:
+        return bool(await create({**configs, **CHECKPOINT_SEGMENTS}))
+    except (PolicyViolationError, InvalidConfigurationError):  # hosted clusters require larger segments
+        return bool(await create(configs))
 
 
 async def _create(

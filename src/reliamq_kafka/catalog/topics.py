@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from math import inf
 
 from reliamq.parts.closing import end_tasks
+from reliamq_kafka.catalog.declarations import Declarations
 from reliamq_kafka.catalog.groups import Groups
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import HEARD_SECONDS, Admin
@@ -84,9 +85,17 @@ class KnownTopics:
             if began > since or (facts is not None and facts.serves(group)):
                 return facts  # else a group may have been declared since the question
 
-    async def preload(self) -> Mapping[str, int]:
-        """Return how many partitions each declared topic has, for a publisher to keep.  Raises BrokerUnavailable."""
-        return await self._admin.partition_counts(list({*await self._groups.all(), *self._foreign}))
+    async def preload(self, declarations: Declarations) -> Mapping[str, int]:
+        """Return how many partitions each declared topic has, and add its groups to ``declarations``.
+
+        Raises:
+            BrokerUnavailable: The cluster did not answer.
+        """
+        groups = await self._groups.all()
+        counts = await self._admin.partition_counts(list({*groups, *self._foreign}))
+        for topic in counts.keys() & groups.keys():
+            declarations.add_groups(topic, (declared.group for declared in groups[topic]))
+        return counts
 
     def _ask(self, topic: str) -> tuple[asyncio.Task[TopicFacts | None], float]:
         """Start a task that looks up a topic, if none is running.  Return the task, and when it began."""

@@ -13,13 +13,15 @@ import math
 import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 
 import aiokafka
 from aiokafka import AIOKafkaConsumer, TopicPartition
 from aiokafka.coordinator.assignors.sticky.sticky_assignor import StickyPartitionAssignor
-from aiokafka.errors import IllegalStateError, KafkaError
+from aiokafka.errors import IllegalStateError, KafkaError, OffsetOutOfRangeError
 
 from reliamq.parts.closing import close_in_time, to_its_end
+from reliamq.parts.data_loss import report_data_loss
 from reliamq.parts.pause import wait_for_event
 from reliamq.parts.presence import Presence
 from reliamq.parts.window import Entry
@@ -28,11 +30,20 @@ from reliamq_kafka.catalog.groups import DeclaredGroup, Groups
 from reliamq_kafka.consuming.commits import Commits, NoLongerMember
 from reliamq_kafka.consuming.window import Fetched, PartitionWindow, entry_of, now
 from reliamq_kafka.settings import KafkaSettings
-from reliamq_kafka.wire.admin import Admin, group_id
-from reliamq_kafka.wire.consumers import log_bounds, open_consumer
+from reliamq_kafka.wire.admin import Admin, Log, group_id
+from reliamq_kafka.wire.anchors import Anchor
+from reliamq_kafka.wire.divergence import Divergence, anchor_before, find_divergence
+from reliamq_kafka.wire.fetch_guard import FetchGuard
 from reliamq_kafka.wire.members import answered_in_time, fetch, fetch_only, join_group, leave, new_member
-from reliamq_kafka.wire.private import WholeRecords, generation_of, known_positions, let_fetches_wait, note_heartbeats
-from reliamq_kafka.wire.progress import Progress, decode, reach
+from reliamq_kafka.wire.private import (
+    WholeRecords,
+    generation_of,
+    known_positions,
+    let_fetches_wait,
+    note_heartbeats,
+    screen_fetches,
+)
+from reliamq_kafka.wire.progress import Progress, anchor_of, decode, reach
 from reliamq_kafka.wire.records import Record
 
 __all__ = ["Membership"]
@@ -54,6 +65,15 @@ SETTLE_SECONDS = 2.0
 """How long a group waits for deliveries whose handler has not started: the worker releases them as soon as it can."""
 HANDOVER_PART = 0.8
 """The part of the rebalance timeout for handlers that run.  The rest is for the last commit and for joining."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Opened:
+    """A partition's new window, with the anchor of its position and the commit from which it was made."""
+
+    window: PartitionWindow
+    anchor: Anchor | None
+    commit: tuple[int, str] | None
 
 
 class _Listener(aiokafka.ConsumerRebalanceListener):  # type: ignore[misc]  # the client has no types
@@ -86,7 +106,10 @@ class Membership(Presence):
         super().__init__(f"group {self._group}", logger, (KafkaError, OSError), rejoin_seconds=REJOIN_SECONDS)
         self._admin, self._settings, self._topic, self._name = admin, settings, topic, group
         self.windows: dict[int, PartitionWindow] = {}  # by the number of the partition
-        self.commits = Commits(settings, topic, self._group, self.windows)
+        self._guard = FetchGuard(admin, topic)
+        self.commits = Commits(
+            admin, settings, topic, self._group, self.windows, anchor=self._guard.anchor, reopen=self._reopen
+        )
         # recalled: the group is taking partitions back or distributing them, so nothing may be delivered or started
         # settled: set whenever a delivery has ended
         self.recalled, self.settled = False, asyncio.Event()
@@ -122,7 +145,9 @@ class Membership(Presence):
         listener = _Listener(self, consumer)
         try:
             await answered_in_time(self._settings, self._group, join_group(consumer, self._topic, listener))
-            self.commits.consumer, self.joined = consumer, True
+            self.commits.attach(consumer)
+            self.joined = True
+            screen_fetches(consumer, self._guard.screen)
             note_heartbeats(consumer, self._hear)
             await self._fetch_until_idle(consumer)
         finally:
@@ -144,6 +169,7 @@ class Membership(Presence):
     async def _fetch_until_idle(self, consumer: AIOKafkaConsumer) -> None:
         hurries_until = -math.inf
         while not self.is_idle():
+            await self._check_for_rollback()
             if self._missing is not None and time.monotonic() >= self._restore_at:
                 await self._restore(consumer, self._missing)
             # Fetch nothing from a partition while enough of its records wait in memory (C10)
@@ -156,6 +182,22 @@ class Membership(Presence):
             for part, entries in fetched.items():
                 self._take_in(part.partition, entries)
             self._pass_over(consumer)
+
+    async def _check_for_rollback(self) -> None:
+        """Reopen the partitions whose log or committed offset is no longer what this member has seen."""
+        if diverged := self._guard.diverged() & self.windows.keys():
+            self._reopen(diverged)
+
+        if not self.recalled:
+            with suppress(BrokerUnavailable):  # the next commit repeats the check, and reports the error
+                await self.commits.verify()
+
+    def _reopen(self, partitions: Collection[int]) -> None:
+        """Discard the windows of these partitions, and have new ones made from the broker's state."""
+        self._drop(partitions)
+        if not self.recalled:  # otherwise all assigned partitions without a window are restored anyway
+            self._missing = [*(self._missing or ()), *partitions]
+            self._restore_at = 0.0
 
     def _pass_over(self, consumer: AIOKafkaConsumer) -> None:
         """Count as read what the client never returns: ends of transactions, and messages of aborted ones.
@@ -183,11 +225,8 @@ class Membership(Presence):
 
     def _begin_anew(self, number: int, offset: int) -> PartitionWindow:
         """Begin again at ``offset`` in a partition that has lost its last records, and return the new window."""
-        logger.error(
-            "partition %d of %s begins anew at %d, before the offset %d that was read last: its log was cut off or "
-            "replaced; all that it holds comes again",
-            *(number, self._topic, offset, self.windows[number].position),
-        )
+        self._report_truncation(number, self.windows[number].position, offset)
+        self._guard.follow(number, None)
         # The old window would skip the new records, up to the offset that it had come to
         window = self.windows[number] = self._window(number, Progress(offset, offset, offset))
         return window
@@ -256,9 +295,10 @@ class Membership(Presence):
         commits = await self._admin.commits(self._group, self._topic, list(missing)) if missing else {}
         # These windows are kept, because nobody else had their partitions meanwhile
         stay = {number for number in missing if self.commits.wrote(number, commits.get(number))}
-        windows = await self._found(consumer, set(missing) - stay, commits)
+        opened = await self._found(set(missing) - stay, commits)
         if self._missing is not missing or generation != generation_of(consumer):  # they changed hands again
             return
+        windows = {number: one.window for number, one in opened.items()}
         if self.recalled:  # the group has just shared out its partitions
             self._drop([number for number in self.windows if number not in stay])
             windows |= self.windows
@@ -266,6 +306,9 @@ class Membership(Presence):
             with suppress(IllegalStateError):  # the partition is changing hands
                 consumer.seek(TopicPartition(self._topic, number), window.position)
                 self.windows[number] = window
+                if number in opened:
+                    self._guard.follow(number, opened[number].anchor)
+                    self.commits.expect(number, opened[number].commit)
         # Partitions without a leader are tried again later
         self._missing = [number for number in missing if number not in self.windows] or None
         self.recalled, self.commits.generation = False, generation
@@ -275,22 +318,56 @@ class Membership(Presence):
             asyncio.get_running_loop().call_later(LOOK_SECONDS, self.commits.ask)
         self.changed.set()
 
-    async def _found(
-        self, consumer: AIOKafkaConsumer, numbers: Collection[int], commits: Mapping[int, tuple[int, str]]
-    ) -> dict[int, PartitionWindow]:
+    async def _found(self, numbers: Collection[int], commits: Mapping[int, tuple[int, str]]) -> dict[int, _Opened]:
         """Return new windows for those partitions that have a leader, beginning where the group's ``commits`` say."""
         if not numbers:
             return {}
-        numbers = await self._admin.led(self._topic) & set(numbers)
-        bounds = await log_bounds(consumer, self._topic, numbers)  # they end before the first open transaction
-        if any(number not in commits or reach(*commits[number]) > bounds[number][1] for number in numbers):
-            async with open_consumer(self._settings) as whole:
-                bounds = await log_bounds(whole, self._topic, numbers)
-        group = await self._declared() if numbers - commits.keys() else None
-        return {
-            number: self._window(number, self._progress_of(number, commits.get(number), *bounds[number], group))
-            for number in numbers
-        }
+        logs = await self._admin.logs(self._topic, numbers)
+        group = await self._declared() if any(log.partition not in commits for log in logs) else None
+
+        opened = {}
+        for log in logs:
+            try:
+                opened[log.partition] = await self._open(log, commits.get(log.partition), group)
+            except KafkaError as error:
+                if not error.retriable and not isinstance(error, OffsetOutOfRangeError):
+                    raise
+                logger.info("group %s: cannot read partition %d yet; retrying: %r", self._group, log.partition, error)
+        return opened
+
+    async def _open(self, log: Log, commit: tuple[int, str] | None, group: DeclaredGroup | None) -> _Opened:
+        """Make a partition's window. If the log was truncated, the window starts where the log diverges."""
+        anchor = None if commit is None else anchor_of(*commit)
+        divergence = await self._find_divergence(log, anchor)
+
+        last_fetched = self._guard.anchor(log.partition)
+        if divergence is None and last_fetched != anchor:
+            # A commit with an intact anchor is valid even if later records are lost, as after a restore.
+            later_divergence = await self._find_divergence(log, last_fetched)
+            divergence = later_divergence if anchor is None else None
+
+        if divergence is None:
+            progress = self._progress_of(log.partition, commit, log.first, log.end, group)
+        else:
+            offset = log.first if commit is None else max(log.first, min(commit[0], divergence.offset))
+            progress = Progress(offset, offset, offset)
+            anchor = None
+
+        anchor = anchor or await anchor_before(self._admin, log, progress.known)
+        return _Opened(self._window(log.partition, progress), anchor, commit)
+
+    async def _find_divergence(self, log: Log, anchor: Anchor | None) -> Divergence | None:
+        divergence = await find_divergence(self._admin, log, anchor)
+        if anchor is not None and divergence is not None:
+            self._report_truncation(log.partition, anchor.offset + 1, divergence.offset, divergence.since)
+        return divergence
+
+    def _report_truncation(self, partition: int, reached: int, resumed: int, since: float | None = None) -> None:
+        evidence = (
+            f"group {self._group} had read partition {partition} up to offset {reached}, but the log was truncated or "
+            f"replaced; its records from offset {resumed} on are delivered again"
+        )
+        report_data_loss(logger, f"topic '{self._topic}'", evidence, since=since)
 
     def _window(self, number: int, progress: Progress) -> PartitionWindow:
         return PartitionWindow(self._name, progress, now(), number, self.settled)
@@ -322,11 +399,7 @@ class Membership(Presence):
             return Progress(start, start, start)
         if reached > end:
             first, limit = (offset, end) if offset <= end else (start, start)
-            logger.error(
-                "group %s, partition %d: the group had come to %d, and the log was cut off or replaced and ends at %d; "
-                "the records from %d on come again",
-                *(self._group, partition, reached, end, first),
-            )
+            self._report_truncation(partition, reached, first)
             return Progress(first, first, limit)
         return decode(offset, metadata) or Progress(offset, offset, offset)
 

@@ -31,6 +31,7 @@ from reliamq.spi import (
     NotPermitted,
     return_topic,
 )
+from reliamq_kafka.catalog.declarations import Declarations
 from reliamq_kafka.catalog.own_topics import DEAD_LETTERS_TOPIC, DELAYS_TOPIC
 from reliamq_kafka.catalog.permissions import Missing, lacking_to_use, not_permitted
 from reliamq_kafka.consuming.commits import NoLongerMember
@@ -53,10 +54,24 @@ FIRST_PARTITION = 0
 class KafkaSubscription(PostponingSubscription[PartitionWindow, Fetched]):
     """Receives messages as one member of a Kafka group, and stores how their deliveries ended."""
 
-    def __init__(self, membership: Membership, delays: Delays, topic: str, group: str, lease: timedelta) -> None:
+    def __init__(
+        self,
+        membership: Membership,
+        delays: Delays,
+        topic: str,
+        group: str,
+        lease: timedelta,
+        declarations: Declarations,
+    ) -> None:
         super().__init__(membership, membership.windows, group, lease, logger)
         self._membership, self._delays, self._topic = membership, delays, topic
+        self._declarations = declarations
         self._blocked = asyncio.Event()
+
+    @property
+    def joined(self) -> bool:
+        """Whether this member is in its group, on a topic that the cluster has not lost."""
+        return super().joined and self._topic not in self._declarations.lost
 
     def message(self, share: PartitionWindow, entry: Entry[Fetched]) -> tuple[Message, str]:
         """Return the message of a record, and the partition and offset of the record as text."""
@@ -191,11 +206,13 @@ async def open_subscription(
     lease: timedelta,
     *,
     shared: SharedDelays,
+    declarations: Declarations,
     foreign: Mapping[str, Foreign] = NO_FOREIGN,
 ) -> AsyncIterator[KafkaSubscription]:
     """Receive a topic's messages for a group while the block runs.  Raises BrokerUnavailable, NotPermitted.
 
     shared: stores the messages of this process that wait long for a retry.
+    declarations: says whether the cluster has lost the topic.
     lease: how long a delivery belongs to this member if it is not extended.
     foreign: how the topics of other programs are read, by their names.
     """
@@ -203,11 +220,11 @@ async def open_subscription(
         await _check_rights(admin, settings, topic, group_id(topic, group), is_foreign=topic in foreign)
         if topic in foreign:  # nothing is removed from it, even if reliamq once made or adopted it
             membership: Membership = ForeignMembership(admin, settings, topic, group, foreign[topic])
-            subscription: KafkaSubscription = ForeignSubscription(membership, delays, topic, group, lease)
+            subscription: KafkaSubscription = ForeignSubscription(membership, delays, topic, group, lease, declarations)
             trimming = []
         else:
             membership = Membership(admin, settings, topic, group)
-            subscription = KafkaSubscription(membership, delays, topic, group, lease)
+            subscription = KafkaSubscription(membership, delays, topic, group, lease, declarations)
             trimming = [trim_for_ever(membership, admin, settings, topic)]
         work, name = (subscription.watch(), subscription.raise_limits(), *trimming), f"{group}@{topic}"
         # In this order: the last commit is made while the member leaves

@@ -25,8 +25,9 @@ from reliamq_kafka.catalog.topics import KnownTopics
 from reliamq_kafka.delays.carrier import Carrier, Place
 from reliamq_kafka.delays.shift import goes_on_at, open_shift
 from reliamq_kafka.settings import KafkaSettings
-from reliamq_kafka.wire.admin import Admin, open_admin
+from reliamq_kafka.wire.admin import Admin, Log, open_admin
 from reliamq_kafka.wire.consumers import bounded, log_bounds, open_consumer
+from reliamq_kafka.wire.divergence import safe_offset
 from reliamq_kafka.wire.partition_queue import Lines
 
 __all__ = ["Levels", "Mover"]
@@ -69,12 +70,18 @@ async def levels(admin: Admin, settings: KafkaSettings, looker: AIOKafkaConsumer
     looker: a consumer that is in no group.  Raises BrokerUnavailable.
     """
     async with bounded(settings, f"looking at {name}"):
-        numbers = list(await admin.led(name))
+        leaders = {part.number: part.leader for part in await admin.partitions(name) or () if part.leader >= 0}
+        numbers = list(leaders)
         if not numbers:
             return None
         # In this order, records that are moved or removed meanwhile count as waiting until the next look
-        committed = await admin.committed(name, name, numbers)
+        commits = await admin.commits(name, name, numbers)
         bounds = await log_bounds(looker, name, numbers)
+        committed = {
+            number: await safe_offset(admin, Log(name, number, leaders[number], *bounds[number]), commit)
+            for number, commit in commits.items()
+            if commit[0] > bounds[number][0]
+        }
     return Levels(
         first={number: first for number, (first, _) in bounds.items()},
         moved={number: goes_on_at(committed.get(number, 0), *bounds[number]) for number in numbers},

@@ -8,27 +8,36 @@ partition is paused meanwhile, so that nothing is fetched twice.
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections import deque
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Collection, Mapping
 from contextlib import asynccontextmanager, suppress
 from itertools import takewhile
 
 import aiokafka
 from aiokafka import AIOKafkaConsumer, ConsumerRecord, TopicPartition
 from aiokafka.coordinator.assignors.roundrobin import RoundRobinPartitionAssignor
+from aiokafka.structs import OffsetAndMetadata
 
 from reliamq.parts.closing import close_in_time
+from reliamq.parts.data_loss import report_data_loss
 from reliamq.spi import BrokerUnavailable
 from reliamq_kafka.delays.carrier import Carrier
 from reliamq_kafka.delays.delayed import due_at
 from reliamq_kafka.settings import KafkaSettings
-from reliamq_kafka.wire.admin import Admin
-from reliamq_kafka.wire.consumers import ANSWER_SECONDS, bounded, log_bounds
+from reliamq_kafka.wire.admin import Admin, Log
+from reliamq_kafka.wire.anchors import Anchor
+from reliamq_kafka.wire.consumers import ANSWER_SECONDS, bounded
+from reliamq_kafka.wire.divergence import anchor_before, find_divergence
+from reliamq_kafka.wire.fetch_guard import FetchGuard
 from reliamq_kafka.wire.members import fetch, fetch_only, join_group, leave, new_member
+from reliamq_kafka.wire.private import CoordinatorReconnected, commit_only_on, coordinator_connection, screen_fetches
+from reliamq_kafka.wire.progress import Progress, anchor_of, encode
 
 __all__ = ["Shift", "goes_on_at", "open_shift"]
 
+logger = logging.getLogger("reliamq.kafka")
 POLL_SECONDS = 1.0
 LOOK_SECONDS = 2.0
 SHORTEST_POLL_SECONDS = 0.005
@@ -48,6 +57,23 @@ class Shift(aiokafka.ConsumerRebalanceListener):  # type: ignore[misc]  # the cl
         self._restore_at = 0.0
         self._held: dict[int, deque[ConsumerRecord]] = {}
         self._moving = asyncio.Lock()
+        self._guard = FetchGuard(admin, name)
+        self._coordinator_connection: object = None
+
+    def guard_against_rollback(self) -> None:
+        """Make the shift end if its logs or offsets may have gone back in time. Call this after joining the group."""
+        self._coordinator_connection = coordinator_connection(self._consumer)
+        commit_only_on(self._consumer, lambda: self._coordinator_connection)
+        screen_fetches(self._consumer, self._guard.screen)
+
+    def _check_for_rollback(self) -> None:
+        if diverged := sorted(self._guard.diverged()):
+            raise BrokerUnavailable(self._settings.url, f"{self._name}: partitions {diverged} were truncated")
+        if coordinator_connection(self._consumer) is not self._coordinator_connection:
+            raise self._disconnected()
+
+    def _disconnected(self) -> BrokerUnavailable:
+        return BrokerUnavailable(self._settings.url, f"{self._name}: lost the connection to the group coordinator")
 
     async def work(self) -> None:
         """Fetch records for up to a second, and move those that are due.  Raises BrokerUnavailable, KafkaError."""
@@ -59,6 +85,7 @@ class Shift(aiokafka.ConsumerRebalanceListener):  # type: ignore[misc]  # the cl
         for part, records in fetched.items():
             if part.partition in self._held:  # else it is not restored yet, and these are fetched again
                 self._held[part.partition].extend(records)
+        self._check_for_rollback()
         await self._move()
 
     def _until_due(self) -> float:
@@ -83,15 +110,25 @@ class Shift(aiokafka.ConsumerRebalanceListener):  # type: ignore[misc]  # the cl
                 if record.partition not in stuck:
                     ends[TopicPartition(self._name, record.partition)] = record.offset + 1
             if ends:
-                # The client repeats a commit without a deadline; once stopped, it may still have written it
-                async with bounded(self._settings, f"committing {self._name}", self._settings.request_timeout_seconds):
-                    await self._consumer.commit(ends)
+                await self._commit(ends)
             if stuck:
                 raise BrokerUnavailable(self._settings.url, f"{self._name}: some records could not be moved")
             for part, end in ends.items():
                 held = self._held.get(part.partition)
                 while held and held[0].offset < end:
                     held.popleft()
+
+    async def _commit(self, ends: Mapping[TopicPartition, int]) -> None:
+        offsets = {
+            part: OffsetAndMetadata(end, encode(Progress(end, end, end, anchor=self._guard.anchor(part.partition))))
+            for part, end in ends.items()
+        }
+        # The client repeats a commit without a deadline; once stopped, it may still have written it
+        async with bounded(self._settings, f"committing {self._name}", self._settings.request_timeout_seconds):
+            try:
+                await self._consumer.commit(offsets)
+            except CoordinatorReconnected as error:
+                raise self._disconnected() from error
 
     # --- partitions come and go ------------------------------------------------------------------------------------
 
@@ -116,17 +153,29 @@ class Shift(aiokafka.ConsumerRebalanceListener):  # type: ignore[misc]  # the cl
         assigned = self._assigned
         async with bounded(self._settings, f"restoring {self._name}"):
             led = await self._admin.led(self._name) & {part.partition for part in assigned}
-            moved = await self._admin.committed(self._name, self._name, list(led))
-            bounds = await log_bounds(self._consumer, self._name, led)
+            commits = await self._admin.commits(self._name, self._name, list(led))
+            logs = await self._admin.logs(self._name, led)
+            starts = {log.partition: await self._start_in(log, *commits.get(log.partition, (0, ""))) for log in logs}
         if self._assigned is not assigned:  # they changed hands meanwhile
             return
-        for number in led:
-            place = TopicPartition(self._name, number)
-            self._consumer.seek(place, goes_on_at(moved.get(number, 0), *bounds[number]))
+        for number, (offset, anchor) in starts.items():
+            self._consumer.seek(TopicPartition(self._name, number), offset)
+            self._guard.follow(number, anchor)
             self._held[number] = deque()
         # Partitions without a leader are tried again later
-        self._assigned = tuple(part for part in assigned if part.partition not in led)
+        self._assigned = tuple(part for part in assigned if part.partition not in starts)
         self._restore_at = time.monotonic() + LOOK_SECONDS
+
+    async def _start_in(self, log: Log, moved: int, metadata: str) -> tuple[int, Anchor | None]:
+        """Return the offset of the first record in a partition that was not moved yet, and its anchor."""
+        divergence = await find_divergence(self._admin, log, anchor_of(moved, metadata))
+        if divergence is not None:
+            evidence = f"partition {log.partition}, which holds long retries, was truncated at {divergence.offset}"
+            report_data_loss(logger, f"topic '{self._name}'", evidence, since=None)
+            moved = min(moved, divergence.offset)
+
+        offset = goes_on_at(moved, log.first, log.end)
+        return offset, await anchor_before(self._admin, log, offset)
 
 
 def goes_on_at(moved: int, first: int, end: int) -> int:
@@ -153,6 +202,7 @@ async def open_shift(admin: Admin, settings: KafkaSettings, name: str, carrier: 
     try:
         async with bounded(settings, f"joining {name}", 2 * ANSWER_SECONDS):
             await join_group(consumer, name, shift)
+        shift.guard_against_rollback()
         yield shift
     finally:
         await close_in_time(leave(consumer), f"the member of group {name}")

@@ -18,6 +18,7 @@ from reliamq_kafka.catalog.permissions import Missing, not_permitted
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin
 from reliamq_kafka.wire.consumers import ANSWER_SECONDS, bounded, log_bounds, open_consumer
+from reliamq_kafka.wire.divergence import safe_offset
 
 __all__ = ["trim_topic"]
 
@@ -50,6 +51,7 @@ async def trim_topic(admin: Admin, settings: KafkaSettings, topic: str) -> Mappi
             read = await _read_by_others(admin, settings, topic, [part.number for part in partitions], ours)
             limits = {number: min(limit, read.get(number, limit)) for number, limit in limits.items()}
         limits = {number: limit for number, limit in limits.items() if limit > first[number]}
+        limits = await _below_divergence(admin, topic, groups, limits) if limits else {}
         left = await admin.delete_before(topic, limits) if limits else {}
     return {number: low - first[number] for number, low in left.items()}
 
@@ -63,6 +65,21 @@ async def _finished(admin: Admin, groups: Sequence[DeclaredGroup], numbers: Sequ
     return {
         number: min(each[number] for each in committed) for number in numbers if all(number in c for c in committed)
     }
+
+
+async def _below_divergence(
+    admin: Admin, topic: str, groups: Sequence[DeclaredGroup], limits: Mapping[int, int]
+) -> dict[int, int]:
+    """Lower the limits where a group committed its offset before the log was truncated, and has not read it since."""
+    commits = [await admin.commits(group.id, topic, list(limits)) for group in groups]
+
+    lowered = {}
+    for log in await admin.logs(topic, limits):
+        offsets = [await safe_offset(admin, log, each.get(log.partition, (0, ""))) for each in commits]
+        limit = min(limits[log.partition], *offsets)
+        if limit > log.first:
+            lowered[log.partition] = limit
+    return lowered
 
 
 async def _read_by_others(

@@ -19,6 +19,7 @@ from aiokafka.errors import (
     GroupAuthorizationFailedError,
     TopicAuthorizationFailedError,
 )
+from aiokafka.structs import OffsetAndMetadata
 
 from reliamq.spi import (
     BrokerUnavailable,
@@ -34,8 +35,10 @@ from reliamq_kafka.audit.audit import audit
 from reliamq_kafka.audit.rules import REPLICAS
 from reliamq_kafka.audit.topics import judge_topic
 from reliamq_kafka.catalog.dead_letters import dead_letters_table
+from reliamq_kafka.catalog.declarations import Declarations, DeclaredTopic, read_table_version
 from reliamq_kafka.catalog.groups import DeclaredGroup, Groups, retention_of
 from reliamq_kafka.catalog.own_topics import (
+    CHECKPOINTS_TOPIC,
     DEAD_LETTERS_TOPIC,
     DELAYS_TOPIC,
     GROUPS_TOPIC,
@@ -44,18 +47,21 @@ from reliamq_kafka.catalog.own_topics import (
     TABLE,
     check_topic_name,
     copies,
+    create_checkpoints,
     create_delays,
 )
 from reliamq_kafka.catalog.permissions import lacking_to_use, not_permitted
 from reliamq_kafka.catalog.topics import OVERHEAD_BYTES
 from reliamq_kafka.settings import KafkaSettings
-from reliamq_kafka.wire.admin import HEARD_SECONDS, Admin, Broker, Partition, open_admin
+from reliamq_kafka.wire.admin import HEARD_SECONDS, Admin, Broker, Log, Partition, open_admin
 from reliamq_kafka.wire.consumers import ANSWER_SECONDS, bounded, log_bounds, open_consumer
+from reliamq_kafka.wire.divergence import anchor_before
+from reliamq_kafka.wire.progress import Progress, encode
 from reliamq_kafka.wire.rights import EVERYTHING, Seen
 
 __all__ = ["KafkaStorage", "open_storage"]
 
-WORKERS_TOPICS = (DEAD_LETTERS_TOPIC, DELAYS_TOPIC)
+WORKERS_TOPICS = (DEAD_LETTERS_TOPIC, DELAYS_TOPIC, CHECKPOINTS_TOPIC)
 # Why a topic that exists otherwise is a finding, and what to do
 NOT_LOWERED = "It was declared with more before, and declaring never lowers.", "Declare it with what every user needs."
 TOO_LARGE = "Larger messages are rejected; none that was confirmed is lost.", "Raise the topic's max.message.bytes."
@@ -66,8 +72,9 @@ SHARED = "So many workers of a group can share it.", "Ask for what is there: add
 class KafkaStorage:
     """Declares and audits topics on one cluster; see :class:`~reliamq.spi.Storage`."""
 
-    def __init__(self, admin: Admin, settings: KafkaSettings) -> None:
+    def __init__(self, admin: Admin, settings: KafkaSettings, declarations: Declarations) -> None:
         self._admin, self._settings = admin, settings
+        self._declarations = declarations
         self._groups = Groups(admin, settings)
 
     async def declare(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
@@ -92,6 +99,9 @@ class KafkaStorage:
         for spec in topics:
             async with bounded(self._settings, f"declaring topic {spec.name}", 3 * ANSWER_SECONDS):
                 findings += await (self._declare if spec.foreign is None else self._join)(spec, brokers)
+        if self._declarations.table is None:
+            async with bounded(self._settings, f"looking at {GROUPS_TOPIC}"):
+                self._declarations.table = await read_table_version(self._admin)
         return findings
 
     async def audit(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
@@ -139,7 +149,7 @@ class KafkaStorage:
                 )
 
     async def _create_for_workers(self, *, may_have_fewer_copies: bool) -> None:
-        """Create the topics of dead letters and delays, so that workers need no right to create topics.
+        """Create the topics of dead letters, delays and checkpoints, so that workers need no right to create topics.
 
         may_have_fewer_copies: create them even if there are too few brokers for all their replicas.
         """
@@ -150,6 +160,7 @@ class KafkaStorage:
                     may_have_fewer_copies=may_have_fewer_copies
                 )
                 await create_delays(self._admin, self._settings, may_have_fewer_copies=may_have_fewer_copies)
+                await create_checkpoints(self._admin, self._settings, may_have_fewer_copies=may_have_fewer_copies)
 
     async def _judge_groups(self, brokers: Sequence[Broker], durability: Durability) -> Sequence[Finding]:
         """Return the findings on reliamq's own topic of declared groups.  durability: how safe it must be."""
@@ -214,6 +225,9 @@ class KafkaStorage:
             # A publisher may lack the right: members then begin with the first message of the group
             with suppress(GroupAuthorizationFailedError, TopicAuthorizationFailedError):
                 await self._place(groups[name], partitions)
+        topic_id = await self._groups.topic_id(spec.name)
+        self._declarations.topics[spec.name] = DeclaredTopic(spec, topic_id, len(partitions))
+        self._declarations.add_groups(spec.name, groups)
         return list(groups.values())
 
     async def _bounds(self, topic: str, partitions: Sequence[Partition]) -> Mapping[int, tuple[int, int]]:
@@ -227,14 +241,22 @@ class KafkaStorage:
         missing = [number for number in numbers if number not in committed]
         if not missing:
             return
-        ends = await self._bounds(group.topic, partitions)
-        offsets = {number: group.begins_at(number, *ends[number]) for number in missing}
+        offsets = {
+            TopicPartition(group.topic, log.partition): await self._first_commit(group, log)
+            for log in await self._admin.logs(group.topic, missing)
+        }
         async with open_consumer(self._settings, group.id) as consumer:
             consumer.assign([TopicPartition(group.topic, number) for number in missing])
             try:
-                await consumer.commit({TopicPartition(group.topic, number): at for number, at in offsets.items()})
+                await consumer.commit(offsets)
             except CommitFailedError:
                 return  # the group has members, and they begin with its first message where it has no offset
+
+    async def _first_commit(self, group: DeclaredGroup, log: Log) -> OffsetAndMetadata:
+        offset = group.begins_at(log.partition, log.first, log.end)
+        anchor = await anchor_before(self._admin, log, offset)
+        metadata = "" if anchor is None else encode(Progress(offset, offset, offset, anchor=anchor))
+        return OffsetAndMetadata(offset, metadata)
 
 
 def _declared(spec: TopicSpec, group: GroupSpec, ends: Mapping[int, tuple[int, int]]) -> DeclaredGroup:
@@ -292,7 +314,9 @@ def _not_created(topic: str, found: str, required: str, why: str, fix: str) -> F
 
 
 @asynccontextmanager
-async def open_storage(settings: KafkaSettings) -> AsyncIterator[KafkaStorage]:
+async def open_storage(
+    settings: KafkaSettings, *, declarations: Declarations | None = None
+) -> AsyncIterator[KafkaStorage]:
     """Open the storage, and close it at the end of the ``with`` block.  Raises BrokerUnavailable."""
     async with open_admin(settings) as admin:
-        yield KafkaStorage(admin, settings)
+        yield KafkaStorage(admin, settings, declarations or Declarations())

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial, wraps
@@ -195,14 +195,23 @@ class Admin:
     # --- logs ------------------------------------------------------------------------------------------------------
 
     @_patiently
-    async def logs(self, topic: str) -> Sequence[Log]:
-        """Return the logs of those partitions of a topic that have a leader; none if there is no such topic."""
-        parts, logs = await self.partitions(topic) or (), list[Log]()
+    async def logs(self, topic: str, only: Collection[int] | None = None) -> Sequence[Log]:
+        """Return the logs of those partitions of a topic that have a leader; none if there is no such topic.
+
+        Args:
+            topic: The topic.
+            only: The partitions of interest; by default all.
+        """
+        parts = [part for part in await self.partitions(topic) or () if only is None or part.number in only]
+        logs: list[Log] = []
         for leader in {part.leader for part in parts} - {-1}:
-            numbers = [part.number for part in parts if part.leader == leader]
-            first, end = [await self._offsets(leader, ask_for_offsets(topic, numbers, one)) for one in (FIRST, END)]
-            logs += [Log(topic, number, leader, first[number], end[number]) for number in numbers]
+            logs += await self.logs_on(leader, topic, [part.number for part in parts if part.leader == leader])
         return logs
+
+    async def logs_on(self, leader: int, topic: str, numbers: Sequence[int]) -> Sequence[Log]:
+        """Return the logs of partitions that one broker leads. The request is not retried."""
+        first, end = [await self._offsets(leader, ask_for_offsets(topic, numbers, one)) for one in (FIRST, END)]
+        return [Log(topic, number, leader, first[number], end[number]) for number in numbers]
 
     async def _offsets(self, leader: int, question: Any) -> dict[int, int]:
         ((_, partitions),) = (await ask(self._client, question, leader)).topics
@@ -215,10 +224,14 @@ class Admin:
 
         This asks only once, because another broker may lead the partition by now.
         """
+        return page_in(await self.read_batches(log, offset, most_bytes), offset)
+
+    async def read_batches(self, log: Log, offset: int, most_bytes: int) -> bytes:
+        """Return the undecoded batches that :meth:`peek` decodes."""
         question = ask_for_records(log.topic, log.partition, offset, most_bytes)
         ((_, ((_, code, *_, data),)),) = (await ask(self._client, question, log.leader)).topics
         _check(code)
-        return page_in(data or b"", offset)
+        return bytes(data or b"")
 
     # --- settings and brokers --------------------------------------------------------------------------------------
 

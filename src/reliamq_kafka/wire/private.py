@@ -5,23 +5,26 @@
 
 from __future__ import annotations
 
+import asyncio
+import secrets
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from types import FunctionType, MethodType
-from typing import Any, Self, SupportsIndex
+from typing import Any, NamedTuple, Self, SupportsIndex
 
 import aiokafka.client
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from aiokafka.admin import AIOKafkaAdminClient
-from aiokafka.client import AIOKafkaClient
+from aiokafka.client import AIOKafkaClient, ConnectionGroup
 from aiokafka.consumer import fetcher, group_coordinator
 from aiokafka.consumer.group_coordinator import GroupCoordinator
 from aiokafka.errors import CommitFailedError, CorruptRecordException, UnknownTopicOrPartitionError
 from aiokafka.producer.message_accumulator import BatchBuilder
 from aiokafka.protocol.commit import OffsetCommitRequest
+from aiokafka.protocol.fetch import FetchRequest
 from aiokafka.protocol.group import LeaveGroupRequest
 from aiokafka.protocol.metadata import MetadataRequest
 from aiokafka.record.default_records import _DefaultRecordBatchPy
@@ -32,6 +35,8 @@ from reliamq_kafka.wire.records import Headers, Record
 
 __all__ = [
     "Batch",
+    "CoordinatorReconnected",
+    "FetchedPartition",
     "WholeRecords",
     "ask",
     "batches_in",
@@ -40,6 +45,9 @@ __all__ = [
     "close_at_once",
     "close_whole",
     "commit_for_years",
+    "commit_only_on",
+    "connect_to_coordinator",
+    "coordinator_connection",
     "generation_of",
     "is_closed",
     "known_positions",
@@ -51,7 +59,9 @@ __all__ = [
     "number_as_brokers_do",
     "read_every_record",
     "reopen",
+    "screen_fetches",
     "subscribe",
+    "use_random_epoch",
 ]
 
 # --- connections ------------------------------------------------------------------------------------------------------
@@ -121,6 +131,21 @@ def number_as_brokers_do(producer: AIOKafkaProducer) -> None:
     producer._txn_manager._sequence_numbers = _SequenceNumbers(int)
 
 
+PRODUCER_EPOCHS = 2**15 - 1
+
+
+def use_random_epoch(producer: AIOKafkaProducer) -> None:
+    """Make a producer that has not started yet use a random epoch instead of 0.
+
+    A restored or wiped cluster assigns producer ids that running producers still use. With equal epochs it would take
+    one producer's batch for a duplicate of the other's, and confirm it without storing it. With different epochs it
+    refuses the batch, and the producer is replaced. Idempotent producers may raise their own epoch (KIP-360).
+    """
+    manager = producer._txn_manager
+    set_identity = manager.set_pid_and_epoch
+    manager.set_pid_and_epoch = lambda producer_id, _: set_identity(producer_id, secrets.randbelow(PRODUCER_EPOCHS))
+
+
 def is_closed(producer: AIOKafkaProducer) -> bool:
     """Return whether a producer was told to stop."""
     return bool(producer._closed)
@@ -138,6 +163,9 @@ async def close_at_once(producer: AIOKafkaProducer) -> None:
 
 
 # --- consumers --------------------------------------------------------------------------------------------------------
+
+
+RECONNECT_SECONDS = 0.1
 
 
 def reopen(consumer: AIOKafkaConsumer) -> None:
@@ -204,6 +232,74 @@ def _commit_to_no_other_topic(consumer: AIOKafkaConsumer) -> None:
             raise CommitFailedError(f"the topic is gone: {error!r}") from error
 
     coordinator._do_commit_offsets = commit_once
+
+
+class CoordinatorReconnected(Exception):
+    """A commit was not sent, because the connection to the group coordinator is not the expected one."""
+
+
+def coordinator_connection(consumer: AIOKafkaConsumer) -> object | None:
+    """Return a member's open connection to its group coordinator, for comparison by identity."""
+    key = consumer._coordinator.coordinator_id, ConnectionGroup.COORDINATION
+    connection = consumer._client._conns.get(key)
+    return connection if connection is not None and connection.connected() else None
+
+
+async def connect_to_coordinator(consumer: AIOKafkaConsumer) -> None:
+    """Return when a member is connected to its group coordinator. The caller must limit the time."""
+    coordinator = consumer._coordinator
+    while coordinator_connection(consumer) is None:
+        await coordinator.ensure_coordinator_known()
+        if not await consumer._client.ready(coordinator.coordinator_id, group=ConnectionGroup.COORDINATION):
+            coordinator.coordinator_dead()
+            await asyncio.sleep(RECONNECT_SECONDS)
+
+
+def commit_only_on(consumer: AIOKafkaConsumer, expected: Callable[[], object]) -> None:
+    """Make a member's commits raise CoordinatorReconnected unless they go out on the ``expected()`` connection."""
+    # The client would reconnect and repeat the commit, and so overwrite the offsets of a restored cluster.
+    coordinator = consumer._coordinator
+    commit = coordinator._do_commit_offsets
+
+    async def commit_if_connected(*arguments: object) -> None:
+        connection = coordinator_connection(consumer)
+        if connection is None or connection is not expected():
+            raise CoordinatorReconnected
+        await commit(*arguments)
+
+    coordinator._do_commit_offsets = commit_if_connected
+
+
+class FetchedPartition(NamedTuple):
+    """One partition's part of a fetch response. ``data`` has the undecoded record batches."""
+
+    number: int
+    error_code: int
+    data: bytes
+
+
+def screen_fetches(
+    consumer: AIOKafkaConsumer, screen: Callable[[int, object, Sequence[FetchedPartition]], Awaitable[Collection[int]]]
+) -> None:
+    """Pass each fetch response of a consumer of one topic to ``screen`` before the consumer sees it.
+
+    ``screen`` gets the broker's id, the connection and the response, and returns the partitions to remove from the
+    response. The consumer fetches them again.
+    """
+    client = consumer._client
+    send = client.send
+
+    async def send_and_screen(broker: int, request: Any, **options: Any) -> Any:
+        response = await send(broker, request, **options)
+        if isinstance(request, FetchRequest):
+            connection = client._conns.get((broker, ConnectionGroup.DEFAULT)) or object()
+            for _, partitions in response.topics:
+                fetched = [FetchedPartition(part[0], part[1], part[-1] or b"") for part in partitions]
+                if withheld := await screen(broker, connection, fetched):
+                    partitions[:] = [part for part in partitions if part[0] not in withheld]
+        return response
+
+    client.send = send_and_screen
 
 
 def note_heartbeats(consumer: AIOKafkaConsumer, heard: Callable[[float], None]) -> None:

@@ -17,8 +17,9 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from reliamq.parts.attempts import Attempts
+from reliamq_kafka.wire.anchors import Anchor
 
-__all__ = ["MAX_CHARACTERS", "MAX_MARKS", "Progress", "decode", "encode", "reach"]
+__all__ = ["MAX_CHARACTERS", "MAX_MARKS", "Progress", "anchor_of", "decode", "encode", "reach"]
 
 MAX_CHARACTERS = 4_000
 """A broker refuses metadata over ``offset.metadata.max.bytes``, which is 4096 by default."""
@@ -28,6 +29,7 @@ COMPRESSED = "z"
 BEGUN, GAVE_WAY = 1, 2
 VERSION = 2
 MARK = 5  # numbers for each record with attempts
+ANCHOR_NUMBERS = 8  # four fields, each followed by a zero
 TENTHS = 10  # moments are stored in tenths of a second
 
 
@@ -41,6 +43,7 @@ class Progress:
     unfinished: Sequence[int] = ()  # the offsets of the unfinished records below ``known``, in order
     attempts: Mapping[int, Attempts] = field(default_factory=dict)  # by the offset of their record
     at: float = 0.0  # Unix time at which this was written; 0 if no record waits for its retry
+    anchor: Anchor | None = None  # a batch that was read, and ends at or after the last record below ``known``
 
 
 def encode(progress: Progress, longest: int = MAX_CHARACTERS) -> str:
@@ -73,7 +76,7 @@ def _text(progress: Progress, known: int, runs: Sequence[tuple[int, int]]) -> st
         known - progress.offset,
         progress.limit - progress.offset,
         base,
-        _flat_runs(progress.offset, runs),
+        _flat_runs(progress.offset, runs) + _flat_anchor(progress.anchor),
         _flat_marks(progress.offset, progress.attempts, base),
         *([int(progress.at * TENTHS)] if progress.at else ()),
     ]
@@ -95,6 +98,22 @@ def _flat_runs(offset: int, runs: Sequence[tuple[int, int]]) -> list[int]:
     return flat
 
 
+def _flat_anchor(anchor: Anchor | None) -> list[int]:
+    # Released versions discard metadata with additional fields, but ignore runs of length zero.
+    if anchor is None:
+        return []
+    return [anchor.offset, 0, anchor.leader_epoch, 0, anchor.timestamp, 0, anchor.checksum, 0]
+
+
+def _anchor(flat_runs: Sequence[int]) -> Anchor | None:
+    numbers = flat_runs[-ANCHOR_NUMBERS:]
+    if len(numbers) < ANCHOR_NUMBERS or any(numbers[1::2]):
+        return None
+
+    offset, leader_epoch, timestamp, checksum = map(int, numbers[::2])
+    return Anchor(offset, leader_epoch, timestamp, checksum)
+
+
 def _flat_marks(offset: int, attempts: Mapping[int, Attempts], base: int) -> list[int]:
     flat: list[int] = []
     for place, one in sorted(attempts.items()):
@@ -114,10 +133,16 @@ def decode(offset: int, metadata: str) -> Progress | None:
         if (version, written_for) != (VERSION, offset):
             return None
         unfinished, attempts = _unfinished(offset, runs), _attempts(offset, marks, base)
-        moments = [int(tenths) / TENTHS for tenths in at]
-        return Progress(offset, offset + known, offset + limit, unfinished, attempts, *moments)
+        (written_at,) = [int(tenths) / TENTHS for tenths in at] or [0.0]
+        return Progress(offset, offset + known, offset + limit, unfinished, attempts, written_at, _anchor(runs))
     except (ValueError, TypeError, zlib.error):
         return None
+
+
+def anchor_of(offset: int, metadata: str) -> Anchor | None:
+    """Return the anchor of a commit, or None if it was written without one."""
+    progress = decode(offset, metadata)
+    return None if progress is None else progress.anchor
 
 
 def reach(offset: int, metadata: str) -> int:

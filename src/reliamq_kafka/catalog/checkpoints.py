@@ -1,0 +1,182 @@
+"""Stores the checkpoints by which reliamq notices that the cluster went back in time.
+
+They are records in a compacted topic with one partition: the key names a group, and the value is a number. Kafka has no
+conditional write, so a group's checkpoint is the highest value in the log. A process that finds a lower value at the
+end appends the highest one again, so that compaction keeps it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager
+from dataclasses import dataclass
+
+from reliamq.spi import BrokerUnavailable, Confirmation
+from reliamq_kafka.catalog.own_topics import CHECKPOINTS_TOPIC, GROUPS_TOPIC, LARGEST_CHECKPOINTS, create_checkpoints
+from reliamq_kafka.catalog.permissions import lacking, not_permitted
+from reliamq_kafka.catalog.tables import Row, Table, TableWriter, open_writer
+from reliamq_kafka.settings import KafkaSettings
+from reliamq_kafka.wire.admin import Admin, Log, group_id, open_admin
+from reliamq_kafka.wire.anchors import Anchor, first_anchor, last_anchor
+from reliamq_kafka.wire.consumers import ANSWER_SECONDS, bounded
+from reliamq_kafka.wire.private import batches_in
+
+__all__ = ["KafkaCheckpoints", "open_checkpoints"]
+
+PAGE_BYTES = 256 * 1024
+BARRIER = Row(b"barrier", b"", [])
+"""A record that readers append. Only the current leader can confirm it, so a read up to it is never stale."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Connection:
+    admin: Admin
+    writer: TableWriter
+
+
+class KafkaCheckpoints:
+    """Reads and writes checkpoints. It connects at the first call, and again after an error."""
+
+    def __init__(self, settings: KafkaSettings) -> None:
+        self._settings = settings
+        self._lock = asyncio.Lock()
+        self._stack = AsyncExitStack()
+        self._connection: _Connection | None = None
+        self._anchor: Anchor | None = None  # the last batch that was read
+        self._highest: dict[bytes, int] = {}
+        self._latest: dict[bytes, int] = {}
+
+    async def read(self, groups: Sequence[tuple[str, str]]) -> Sequence[int]:
+        """Return the highest confirmed value for each topic and group, or 0 if there is none.
+
+        Raises:
+            BrokerUnavailable: The cluster did not answer.
+            NotPermitted: The user may not create, read or write the topic of checkpoints.
+        """
+        keys = _keys(groups)
+        async with self._connected("reading checkpoints") as connection:
+            await self._append_and_read(connection, [BARRIER], keys)
+            return [self._highest.get(key, 0) for key in keys]
+
+    async def write(self, groups: Sequence[tuple[str, str]], value: int) -> None:
+        """Store a value for each topic and group. A higher stored value stays.
+
+        Raises:
+            BrokerUnavailable: The value may be stored or not.
+            NotPermitted: The user may not create, read or write the topic of checkpoints.
+        """
+        keys = _keys(groups)
+        async with self._connected("writing checkpoints") as connection:
+            await self._append_and_read(connection, [_row(key, value) for key in keys], keys)
+
+    async def aclose(self) -> None:
+        """Close the connections."""
+        self._connection = None
+        await self._stack.aclose()
+
+    @asynccontextmanager
+    async def _connected(self, what: str) -> AsyncIterator[_Connection]:
+        async with self._lock:
+            try:
+                async with bounded(self._settings, what, 2 * ANSWER_SECONDS):
+                    if self._connection is None or not await self._exists(self._connection.admin):
+                        await self.aclose()
+                        self._connection = await self._connect()
+                    yield self._connection
+            except Exception:
+                await self.aclose()
+                raise
+
+    async def _exists(self, admin: Admin) -> bool:
+        return bool(await admin.partition_counts([CHECKPOINTS_TOPIC]))
+
+    async def _connect(self) -> _Connection:
+        settings = self._settings
+        admin = await self._stack.enter_async_context(open_admin(settings))
+
+        seen, _ = await admin.seen([CHECKPOINTS_TOPIC])
+        if missing := lacking(CHECKPOINTS_TOPIC, seen[CHECKPOINTS_TOPIC], "Read", "Write"):
+            raise not_permitted(settings, missing)
+
+        # The topic may have few replicas only if the table of groups has, and not because brokers are still starting.
+        table = await admin.partitions(GROUPS_TOPIC) or ()
+        is_small_cluster = any(len(partition.replicas) < settings.replication_factor for partition in table)
+        if not await create_checkpoints(admin, settings, may_have_fewer_copies=is_small_cluster):
+            raise admin.unavailable(f"too few brokers are running to create topic '{CHECKPOINTS_TOPIC}'")
+
+        writing = open_writer(Table(admin, settings, CHECKPOINTS_TOPIC, LARGEST_CHECKPOINTS), settings)
+        return _Connection(admin, await self._stack.enter_async_context(writing))
+
+    async def _append_and_read(self, connection: _Connection, rows: Sequence[Row], keys: Sequence[bytes]) -> None:
+        """Append rows and read the log up to them. Repeat that until each key's last value is its highest."""
+        while rows:
+            offset = await self._append(connection.writer, rows)
+            await self._read_through(connection.admin, offset)
+            rows = [_row(key, self._highest[key]) for key in keys if self._latest.get(key) != self._highest.get(key)]
+
+    async def _append(self, writer: TableWriter, rows: Sequence[Row]) -> int:
+        """Return the offset of the last row."""
+        deadline = time.monotonic() + self._settings.request_timeout_seconds
+        position = None
+        for outcome in await writer.write(rows, deadline=deadline):
+            if not isinstance(outcome, Confirmation):
+                raise BrokerUnavailable(self._settings.url, f"writing {CHECKPOINTS_TOPIC}: {outcome.detail}")
+            position = outcome.position
+
+        if position is None:  # Kafka had the batch already, and did not say where
+            return await self._append(writer, [BARRIER])
+        return int(position.partition("/")[2])
+
+    async def _read_through(self, admin: Admin, offset: int) -> None:
+        logs = await admin.logs(CHECKPOINTS_TOPIC)
+        if not logs or logs[0].end <= offset:
+            raise admin.unavailable(f"the leader of topic '{CHECKPOINTS_TOPIC}' is changing")
+
+        position = await self._resume(admin, logs[0], offset)
+        while position <= offset:
+            data = await admin.read_batches(logs[0], position, PAGE_BYTES)
+            anchor = last_anchor(data)
+            if anchor is None:
+                raise admin.unavailable(f"the leader of topic '{CHECKPOINTS_TOPIC}' is changing")
+
+            self._apply(data)
+            self._anchor = anchor
+            position = anchor.offset + 1
+
+    async def _resume(self, admin: Admin, log: Log, appended: int) -> int:
+        """Return the offset at which to read on. If the log was rewritten, forget its values and start over."""
+        anchor = self._anchor
+        if anchor is not None and log.first <= anchor.offset < appended:
+            found = first_anchor(await admin.read_batches(log, anchor.offset, 1))
+            if found == anchor:
+                return anchor.offset + 1
+
+        self._anchor = None
+        self._highest.clear()
+        self._latest.clear()
+        return log.first
+
+    def _apply(self, data: bytes) -> None:
+        for batch in batches_in(data):
+            for record in batch:
+                if record.key is not None and record.value is not None and record.value.isdigit():
+                    value = int(record.value)
+                    self._latest[record.key] = value
+                    self._highest[record.key] = max(value, self._highest.get(record.key, 0))
+
+
+def _keys(groups: Sequence[tuple[str, str]]) -> list[bytes]:
+    return [group_id(topic, group).encode() for topic, group in groups]
+
+
+def _row(key: bytes, value: int) -> Row:
+    return Row(key, str(value).encode(), [])
+
+
+@asynccontextmanager
+async def open_checkpoints(settings: KafkaSettings) -> AsyncIterator[KafkaCheckpoints]:
+    """Open the checkpoints for the block. Nothing is connected before the first call."""
+    async with aclosing(KafkaCheckpoints(settings)) as checkpoints:
+        yield checkpoints

@@ -1,0 +1,83 @@
+"""Remembers the topics and groups that this process has seen, so that they can be declared again after a loss."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from reliamq.spi import TopicSpec
+from reliamq_kafka.catalog.own_topics import GROUPS_TOPIC
+from reliamq_kafka.wire.admin import Admin
+from reliamq_kafka.wire.anchors import Anchor
+from reliamq_kafka.wire.divergence import anchor_before
+
+__all__ = ["Declarations", "DeclaredTopic", "TableVersion", "read_table_version"]
+
+
+@dataclass(frozen=True, slots=True)
+class DeclaredTopic:
+    """A topic as this process declared it, with Kafka's topic id and its number of partitions at that time."""
+
+    spec: TopicSpec
+    topic_id: str
+    partitions: int
+
+
+@dataclass(frozen=True, slots=True)
+class TableVersion:
+    """A state of the table of groups: Kafka's id of its topic, and the anchor of its last record batch."""
+
+    topic_id: str
+    anchor: Anchor | None
+
+
+@dataclass(slots=True)
+class Declarations:
+    """What one backend knows about the declarations on its cluster.
+
+    Attributes:
+        topics: The topics that this process has declared, by name.
+        groups: The groups of each topic, including topics and groups that other applications have declared.
+        table: The last known state of the table of groups.
+        lost: The topics whose declaration the cluster has lost, until they are declared again.
+        needs_refresh: Whether ``groups`` may be outdated although ``table`` is current.
+    """
+
+    topics: dict[str, DeclaredTopic] = field(default_factory=dict)
+    groups: dict[str, frozenset[str]] = field(default_factory=dict)
+    table: TableVersion | None = None
+    lost: set[str] = field(default_factory=set)
+    needs_refresh: bool = True
+
+    def add_groups(self, topic: str, groups: Iterable[str]) -> None:
+        """Remember that a topic exists and has these groups."""
+        self.groups[topic] = self.groups.get(topic, frozenset()).union(groups)
+
+    def was_routable(self, topic: str, group: str | None) -> bool:
+        """Return whether a message had a recipient when the cluster was last seen intact.
+
+        Args:
+            topic: The message's topic.
+            group: The only group that the message is for, or None if it is for all groups.
+        """
+        groups = self.groups.get(topic, frozenset())
+        if group is not None:
+            return group in groups
+
+        declared = self.topics.get(topic)
+        return bool(groups) or (declared is not None and declared.spec.foreign is not None)
+
+
+async def read_table_version(admin: Admin) -> TableVersion | None:
+    """Return the current state of the table of groups, or None if it is missing or has no leader.
+
+    Raises:
+        BrokerUnavailable: The cluster did not answer.
+        KafkaError: The table's leader did not answer.
+    """
+    seen, _ = await admin.seen([GROUPS_TOPIC])
+    logs = await admin.logs(GROUPS_TOPIC) if seen[GROUPS_TOPIC].exists else ()
+    if not logs:
+        return None
+
+    return TableVersion(seen[GROUPS_TOPIC].id, await anchor_before(admin, logs[0], logs[0].end))

@@ -1,0 +1,122 @@
+"""Keeps a running consumer from reading on in a log that was truncated or replaced.
+
+aiokafka notices a truncation only while the log is shorter than the consumer's position. The guard remembers the last
+batch that was fetched from each partition. After any interruption (a new connection, an error or a pause) it checks
+that the log still has this batch before the consumer gets more records. Uninterrupted fetching needs no extra requests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from aiokafka.errors import KafkaError, OffsetOutOfRangeError
+
+from reliamq.spi import BrokerUnavailable
+from reliamq_kafka.wire.admin import Admin
+from reliamq_kafka.wire.anchors import Anchor, last_anchor
+from reliamq_kafka.wire.divergence import has_lost
+from reliamq_kafka.wire.private import FetchedPartition
+
+__all__ = ["FetchGuard"]
+
+logger = logging.getLogger("reliamq.kafka")
+
+LONGEST_GAP_SECONDS = 2.0
+"""A longer time between two fetch responses is an interruption: leadership may have moved away and back."""
+BACKOFF_SECONDS = 0.1
+
+
+@dataclass(slots=True)
+class _Partition:
+    anchor: Anchor | None
+    verified_connection: object = None
+    answered_at: float = 0.0
+    has_diverged: bool = False
+    has_warned: bool = False
+
+
+class FetchGuard:
+    """Checks the fetch responses for one topic. Install :meth:`screen` with ``screen_fetches``."""
+
+    def __init__(self, admin: Admin, topic: str) -> None:
+        self._admin = admin
+        self._topic = topic
+        self._partitions: dict[int, _Partition] = {}
+
+    def follow(self, number: int, anchor: Anchor | None) -> None:
+        """Start guarding a partition. ``anchor`` must cover all records below the consumer's position."""
+        self._partitions[number] = _Partition(anchor)
+
+    def anchor(self, number: int) -> Anchor | None:
+        """Return the anchor that covers everything that the consumer has read from a partition."""
+        partition = self._partitions.get(number)
+        return None if partition is None else partition.anchor
+
+    def diverged(self) -> set[int]:
+        """Return the partitions that have lost their anchor. They yield no records until :meth:`follow` is called."""
+        return {number for number, partition in self._partitions.items() if partition.has_diverged}
+
+    async def screen(self, broker: int, connection: object, fetched: Sequence[FetchedPartition]) -> set[int]:
+        """Return the partitions whose part of a fetch response the consumer must not see.
+
+        Args:
+            broker: The broker that answered.
+            connection: The connection on which it answered.
+            fetched: The response.
+        """
+        now = time.monotonic()
+        for one in fetched:
+            partition = self._partitions.get(one.number)
+            if partition is not None and (one.error_code or now - partition.answered_at > LONGEST_GAP_SECONDS):
+                partition.verified_connection = None
+
+        # An out-of-range error moves the consumer to the start of the log. Other errors do not move it.
+        moving = [one for one in fetched if one.error_code in (0, OffsetOutOfRangeError.errno)]
+        unverified = [one.number for one in moving if not self._is_trusted(one.number, connection)]
+        for number in unverified:
+            await self._verify(number, broker, connection)
+        if not all(self._is_trusted(number, connection) for number in unverified):
+            await asyncio.sleep(BACKOFF_SECONDS)
+
+        # Nothing is awaited from here on, because follow() may be called at any suspension point.
+        withheld = {one.number for one in moving if not self._is_trusted(one.number, connection)}
+        for one in moving:
+            if one.number not in withheld:
+                self._advance(one)
+
+        return withheld
+
+    def _is_trusted(self, number: int, connection: object) -> bool:
+        partition = self._partitions.get(number)
+        return partition is None or partition.verified_connection is connection
+
+    async def _verify(self, number: int, broker: int, connection: object) -> None:
+        partition = self._partitions[number]
+        if partition.anchor is not None and not partition.has_diverged:
+            try:
+                (log,) = await self._admin.logs_on(broker, self._topic, [number])
+                partition.has_diverged = await has_lost(self._admin, log, partition.anchor)
+            except (KafkaError, OSError, BrokerUnavailable) as error:
+                if not partition.has_warned:
+                    text = "cannot check partition %d of topic '%s' for truncation; retrying: %r"
+                    logger.warning(text, number, self._topic, error)
+                partition.has_warned = True
+                return
+
+        partition.has_warned = False
+        if not partition.has_diverged:
+            partition.verified_connection = connection
+
+    def _advance(self, fetched: FetchedPartition) -> None:
+        partition = self._partitions.get(fetched.number)
+        if partition is None:
+            return
+
+        partition.answered_at = time.monotonic()
+        anchor = last_anchor(fetched.data)
+        if anchor is not None and (partition.anchor is None or anchor.offset > partition.anchor.offset):
+            partition.anchor = anchor
