@@ -126,7 +126,7 @@ class Membership(Presence):
             except (*FAILURES, BrokerUnavailable) as error:
                 if began - heard >= self._lease:
                     raise
-                logger.warning("%s: the server is away, trying again: %s", self.label, said(error))
+                logger.warning("%s: a request failed; retrying: %s", self.label, said(error))
                 await self._pause(AWAY_SECONDS, time.monotonic())
                 continue
             if self._facts is not None and self._facts.lanes != lanes:

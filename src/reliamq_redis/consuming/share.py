@@ -162,7 +162,7 @@ class StreamShare:
                 away = busy or isinstance(error, BrokerUnavailable) or is_elsewhere(error)
                 if not away or not self._lease.is_sure():
                     raise
-                logger.warning("%s: the server is away, trying again: %s", self._lease.label, said(error))
+                logger.warning("%s: a request failed; retrying: %s", self._lease.label, said(error))
                 await asyncio.sleep(ASK_SECONDS)
         if self._window is None:
             raise ShareLost(f"{self._lease.label} may be another member's: its lease ended")
