@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable
+from contextvars import ContextVar
 from time import monotonic, time
 from typing import TYPE_CHECKING
 
@@ -30,18 +31,24 @@ DONE, SKIPPED, PASSED, RETRIED, POSTPONED, DEAD, RELEASED = OUTCOMES = (
     "released",
 )
 
+_error_type: ContextVar[str | None] = ContextVar("reliamq_error_type", default=None)
+"""The class of the error that ended the running attempt. Each attempt has its own context."""
+
 
 class _Attempts:
     """Collects the attempts at messages of one type until they are added to the tally.
 
-    seconds: how long each attempt took.  delays: the age of each message when its attempt took effect.
+    seconds: how long each attempt took, by the class of its error; None for attempts without an error.
+    delays: the age of each message when its attempt took effect.
     outcomes: the number of attempts with each outcome, except the attempts that ``delays`` already counts.
     """
 
     __slots__ = ("delays", "outcomes", "seconds")
 
     def __init__(self) -> None:
-        self.seconds, self.delays, self.outcomes = list[float](), list[float](), Counter[str]()
+        self.seconds = defaultdict[str | None, list[float]](list)
+        self.delays = list[float]()
+        self.outcomes = Counter[str]()
 
 
 class Observer:
@@ -76,7 +83,7 @@ class Observer:
     def count(self, message: Message, limit: TimeLimit, conclusion: Conclusion, began: float) -> None:
         """Count an attempt.  Call this only if ``counts`` is true.  began: the attempt's start in monotonic seconds."""
         attempts = self._attempts.get(message.type) or self._attempts[names.OTHER]
-        attempts.seconds.append(monotonic() - began)
+        attempts.seconds[_error_type.get()].append(monotonic() - began)
         # Another program may have written a time without a time zone, from which no age can be computed
         if limit.handler_ran and type(conclusion) is Ack and message.time.tzinfo:
             attempts.delays.append(time() - message.time.timestamp())
@@ -98,6 +105,7 @@ class Observer:
     def failed(self, message: Message, error: Exception) -> None:
         """Note the error that ended the running attempt."""
         kind = type(error).__qualname__
+        _error_type.set(kind)
         if self._spans is not None:
             self._spans.note_error(kind)
         if tally.wanted:
@@ -126,7 +134,7 @@ class Observer:
         for name, attempts in self._attempts.items():
             if attempts.seconds:
                 self._count(name, attempts)
-                attempts.seconds, attempts.delays, attempts.outcomes = [], [], Counter()
+                self._attempts[name] = _Attempts()
 
     def _count(self, name: str, attempts: _Attempts) -> None:
         """Add attempts at messages of the type ``name`` to the numbers of the process."""
@@ -135,9 +143,13 @@ class Observer:
         attempts.outcomes[DONE] += len(attempts.delays)
         for outcome in OUTCOMES:
             tally.count(names.DELIVERIES, (*labels, (names.OUTCOME, outcome)), attempts.outcomes[outcome])
-        tally.count(names.CONSUMED, by_convention, len(attempts.seconds))
+        tally.count(names.CONSUMED, by_convention, sum(map(len, attempts.seconds.values())))
+
+        for error, seconds in attempts.seconds.items():
+            with_error = by_convention if error is None else (*by_convention, (names.ERROR, error))
+            tally.observe(names.PROCESS_TIME, with_error, seconds)
+
         if attempts.seconds:
-            tally.observe(names.PROCESS_TIME, by_convention, attempts.seconds)
             tally.observe(names.EFFECT_DELAY, self._labels, attempts.delays)
 
 
