@@ -124,5 +124,8 @@ async def _transaction_guard(
         stack.push_async_callback(guard.close)
         return guard
     url = database_of(settings, 'effects="transaction"')
-    engine = await stack.enter_async_context(open_engine(url, stays_busy=True))
-    return make(engine, stack.enter_context(open_sync_engine(url, stays_busy=True)) if in_threads else None)
+    pool_size = settings.database_pool_size
+    engine = await stack.enter_async_context(open_engine(url, stays_busy=True, pool_size=pool_size))
+    if not in_threads:
+        return make(engine, None)
+    return make(engine, stack.enter_context(open_sync_engine(url, stays_busy=True, pool_size=pool_size)))

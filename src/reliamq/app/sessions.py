@@ -56,8 +56,9 @@ class Sessions:
         """See :meth:`reliamq.Reliamq.transaction`."""
         from sqlalchemy.ext.asyncio import AsyncSession
 
-        place = await self._place_of(tenant)
-        async with AsyncSession(await place.engine(), **OPTIONS) as session:
+        site = await self._site_named(tenant)
+        engine = await (self._own_database().engine() if site is None else site.session_engine())
+        async with AsyncSession(engine, **OPTIONS) as session:
             yield session
             await session.run_sync(_commit)
 
@@ -66,28 +67,32 @@ class Sessions:
         """Do the same with a plain session, which the block hands to a thread.  Cancelled: a commit is awaited."""
         from sqlalchemy.orm import Session
 
-        session = Session(await self.sync_engine(tenant), **OPTIONS)
-        # Not one of the usual threads, because they may all be waiting for the connection that this session has
-        limiter = anyio.CapacityLimiter(1)
-        try:
-            yield session
-            await anyio.to_thread.run_sync(_commit, session, limiter=limiter)
-        finally:
-            with anyio.CancelScope(shield=True):
-                await anyio.to_thread.run_sync(session.close, limiter=limiter)
+        site = await self._site_named(tenant)
+        database = self._own_database() if site is None else site.database
+        async with database.reserve_sync_connection():
+            session = Session((site or database).sync_engine(), **OPTIONS)
+            # Not one of the usual threads, because they may all be waiting for the connection that this session has
+            limiter = anyio.CapacityLimiter(1)
+            try:
+                yield session
+                await anyio.to_thread.run_sync(_commit, session, limiter=limiter)
+            finally:
+                with anyio.CancelScope(shield=True):
+                    await anyio.to_thread.run_sync(session.close, limiter=limiter)
 
     async def sync_engine(self, tenant: str | None) -> Engine:
         """Return the engine for :func:`sync_transaction`.  Raises the errors of :meth:`transaction`."""
-        return (await self._place_of(tenant)).sync_engine()
+        return (await self._site_named(tenant) or self._own_database()).sync_engine()
 
     async def aclose(self) -> None:
         """Close the connections."""
         await self._stack.aclose()
 
-    async def _place_of(self, tenant: str | None) -> Database | Site:
+    async def _site_named(self, tenant: str | None) -> Site | None:
+        """Return the site of a tenant, or None if the application has no tenants."""
         if self._tenants is None:
             need(tenant is None, "transaction: tenant", "None, because the application has no tenants", tenant)
-            return self._own_database()
+            return None
         need(isinstance(tenant, str), "transaction: tenant", "a name, because each tenant has its own tables", tenant)
         return await self._site_of(str(tenant), await self._followed(self._tenants))
 
@@ -95,7 +100,8 @@ class Sessions:
         from reliamq.app.tenants.site import Database
 
         if self._database is None:
-            self._database = Database(database_of(self._settings, "a transaction"), stays_busy=True)
+            url = database_of(self._settings, "a transaction")
+            self._database = Database(url, pool_size=self._settings.database_pool_size, stays_busy=True)
             self._stack.push_async_callback(self._database.close)
         return self._database
 

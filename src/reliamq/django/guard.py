@@ -37,8 +37,6 @@ from reliamq.telemetry import otel
 __all__ = ["AtomicGuard", "open_guard"]
 
 logger = logging.getLogger("reliamq.django")
-THREADS = 15
-"""How many transactions a worker has open at most, each on a connection of its own.  SQLite allows one."""
 
 
 @asynccontextmanager
@@ -63,7 +61,7 @@ class AtomicGuard(TransactionGuard):
         super().__init__(
             engine,
             keep=settings.worker.processed_window,
-            threads=1 if engine.dialect.name == "sqlite" else THREADS,
+            threads=1 if engine.dialect.name == "sqlite" else settings.database_pool_size,  # each has a connection
             wait=settings.worker.lease,
             idle=min(longest, LONGEST_IDLE) + FOR_THREADS,
             tables=settings.tables,

@@ -212,6 +212,7 @@ class Settings(BaseSettings):
         send the messages in its outbox to a broker that nobody reads.
     brokers: the URLs of more brokers, by the names that topics give as ``broker=``.
     database: the SQLAlchemy URL of the database, for the outbox and ``effects="transaction"``.
+    database_pool_size: the most connections in each pool for transactions: those of requests, and those of handlers.
     leases: the URL of a Redis that keeps locks and the leases of ``effects="lease"``; None: the database keeps them.
     durability: what the broker must offer before the application starts; None: *replicated* on a networked broker,
         otherwise the best that the broker has.
@@ -239,6 +240,7 @@ class Settings(BaseSettings):
     broker: str | None = Field(default=None, repr=False)
     brokers: Annotated[dict[str, BrokerUrl], BeforeValidator(check_broker_names)] = Field(default={}, repr=False)
     database: str | None = Field(default=None, repr=False)
+    database_pool_size: int = Field(default=15, ge=1, le=MOST)
     leases: str | None = Field(default=None, repr=False)
     durability: Durability | None = None
     start_deadline: Duration = Field(default=timedelta(seconds=30), ge=timedelta(0), le=DAY)

@@ -9,12 +9,10 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import Any
-from zlib import crc32
 
 import anyio
-from sqlalchemy import Engine, event, text
-from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
-from sqlalchemy.orm import Session
+from sqlalchemy import Engine
+from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.app.tenants.current import CURRENT, current_site
 from reliamq.app.tenants.listing import in_one_line
@@ -32,10 +30,6 @@ logger = logging.getLogger("reliamq.tenants")
 MakeGuard = Callable[[AsyncEngine, Engine | None], TransactionGuard]
 WAIT_SECONDS, CHECK_SECONDS = 1.0, 60.0
 """Messages wait in their lanes for the first second of a check of their tenant's database, which may take a minute."""
-# SQLAlchemy puts the schema before the tables that it knows, and this does it for statements that are written as text
-SEARCH_PATH = text(
-    "SELECT set_config('search_path', quote_ident(:schema) || ', ' || current_setting('search_path'), true)"
-)
 
 
 class TenantTransactions:
@@ -51,25 +45,13 @@ class TenantTransactions:
 
     async def apply(self, identity: ProcessedId, effect: Callable[[Any], Awaitable[None]]) -> bool:
         """See :meth:`reliamq.spi.EffectGuard.apply`."""
-        site = current_site()
-
-        async def in_schema(session: AsyncSession) -> None:
-            await session.run_sync(_enter_schema, str(site.tenant.schema))
-            await effect(session)
-
-        async with self._gate(site).passing() as guard:
-            return await guard.apply(identity, effect if site.tenant.schema is None else in_schema)
+        async with self._gate(current_site()).passing() as guard:
+            return await guard.apply(identity, effect)
 
     async def apply_in_thread(self, identity: ProcessedId, effect: Callable[[Any], None]) -> bool:
         """See :meth:`reliamq.spi.EffectGuard.apply_in_thread`."""
-        site = current_site()
-
-        def in_schema(session: Session) -> None:
-            _enter_schema(session, str(site.tenant.schema))
-            effect(session)
-
-        async with self._gate(site).passing() as guard:
-            return await guard.apply_in_thread(identity, effect if site.tenant.schema is None else in_schema)
+        async with self._gate(current_site()).passing() as guard:
+            return await guard.apply_in_thread(identity, effect)
 
     async def clean(self, *, limit: int) -> int:
         """Remove up to ``limit`` expired processed ids of each tenant, and return the most that one tenant had (I5)."""
@@ -96,18 +78,6 @@ class TenantTransactions:
         if site not in self._gates:
             self._gates[site] = _Gate(site, self._make, self._in_threads)
         return self._gates[site]
-
-
-def _enter_schema(session: Session, schema: str) -> None:
-    """Let the statements of a session's transaction look in a schema first."""
-    # Drivers keep prepared statements by their text, with the types of the first schema.  So each gets its own text
-    mark = f"/* {crc32(schema.encode())} */"
-
-    def marked(_connection: object, _cursor: object, statement: str, values: object, *_: object) -> tuple[str, object]:
-        return f"{statement} {mark}", values
-
-    session.execute(SEARCH_PATH, {"schema": schema})
-    event.listen(session.connection(), "before_cursor_execute", marked, retval=True)
 
 
 class _Gate:
@@ -165,7 +135,7 @@ class _Gate:
 
     async def _the_guard(self) -> TransactionGuard:
         if self._guard is None:
-            engine = await self._site.engine()
+            engine = await self._site.session_engine()
             self._guard = self._make(engine, self._site.sync_engine() if self._in_threads else None)
         return self._guard
 

@@ -89,7 +89,8 @@ class Sites:
         if (known := self.current.get(tenant.name)) is not None and known.tenant == tenant:
             return known
         url = tenant.database or self._settings.database
-        return Site(tenant, self._databases.setdefault(url, Database(url)), self._settings)
+        database = self._databases.setdefault(url, Database(url, pool_size=self._settings.database_pool_size))
+        return Site(tenant, database, self._settings)
 
     async def _close(self, databases: list[Database]) -> None:
         for database in databases:
