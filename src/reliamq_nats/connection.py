@@ -38,12 +38,14 @@ class Connection:
     Attributes:
         client: The latest client, which may be closed.
         api: The prefix of the subjects of JetStream's API.
+        interruptions: Counts the events after which a server may have older data: connects, and broken reads.
     """
 
     def __init__(self, settings: NatsSettings) -> None:
         self.url = settings.url
         self.client = OwnClient()
         self.api = f"$JS.{settings.domain}.API" if settings.domain else "$JS.API"
+        self.interruptions = 0
         self._settings = settings
         self._servers = random.sample(settings.servers, len(settings.servers))
         self._connecting = asyncio.Lock()
@@ -85,6 +87,7 @@ class Connection:
                         self._connect_failure = error
                         raise
 
+            self.interruptions += 1
             self._served_at = time.monotonic()
             return self.client
 

@@ -4,7 +4,7 @@ import json
 import logging
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import partial
 from typing import Any
@@ -12,12 +12,14 @@ from typing import Any
 from nats.aio.msg import Msg
 
 from reliamq.logkit import ERA, Extent, Refused
+from reliamq.logkit.history import History, Truncation
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Finding, Foreign, Message, RejectionReason
 from reliamq_nats import audit
 from reliamq_nats.connection import NO_MESSAGE, NO_STREAM, Connection, Request
 from reliamq_nats.foreign_codec import message_of, request_of
 from reliamq_nats.records import Reader, position_in
 from reliamq_nats.settings import NatsSettings
+from reliamq_nats.truncation import find_truncation
 
 logger = logging.getLogger("reliamq.nats")
 FRESH_SECONDS, WRONG_FILTER = 10.0, (10052, 10138, 10139)
@@ -46,6 +48,7 @@ class NatsStream:
         self._config, self._fresh_until = dict[str, Any](), 0.0
         self._span = Span(0, 0, -1, 0.0)  # as the last read saw it
         self._quiet: dict[int, int] = {}  # after an empty read from a position: up to where nothing is unread
+        self.history = _History(connection, self)
 
     async def _info(self) -> dict[str, Any]:
         """Return what JetStream says about the stream, or nothing if there is no such stream."""
@@ -124,10 +127,19 @@ class NatsStream:
     async def _span_with(self, position: int) -> Span:
         """Return the span of the stream.  Raises BrokerUnavailable if it ends before a position that was read."""
         if (span := await self._look()).end < position:
-            why = "it was restored or has lost its memory, and the group skips what gets the numbers that it has read"
-            fix = "remove the group, as the page on NATS says, so that it reads the stream from its start"
-            raise BrokerUnavailable(self._nats.url, f"stream {self._name} ends before a group's progress: {why}; {fix}")
+            why = "it was restored or has lost its memory, so the group resumes after its last surviving message"
+            raise BrokerUnavailable(self._nats.url, f"stream {self._name} ends before a group's progress: {why}")
         return span
+
+    def newest_read(self) -> int:
+        """Return the latest storage time of the messages that were read, in Unix nanoseconds."""
+        return self._reader.newest_read(self._name, self._routes)
+
+    async def truncation(self, position: int, stored_until: int) -> Truncation | None:
+        """Return where the stream was truncated, or None if its messages up to a position have survived."""
+        origin = (await self._look()).origin
+        found = await find_truncation(self._nats, self._name, self._routes or (">",), position - origin, stored_until)
+        return found and replace(found, position=origin + found.position)
 
     def _warn_of_removed(self, after: int, positions: Sequence[int]) -> None:
         """Log the messages that the stream has lost between a position and the end of what was just read."""
@@ -160,6 +172,20 @@ class NatsStream:
             fix = "each must be a subject or a pattern, and none may include another"
             raise ConfigurationError(f"stream {self._name} does not take the routes {list(self._routes)}: {fix}")
         return int(consumer["num_pending"])
+
+
+class _History(History):
+    """Tells the kit when an external stream was truncated."""
+
+    def __init__(self, connection: Connection, stream: NatsStream) -> None:
+        super().__init__(lambda: connection.interruptions)
+        self._stream = stream
+
+    def newest_read(self, topic: str, share: int) -> int:
+        return self._stream.newest_read()
+
+    async def truncation(self, topic: str, share: int, position: int, stored_until: int) -> Truncation | None:
+        return await self._stream.truncation(position, stored_until)
 
 
 def _seconds(text: str) -> float:

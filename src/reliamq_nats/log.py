@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from functools import partial
 
 from reliamq.logkit import Extent, Note, Record
+from reliamq.logkit.history import History, Truncation
 from reliamq.spi import ConfigurationError, Foreign
 from reliamq_nats import audit
 from reliamq_nats.connection import NO_MESSAGE, NO_STREAM, NOTES, Connection, Request
@@ -14,6 +15,7 @@ from reliamq_nats.foreign import NatsStream
 from reliamq_nats.notes import NOTE, get_all, note_in, scan
 from reliamq_nats.records import Reader, headers_of, position_in
 from reliamq_nats.settings import NatsSettings
+from reliamq_nats.truncation import find_truncation
 
 TOPIC = "reliamq-topic-"
 _subject_of = "reliamq.topic.{}.{}".format  # of a topic and a share
@@ -31,6 +33,7 @@ class NatsLog:
     def __init__(self, settings: NatsSettings) -> None:
         self._settings, self._nats = settings, Connection(settings)
         self._reader = Reader(self._nats)
+        self.history = _History(self._nats, self._reader)
 
     @property
     def largest(self) -> int:
@@ -134,6 +137,24 @@ class NatsLog:
 
     async def aclose(self) -> None:
         await self._nats.client.close()
+
+
+class _History(History):
+    """Tells the kit when one of reliamq's own streams was truncated or deleted."""
+
+    def __init__(self, connection: Connection, reader: Reader) -> None:
+        super().__init__(lambda: connection.interruptions)
+        self._nats = connection
+        self._reader = reader
+
+    def newest_read(self, topic: str, share: int) -> int:
+        return self._reader.newest_read(TOPIC + topic, (_subject_of(topic, share),))
+
+    async def truncation(self, topic: str, share: int, position: int, stored_until: int) -> Truncation | None:
+        return await find_truncation(self._nats, TOPIC + topic, [_subject_of(topic, share)], position, stored_until)
+
+    async def exists(self, topic: str) -> bool:
+        return bool(await self._nats.stream_info(TOPIC + topic, NO_STREAM))
 
 
 def _request_of(note: Note, api: str) -> Request:

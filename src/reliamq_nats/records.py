@@ -63,6 +63,11 @@ class Reader:
         self._resting: dict[object, tuple[str, int]] = {}  # a consumer's name, and how many it has delivered
         self._batch = BATCH
         self._polled = set[str]()
+        self._newest: dict[tuple[str, tuple[str, ...]], int] = {}
+
+    def newest_read(self, stream: str, subjects: tuple[str, ...]) -> int:
+        """Return the latest storage time of the messages that were read, in Unix nanoseconds."""
+        return self._newest.get((stream, subjects), 0)
 
     async def read(self, stream: str, subject: str, after: int) -> list[Record]:
         """Return the next records of one of reliamq's own logs."""
@@ -71,8 +76,18 @@ class Reader:
 
     async def messages(self, stream: str, subjects: tuple[str, ...], after: int) -> dict[int, Msg]:
         """Return the next messages of a stream by their sequence numbers.  subjects: patterns; empty: all."""
+        found = await self._fetch(stream, subjects, after)
+        if found:
+            # After a change of leader, the clock may have gone back, so the last message need not be the latest
+            newest = max(int(numbers_of(message)[2]) for message in found.values())
+            self._newest[stream, subjects] = max(newest, self.newest_read(stream, subjects))
+        return found
+
+    async def _fetch(self, stream: str, subjects: tuple[str, ...], after: int) -> dict[int, Msg]:
         name, delivered = self._resting.pop((stream, subjects, after), ("", 0))
         for attempt in range(ATTEMPTS):
+            if attempt or not name:  # the stream's leader may have changed, although this connection has not
+                self._nats.interruptions += 1
             if not name:
                 can_poll = len(subjects) <= 1
                 consumer = await self.new_consumer(stream, subjects, after, *[TOO_MANY_CONSUMERS] if can_poll else [])

@@ -318,7 +318,7 @@ async def test_a_stream_that_ends_before_the_progress_of_a_group_is_an_error(str
     await stream.make()
     start = await with_stream(server.url, stream.name, lambda one: one.join(reads=True))
 
-    with pytest.raises(BrokerUnavailable, match=r"ends before a group's progress.*remove the group"):
+    with pytest.raises(BrokerUnavailable, match=r"ends before a group's progress.*the group resumes"):
         await with_stream(server.url, stream.name, lambda one: one.read(start + 5))
 
 

@@ -32,11 +32,14 @@ class RestorableServer:
     stop: Callable[[], None]
     start: Callable[[], None]
 
+    def __post_init__(self) -> None:
+        self._snapshot = self.data.with_suffix(".snapshot")
+
     def snapshot(self) -> None:
-        self._copy(self.data, self.data.with_suffix(".snapshot"))
+        self._copy(self.data, self._snapshot)
 
     def restore(self) -> None:
-        self._copy(self.data.with_suffix(".snapshot"), self.data)
+        self._copy(self._snapshot, self.data)
 
     def _copy(self, source: Path, target: Path) -> None:
         self.stop()

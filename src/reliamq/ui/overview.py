@@ -35,6 +35,7 @@ class GroupRow:
     """One group on one topic.  status: None if its broker has not told it.  paused_by: None unless it is paused.
 
     has_handlers: False for the group of another service, which only that service can pause.
+    is_undeclared: every broker has answered, and none knows the group.
     """
 
     topic: str
@@ -43,6 +44,7 @@ class GroupRow:
     paused_by: str | None
     paused_since: datetime | None
     has_handlers: bool
+    is_undeclared: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,11 +166,22 @@ class Lookout:
     def _rows(self) -> list[GroupRow]:
         told, pauses = {(one.topic, one.group): one for one in self._told()}, self._answers.get(PAUSES)
         own_groups = {handler.group for handler in self._app.handlers}
+        brokers = self._sources.keys() - {OUTBOX, PAUSES}
+        all_answered = all(isinstance(self._answers.get(name), Sequence) for name in brokers)
         rows = []
         for topic, group in ((spec.name, one.name) for spec in self._specs for one in spec.groups):
             pause = pauses.get(group) if isinstance(pauses, Mapping) else None
             status = told.get((topic, group))
-            rows.append(GroupRow(topic, group, status, pause and pause.by, pause and pause.since, group in own_groups))
+            row = GroupRow(
+                topic,
+                group,
+                status,
+                paused_by=pause and pause.by,
+                paused_since=pause and pause.since,
+                has_handlers=group in own_groups,
+                is_undeclared=status is None and all_answered,
+            )
+            rows.append(row)
         return rows
 
     def _outbox(self) -> OutboxStatus | None:

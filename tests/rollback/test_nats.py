@@ -1,0 +1,122 @@
+"""S5: a NATS stream loses its end while the groups' progress survives, as in a power cut without ``sync_interval``."""
+
+import time
+from contextlib import asynccontextmanager
+from datetime import datetime
+
+import anyio
+import nats
+import pytest
+
+from reliamq import Plain, Reliamq, Settings
+from tests.app.conftest import eventually
+from tests.outbox.conftest import running
+from tests.rollback.ledger import RECOVERY_SECONDS, Ledger, Payment, loss_reports, wait_for_loss_report
+from tests.servers.restorable import run_restorable_nats
+
+pytestmark = [pytest.mark.anyio, pytest.mark.timeout(300)]
+
+
+@pytest.fixture
+def server(tmp_path):
+    with run_restorable_nats(tmp_path) as restorable:
+        yield restorable
+
+
+def only_stream(server, name):
+    """Let snapshot and restore affect one stream, and not the notes."""
+    server.data = server.data / "jetstream" / "$G" / "streams" / name
+
+
+async def handle_and_truncate(ledger, server):
+    """Return the time of the last message that survives."""
+    await ledger.publish([0])
+    published_at = time.time()
+    await ledger.wait_until_booked(0)
+    only_stream(server, "reliamq-topic-payments")
+    await anyio.to_thread.run_sync(server.snapshot)
+
+    await ledger.publish(range(100, 120))
+    await ledger.wait_until_booked(119)
+    await ledger.wait_until_idle()
+    return published_at
+
+
+@pytest.mark.parametrize("later", [range(200, 205), range(200, 230)], ids=["fewer", "more"])
+@pytest.mark.parametrize("worker", ["running", "restarted"])
+async def test_messages_at_reused_sequence_numbers_are_handled(server, tmp_path, caplog, worker, later):
+    ledger = Ledger(server.url, f"sqlite:///{tmp_path}/app.db")
+
+    async with ledger.running():
+        surviving_at = await handle_and_truncate(ledger, server)
+        assert loss_reports(caplog) == []
+        if worker == "running":
+            await anyio.to_thread.run_sync(server.restore)
+            await ledger.publish(later)
+            await ledger.wait_until_booked(later[-1])
+
+    if worker == "restarted":
+        await anyio.to_thread.run_sync(server.restore)
+        async with ledger.running(worker=False):
+            await ledger.publish(later)
+            assert [group.unfinished for group in await ledger.groups()] == [len(later)]
+        async with ledger.running():
+            await ledger.wait_until_booked(later[-1])
+
+    assert await ledger.booked() == [0, *range(100, 120), *later]
+    since = (await wait_for_loss_report(caplog)).split("--since ")[1].split("'")[0]
+    assert datetime.fromisoformat(since).timestamp() <= surviving_at
+
+
+@asynccontextmanager
+async def jetstream_of(server):
+    async with await nats.connect(server.url.partition("?")[0]) as client:
+        yield client.jetstream(timeout=30)
+
+
+async def test_an_external_stream_that_was_restored_is_read_from_its_surviving_end(server, caplog):
+    app = Reliamq(Settings(broker=server.url, durability="development"))
+    payments = app.topic("payments", Payment, foreign=Plain())
+    handled = []
+
+    @app.handler(payments, group="ledger", effects="repeatable")
+    async def book(payment: Payment) -> None:
+        handled.append(payment.number)
+
+    async def write(numbers):
+        async with jetstream_of(server) as streams:
+            for number in numbers:
+                await streams.publish("payments", Payment(number=number).model_dump_json().encode())
+
+    async with jetstream_of(server) as streams:
+        await streams.add_stream(name="payments", subjects=["payments"])
+    await write([0])
+    only_stream(server, "payments")
+    server.snapshot()
+
+    async with app, running(app.run_worker):
+        await write(range(100, 120))
+        await eventually(lambda: len(handled) == 21, seconds=RECOVERY_SECONDS)
+
+    server.restore()
+    await write(range(200, 230))
+    async with app, running(app.run_worker):
+        await eventually(lambda: len(handled) >= 51, seconds=RECOVERY_SECONDS)
+
+    assert sorted(handled) == [0, *range(100, 120), *range(200, 230)]
+    await wait_for_loss_report(caplog)
+
+
+async def test_a_deleted_stream_is_created_again(server, tmp_path, caplog):
+    ledger = Ledger(server.url, f"sqlite:///{tmp_path}/app.db")
+
+    async with ledger.running():
+        await ledger.publish([1])
+        await ledger.wait_until_booked(1)
+        async with jetstream_of(server) as streams:
+            await streams.delete_stream("reliamq-topic-payments")
+
+        await ledger.publish([2])
+
+        await ledger.wait_until_booked(2)
+        await wait_for_loss_report(caplog)
