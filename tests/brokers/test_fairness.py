@@ -12,8 +12,10 @@ import anyio
 import pytest
 from pydantic import BaseModel
 
-from reliamq import Outage, Rate, Reliamq, Settings
+from reliamq import Delivery, Outage, Rate, Reliamq, Settings, Tenant
 from tests.brokers.application import Broker, Order, eventually, make_app, working
+from tests.brokers.conftest import on_redis
+from tests.servers.redis import RedisServers
 
 pytestmark = pytest.mark.anyio
 OBSTACLES = {"rate": {"rate": Rate(20)}, "breaker": {"outage": Outage(on=ConnectionError, pause=timedelta(seconds=25))}}
@@ -134,6 +136,59 @@ async def test_waiting_messages_without_a_key_do_not_block_the_other_handlers(
             await eventually(lambda: bool(refunds))
 
     assert refunds[0] < 400
+
+
+@pytest.mark.slow
+async def test_messages_that_left_the_read_ahead_buffer_return_without_a_counted_attempt(
+    broker: Broker, topic: str, tmp_path: Path
+) -> None:
+    app = make_app(broker, tmp_path, shares=1)
+    events = app.topic(topic, Order, Refund)
+    refunded = anyio.Event()
+    attempts: dict[int, int] = {}
+
+    @app.handler(events, group="g", effects="repeatable", outage=Outage(on=ConnectionError))
+    async def charge(order: Order, delivery: Delivery) -> None:
+        if not refunded.is_set():
+            raise ConnectionError
+        attempts[order.number] = delivery.attempt
+
+    @app.handler(events, group="g", effects="repeatable")
+    async def refund(refund: Refund) -> None:
+        refunded.set()
+
+    async with app:
+        await publish_orders(app, topic, 600)
+        await events.publish(Refund(account="ada"))
+
+        async with working(app):
+            await eventually(lambda: len(attempts) == 600, seconds=100)
+
+    assert set(attempts.values()) == {1}
+
+
+@pytest.mark.xdist_group("redis")
+async def test_a_tenant_whose_database_is_down_does_not_block_others_with_messages_without_a_key(
+    redis: RedisServers, topic: str, tmp_path: Path
+) -> None:
+    tenants = [
+        Tenant("down", database=f"sqlite:///{tmp_path}/missing/down.db"),
+        Tenant("up", database=f"sqlite:///{tmp_path}/up.db"),
+    ]
+    app = Reliamq(make_app(on_redis(redis), tmp_path, shares=1, prefetch=400).settings, tenants=lambda: tenants)
+    orders = app.topic(topic, Order)
+    handled: list[str] = []
+
+    @app.handler(orders, group="g", effects="transaction")
+    async def book(order: Order) -> None:
+        handled.append(order.account)
+
+    async with app:
+        for number, tenant in enumerate([*["down"] * 500, "up"]):
+            await orders.publish(Order(number=number, account=tenant), tenant=tenant)
+
+        async with working(app):
+            await eventually(lambda: handled == ["up"], seconds=30)
 
 
 async def test_many_waiting_messages_with_keys_are_reported(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -13,22 +12,19 @@ from sqlalchemy import make_url
 from reliamq import Delivery, Reliamq, Settings
 from tests.brokers.application import Broker, Order, eventually, make_app, publish, working
 from tests.brokers.conftest import broker as broker, on_redis, topic as topic
-from tests.servers.postgresql import run_postgresql
+from tests.servers.cluster import free_ports
+from tests.servers.postgresql import PORTS, run_postgresql
 from tests.servers.proxy import Proxy
 from tests.servers.redis import RedisServers
 
 pytestmark = pytest.mark.anyio
 
 
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return int(listener.getsockname()[1])
-
-
 @pytest.fixture
 def database() -> Iterator[str]:
     """The URL of a database on a private server that listens on TCP."""
-    with run_postgresql(port=free_port()) as server, server.fresh_database() as url:
+    (port,) = free_ports(1, PORTS)
+    with run_postgresql(port=port) as server, server.fresh_database() as url:
         yield url
 
 
@@ -36,7 +32,8 @@ def database() -> Iterator[str]:
 def proxy(database: str) -> Iterator[Proxy]:
     target = make_url(database).port
     assert target is not None
-    with Proxy(free_port(), target) as made:
+    (port,) = free_ports(1, PORTS)
+    with Proxy(port, target) as made:
         yield made
 
 

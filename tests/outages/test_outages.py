@@ -132,6 +132,26 @@ async def test_known_poison_messages_do_not_delay_new_messages(
         assert caplog.text.count("keeps failing while others succeed") == 4
 
 
+async def test_more_poison_messages_than_the_breaker_remembers_all_become_dead_letters(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("reliamq.consuming.breaker.MOST_REMEMBERED", 2)
+    app = Reliamq()
+    outage = Outage(on=ConnectionError, longest_pause=timedelta(seconds=10), patience=timedelta(minutes=1))
+
+    @app.handler(parcels(), group="shipping", effects="repeatable", outage=outage, retry=Backoff(attempts=1))
+    async def ship(parcel: Parcel) -> None:
+        if parcel.number < 0:
+            raise ConnectionError
+
+    async with run(app) as stage:
+        await send(stage, range(-5, 0))
+        for number in range(60):
+            await send(stage, [number])
+            await stage.advance(seconds=15)
+        assert len(stage.dead_letters) == 5
+
+
 async def test_a_poison_message_without_neighbours_is_given_up_after_the_patience(carrier: Carrier) -> None:
     shop = shipping(carrier)
     await carrier.start()

@@ -6,7 +6,7 @@
 
 A poison message raises the same error as an outage, and the success of a later call does not tell the two apart: that
 call may have returned without using the other system.  So only ``Outage.patience`` makes such failures count as
-attempts.  Until then, a message that keeps failing while others succeed is a *suspect*, and backs off on its own.
+attempts.  Until then, a message that keeps failing while others succeed may be poison, and backs off on its own.
 
 No function here awaits.  All times are monotonic seconds of the application's clock.
 """
@@ -28,7 +28,7 @@ __all__ = ["Breaker", "Call"]
 logger = logging.getLogger("reliamq.consuming")
 PAUSES = "%s pauses after %d failures in a row; one message tries in %g s, and no attempt counts: %s"
 PAUSED = "its handler pauses, because another system is down"
-SUSPECT = "%s: message %s keeps failing while others succeed; its attempts start to count in %.0f s: %s"
+POSSIBLE_POISON = "%s: message %s keeps failing while others succeed; its attempts count in %.0f s: %s"
 STEP_ASIDE_SECONDS = 1.0
 RETURNS_A_SECOND = 200
 """A large backlog comes back at this pace after a pause, so that an outage keeps neither worker nor broker busy."""
@@ -48,14 +48,14 @@ class _Failures:
     """The failures of one message.
 
     since: the time of its first failure.  first: the number of the newest call then.  last: that of its own last call.
-    failed_at: the time of its last failure.  is_suspect: it has failed again after a later call succeeded.
+    failed_at: the time of its last failure.  may_be_poison: it has failed again after a later call succeeded.
     """
 
     since: float
     first: int
     last: int = 0
     failed_at: float = 0.0
-    is_suspect: bool = False
+    may_be_poison: bool = False
 
 
 @dataclass(slots=True)
@@ -157,13 +157,15 @@ class Breaker:
         failures = self._remember(call, now)
         failing_for = now - failures.since
 
-        if failures.first < self._last_success and not failures.is_suspect:
-            failures.is_suspect = True
-            logger.warning(SUSPECT, self._label, call.message, max(0, self._patience - failing_for), describe(error))
+        if failures.first < self._last_success and not failures.may_be_poison:
+            failures.may_be_poison = True
+            logger.warning(
+                POSSIBLE_POISON, self._label, call.message, max(0, self._patience - failing_for), describe(error)
+            )
 
-        # Suspects alone do not open the breaker, because poison messages would delay all others
-        if self.has_doubts or not failures.is_suspect:
-            self._count(call, error, now, is_suspect=failures.is_suspect)
+        # Possible poison messages alone do not open the breaker, because they would delay all others
+        if self.has_doubts or not failures.may_be_poison:
+            self._count(call, error, now, may_be_poison=failures.may_be_poison)
 
         if failing_for >= self._patience:
             return None
@@ -171,7 +173,7 @@ class Breaker:
             return Postponed(max(self._pause.until - now, self._shortest), describe(error))
 
         seconds = self._retry.policy_for(error).delay(1).total_seconds()
-        if failures.is_suspect:  # the delay doubles with each failure
+        if failures.may_be_poison:  # the delay doubles with each failure
             seconds = max(seconds, min(failing_for, self._longest, self._patience - failing_for))
         return Postponed(seconds, describe(error))
 
@@ -207,10 +209,10 @@ class Breaker:
         del self._failures[message]  # it has become a dead letter, or has gone to another worker
         return True
 
-    def _count(self, call: Call, error: Exception, now: float, *, is_suspect: bool) -> None:
+    def _count(self, call: Call, error: Exception, now: float, *, may_be_poison: bool) -> None:
         """Add a failure to those in a row, and begin a pause, or a longer one, if it is time."""
         self._in_a_row += 1
-        if call.message is not None and not is_suspect and len(self._failed_in_a_row) < self._outage.after:
+        if call.message is not None and not may_be_poison and len(self._failed_in_a_row) < self._outage.after:
             self._failed_in_a_row.add(call.message)
         if self._pause is None and self._in_a_row >= self._outage.after:
             self._pause = _Pause(now, self._shortest, now + self._shortest)

@@ -24,6 +24,7 @@ LOGGER_NAMES = (
     "reliamq",
     "reliamq.app",
     "reliamq.backends",
+    "reliamq.checkpoints",
     "reliamq.cli",
     "reliamq.consuming",
     "reliamq.database",

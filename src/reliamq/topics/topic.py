@@ -81,7 +81,8 @@ class Topic(Generic[M]):
         messages of its key, for a version that knows the type, and is a dead letter after ``worker.unknown_patience``.
         ``"give way"``: the same, but its key goes on.  ``"pass"``: it is passed over for good.
     broker: the name of the topic's broker in the setting ``brokers``; None: the one in the setting ``broker``.
-    sensitive: whether the operators' page hides the bodies of its messages, until an operator asks for one.
+    sensitive: whether the dashboard and the commands hide the bodies of its messages until an operator asks for one,
+        and whether logs and dead letters omit the text of its handlers' errors.
     Raises ConfigurationError that names the wrong parameter.
     """
 
