@@ -5,6 +5,7 @@ Errors say what is wrong and never show a password.  Nothing here connects to th
 
 from __future__ import annotations
 
+import re
 import socket
 import ssl
 from collections.abc import Iterable, Iterator, Mapping
@@ -84,6 +85,7 @@ def _unreadable(scheme: str) -> ConfigurationError:
 
 def _read(parts: SplitResult, default_port: int) -> BrokerUrl:
     credentials, _, hosts = parts.netloc.rpartition("@")
+    _check_separators(parts, hosts, default_port)
     hosts = "".join(hosts.split())  # some people write a space after each comma
     plain = f"{parts.scheme}://{hosts}"
     if parts.fragment and not credentials:  # it may be the end of a password whose host is missing
@@ -101,6 +103,21 @@ def _read(parts: SplitResult, default_port: int) -> BrokerUrl:
         query=dict(parse_qsl(parts.query, keep_blank_values=True)),
         plain=plain,
     )
+
+
+def _check_separators(parts: SplitResult, hosts: str, default_port: int) -> None:
+    """Raise ConfigurationError if a server list is not separated by commas. The list may contain a password."""
+    if ";" in hosts:
+        fault = "servers are separated by commas, not by semicolons"
+    elif hosts.endswith(":") and parts.path.startswith("//"):
+        fault = "the URL has a second scheme, but only one is allowed, before the first server"
+    elif any(len(host.split()) > 1 for host in re.sub(r"\s*:\s*", ":", hosts).split(",")):
+        fault = "servers are separated by commas, not by spaces"
+    else:
+        return
+
+    example = f"{parts.scheme}://host1:{default_port},host2:{default_port}"
+    raise ConfigurationError(f"{parts.scheme}://: {fault}; write {example}")
 
 
 def _server(url: str, host: str, default_port: int, has_user: bool) -> str:
