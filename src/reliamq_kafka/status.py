@@ -28,7 +28,7 @@ from reliamq_kafka.catalog.permissions import Missing, not_permitted
 from reliamq_kafka.delays.delayed import Delayed, due_at
 from reliamq_kafka.delays.shift import goes_on_at
 from reliamq_kafka.settings import KafkaSettings
-from reliamq_kafka.wire.admin import Admin, Log, group_id, open_admin
+from reliamq_kafka.wire.admin import HEARD_SECONDS, Admin, Log, group_id, open_admin
 from reliamq_kafka.wire.peeking import Page, Peeked
 from reliamq_kafka.wire.progress import Progress, decode
 
@@ -60,11 +60,19 @@ class KafkaStatus:
     async def read(self, topics: Sequence[TopicSpec]) -> Sequence[GroupStatus]:
         """See :meth:`reliamq.spi.StatusReader.read`."""
         try:
+            await self._wait_for_topics([spec.name for spec in topics if spec.groups])
             late, dead = await self._late_retries(), await self._dead_letters.count()
             found = [await self._group(spec.name, group.name, late, dead) for spec in topics for group in spec.groups]
         except (KafkaError, OSError) as error:
             raise self._admin.unavailable(f"reading the status: {error!r}") from error
         return [status for status in found if status is not None]
+
+    async def _wait_for_topics(self, topics: Sequence[str]) -> None:
+        """Wait a moment for missing topics, because a broker that has just started may not know them yet."""
+        deadline = time.monotonic() + HEARD_SECONDS
+        for topic in set(topics) - (await self._admin.partition_counts(topics)).keys():
+            with suppress(*FORBIDDEN):  # reading the group's status names the missing permission
+                await self._admin.partitions(topic, patience=deadline - time.monotonic())
 
     async def _group(self, topic: str, group: str, late: _Counts, dead: _Counts | None) -> GroupStatus | None:
         try:
@@ -110,6 +118,8 @@ class KafkaStatus:
     async def _as_declared(self, topic: str, group: str, logs: Sequence[Log]) -> dict[int, tuple[int, str]]:
         """Return the starting offsets of a group without commits, in the form of commits; empty if it is undeclared."""
         declared = [one for one in await Groups(self._admin, self._settings).of(topic) if one.group == group]
+        if declared and not logs:
+            raise self._admin.unavailable(f"no partition of topic '{topic}' has a leader")
         return {
             log.partition: (one.begins_at(log.partition, log.first, log.end), "") for one in declared for log in logs
         }

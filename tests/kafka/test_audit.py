@@ -169,7 +169,7 @@ async def test_a_missing_topic_is_named_and_not_made_by_asking(
 
     admin._client._send_request = listen
     found = await findings_on(admin, settings, TopicSpec(topic, (GroupSpec("g"),)), TopicSpec("größe"))
-    assert in_short(found) == [(LOSES, "topic", "missing"), (UNSEEN, "partitions", "could not be read")]
+    assert in_short(found) == [(RISKS, "topic", "missing"), (UNSEEN, "partitions", "could not be read")]
     assert "declare" in found[0].fix
     assert "InvalidTopic" in found[1].fix  # a name that Kafka cannot have
     naming = [one for one in asked if one._topics]

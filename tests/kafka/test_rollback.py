@@ -14,6 +14,7 @@ import anyio
 import pytest
 from aiokafka import AIOKafkaProducer
 from aiokafka.admin import NewTopic
+from aiokafka.errors import UnknownTopicOrPartitionError
 
 from reliamq.parts.attempts import Attempts
 from reliamq.spi import (
@@ -31,7 +32,7 @@ from reliamq_kafka.backend import KafkaBackend
 from reliamq_kafka.delays.delays import Delays, Postponement, open_delays
 from reliamq_kafka.delays.mover import Mover
 from reliamq_kafka.storage.retention import trim_topic
-from reliamq_kafka.wire.admin import group_id, open_admin
+from reliamq_kafka.wire.admin import Admin, group_id, open_admin
 from reliamq_kafka.wire.records import record_of
 from tests.kafka.conftest import message
 from tests.servers.restorable_kafka import RestorableKafka, run_restorable_kafka
@@ -267,6 +268,31 @@ async def test_long_retries_come_back_after_the_delay_topic_lost_its_tail(
         await postpone(delays, names("new", 5))
         async with backend.subscription(topic, "g", lease=LEASE) as subscription:
             assert await consume(subscription, "new 4") == names("new", 5)
+
+
+async def test_the_status_does_not_report_a_group_as_undeclared_while_its_topic_is_unknown_or_leaderless(
+    server: RestorableKafka, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first answers are those of a broker that has just started."""
+    topic = await declare(server, GroupSpec("g"))
+    specs = [TopicSpec(topic, (GroupSpec("g"),))]
+    describe = Admin._described
+    unknown_answers = [[{"topic": topic, "error_code": UnknownTopicOrPartitionError.errno}]] * 2
+
+    async def describe_late(admin: Admin, topics: list[str]) -> object:
+        return unknown_answers.pop() if topics == [topic] and unknown_answers else await describe(admin, topics)
+
+    async def nothing(*arguments: object) -> dict[int, object]:
+        return {}
+
+    async with backend_for(server).status() as status:
+        monkeypatch.setattr(Admin, "_described", describe_late)
+        assert [group.group for group in await status.read(specs)] == ["g"]
+
+        monkeypatch.setattr(Admin, "commits", nothing)
+        monkeypatch.setattr(Admin, "logs", nothing)
+        with pytest.raises(BrokerUnavailable, match="has a leader"):
+            await status.read(specs)
 
 
 async def test_compaction_is_not_mistaken_for_data_loss(

@@ -22,6 +22,7 @@ KEEP_UP = "Keep the workers running and watch 'reliamq status', or ask the topic
 MISSING_TOPIC = replace(
     rules.MISSING_TOPIC,
     safe="made by its owner",
+    severity=Severity.LOSES,
     fix="Correct the name, or let the other program make it: reliamq never creates a foreign topic.",
 )
 RETENTION = tuple(

@@ -146,7 +146,8 @@ MISSING_TOPIC = Rule(
     "topic",
     "declared",
     "Publishing to it is rejected as unroutable.",
-    "Start the application once, or call 'await app.declare()'; a topic that was deleted took its messages along.",
+    "Start the application once, or call 'await app.declare()'. If the topic was deleted, its messages are lost.",
+    Severity.RISKS,
     needed_for=ALWAYS,
 )
 NOT_TRIMMED = Rule(
