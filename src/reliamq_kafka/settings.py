@@ -66,6 +66,11 @@ class KafkaSettings(NetworkSettings):
         return self.instance_id and self.instance_id.replace("{worker}", os.environ.get(WORKER_NUMBER, "0"))
 
     @property
+    def connections_per_subscription(self) -> int:
+        """A consumer and an admin client on each broker, and one to the coordinator. The cluster may be larger."""
+        return 2 * max(len(self.servers), self.replication_factor) + 1
+
+    @property
     def url(self) -> str:
         """The URL of the cluster, without secrets."""
         return f"{'kafkas' if self.tls else 'kafka'}://{','.join(self.servers)}"

@@ -65,6 +65,11 @@ class RabbitmqSettings(NetworkSettings):
     management_url: str | None = None
 
     @property
+    def connections_per_subscription(self) -> int:
+        """The measured number, which does not depend on the number of queues."""
+        return 2
+
+    @property
     def url(self) -> str:
         """The URL without secrets and query parameters, for logs and errors."""
         host = "" if self.virtual_host == "/" else f"/{self.virtual_host}"

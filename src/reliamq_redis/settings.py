@@ -74,6 +74,11 @@ class RedisSettings(NetworkSettings):
     sentinel_password: SecretStr | None = None
 
     @property
+    def connections_per_subscription(self) -> int:
+        """A blocking read and a command on each stream."""
+        return 2 * self.lanes
+
+    @property
     def url(self) -> str:
         """The URL of the servers, without secrets and settings."""
         kind = "" if self.deployment is Deployment.STANDALONE else f"+{self.deployment}"

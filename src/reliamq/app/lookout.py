@@ -19,6 +19,7 @@ from reliamq.app.status import ByTenant, asking_broker, asking_outbox, asking_te
 from reliamq.app.tenants.listing import Tenants
 from reliamq.settings import Settings
 from reliamq.spi import Backend, GroupStatus, NotPermitted, OutboxStatus, TopicSpec
+from reliamq.spi._open_files import EXHAUSTED, name_exhaustion
 from reliamq.telemetry import names
 from reliamq.telemetry.health import Pulse
 from reliamq.telemetry.tally import Labels, tally
@@ -117,7 +118,7 @@ class _Answers:
         if not is_silent:
             self._pulse.trouble = None
         elif min(self._failures.values()) > 1:  # one failure may be a leader change, which would make all unready
-            self._pulse.trouble = "it does not answer"
+            self._pulse.trouble = EXHAUSTED if EXHAUSTED in name_exhaustion(str(answer)) else "it does not answer"
         if answer is not None:
             self._gauges[broker] = _broker_gauges(answer, () if broker is None else ((BROKER, broker),))
             tally.replace(OF_BROKER, [one for gauges in self._gauges.values() for one in gauges])

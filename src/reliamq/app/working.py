@@ -15,6 +15,7 @@ from reliamq.app.brokers import backend_of
 from reliamq.app.checkpoints import monitoring_checkpoints
 from reliamq.app.foreign import is_joined, joining
 from reliamq.app.guards import OwnStores, open_guards
+from reliamq.app.open_files import check_open_file_limit
 from reliamq.app.pausing import hearing_pauses
 from reliamq.app.rates import open_timetable
 from reliamq.app.reachability import DatabaseMonitor
@@ -67,6 +68,7 @@ class Worker:
         backend = joining(self.backend, self.registry.topics.values())
         sources = {(name, key[1]): key for key in self.registry.handlers for name in self._sources_of(key[0])}
         pulses = {source: self._pulse(source, key) for source, key in sources.items()}
+        check_open_file_limit(backend, [topic for topic, _ in sources])
         async with AsyncExitStack() as stack:
             vitals.expect(list(pulses.values()))
             providers = await stack.enter_async_context(self.registry.open_providers())  # this may block for a while

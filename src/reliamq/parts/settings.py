@@ -81,6 +81,11 @@ class NetworkSettings(CheckedSettings):
         """The URL without secrets and query parameters, for logs and errors."""
         raise NotImplementedError
 
+    @property
+    def connections_per_subscription(self) -> int:
+        """How many connections a busy subscription opens for itself; 0 if subscriptions share their connections."""
+        return 0
+
     def ssl_context(self) -> ssl.SSLContext | None:
         """Return the TLS context, or None without TLS.  Raises ConfigurationError for unusable certificates."""
         return tls_context(self) if self.tls else None

@@ -25,6 +25,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from reliamq.spi._open_files import name_exhaustion
 from reliamq.spi.outcomes import InDoubt, Rejection, RejectionReason
 
 if TYPE_CHECKING:  # durability checks its values, and so imports the errors
@@ -183,8 +184,9 @@ class BrokerUnavailable(ReliamqError):
     """
 
     def __init__(self, url: str, detail: str) -> None:
-        self.url, self.detail = url, detail
-        super().__init__(f"{url}: {detail}")
+        self.url = url
+        self.detail = name_exhaustion(detail)
+        super().__init__(f"{url}: {self.detail}")
 
 
 class StoreUnavailable(ReliamqError):
@@ -195,8 +197,9 @@ class StoreUnavailable(ReliamqError):
     """
 
     def __init__(self, url: str, detail: str) -> None:
-        self.url, self.detail = url, detail
-        super().__init__(f"{url}: {detail}")
+        self.url = url
+        self.detail = name_exhaustion(detail)
+        super().__init__(f"{url}: {self.detail}")
 
 
 _BY_REASON: dict[RejectionReason, type[Rejected]] = {
