@@ -20,6 +20,7 @@ from aiormq.exceptions import (
 
 from reliamq_rabbitmq.audit.rules import AS_DECLARED
 from reliamq_rabbitmq.catalog.names import GROUP_SIZE
+from reliamq_rabbitmq.catalog.topology import NO_QUEUE
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.connection import answered, short_channel
 
@@ -36,15 +37,15 @@ async def probe(
 
     Returns values for the audit's rules.  ``declaration`` says in words how the queue was declared.  ``members``, the
     number of nodes that it was declared with, is given only if it differs from the number in ``arguments``.  If the
-    user lacks the right to ask, there are no values.
+    user lacks the right to ask, or the queue does not answer, there are no values.
     """
     seconds = settings.request_timeout_seconds
     try:
         async with short_channel(connection, settings) as channel:
             await answered(channel.queue_declare(name, passive=True), seconds)
             await answered(channel.queue_declare(name, durable=True, arguments=dict(arguments)), seconds)
-    except ChannelNotFoundEntity:
-        return {"declaration": MISSING}
+    except ChannelNotFoundEntity as error:
+        return {"declaration": MISSING} if NO_QUEUE in str(error) else {}
     except ChannelLockedResource:
         return {"declaration": "exclusive to another connection"}
     except ChannelAccessRefused:  # the user has no right to know

@@ -15,7 +15,7 @@ from aiormq.exceptions import ChannelNotFoundEntity
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Foreign, NotPermitted, Rejection, RejectionReason
 from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.catalog.names import check_names, facts_queue
-from reliamq_rabbitmq.catalog.topology import exchange_exists
+from reliamq_rabbitmq.catalog.topology import NO_QUEUE, exchange_exists
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import ConnectionLost, Fate, Received
 from reliamq_rabbitmq.wire.connection import FAILURES, answered, lacking_right
@@ -89,7 +89,9 @@ async def read_limit(connection: Connection, settings: RabbitmqSettings, topic: 
     try:
         async with alone_with_facts(connection, settings, topic) as (_, found):
             return _limit_in(found)
-    except ChannelNotFoundEntity:
+    except ChannelNotFoundEntity as error:
+        if NO_QUEUE not in str(error):
+            raise
         return None
 
 

@@ -21,6 +21,7 @@ QUEUE_TIMES = 3
 """A new queue may take so many times longer than other requests, because its replicas must start."""
 NO_QUEUE = "no queue"
 """What the broker says of a queue that is gone.  A queue that does not answer has the same reply code."""
+NO_EXCHANGE = "no exchange"
 
 
 class Topology:
@@ -152,7 +153,9 @@ async def exchange_exists(connection: Connection, settings: RabbitmqSettings, na
     try:
         async with short_channel(connection, settings) as channel:
             await answered(channel.exchange_declare(name, passive=True), settings.request_timeout_seconds)
-    except ChannelNotFoundEntity:
+    except ChannelNotFoundEntity as error:
+        if NO_EXCHANGE not in str(error):
+            raise
         return False
     return True
 

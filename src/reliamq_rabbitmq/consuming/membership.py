@@ -16,7 +16,7 @@ from reliamq.parts.presence import REJOIN_SECONDS, Presence
 from reliamq.spi import BrokerUnavailable, Foreign
 from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.catalog.names import others_exchange
-from reliamq_rabbitmq.catalog.topology import count_shares, exchange_exists, open_topology
+from reliamq_rabbitmq.catalog.topology import NO_QUEUE, count_shares, exchange_exists, open_topology
 from reliamq_rabbitmq.consuming.holdings import Holding
 from reliamq_rabbitmq.consuming.ledger import NotWritten
 from reliamq_rabbitmq.consuming.place import Place
@@ -177,6 +177,8 @@ class Membership(Presence):
         try:
             await share.hold()
         except ChannelNotFoundEntity as error:
+            if NO_QUEUE not in str(error):
+                raise  # the queue exists and does not answer, so nothing is known to be lost
             if self.foreign is not None and self.foreign.queue is not None and f"'{self.foreign.queue}'" in str(error):
                 raise  # only its owner may declare it again
             report_data_loss(logger, self.label, f"{share} or its ledger is gone; declaring it again ({error})")
