@@ -30,12 +30,12 @@ class RedisBackend(NetworkBackend[RedisSettings]):
     def __init__(self, url: str, settings: Mapping[str, object] | None = None) -> None:
         checked = read_settings(url, settings or {})
         super().__init__(checked, open_storage, open_publisher, open_any_subscription, open_dead_letters, open_status)
-        self._external_topics: frozenset[str] = frozenset()
+        self.external_topics: frozenset[str] = frozenset()
 
     def with_foreign(self, topics: Mapping[str, Foreign]) -> Any:
         """Return a backend that knows these external topics; see :meth:`reliamq.spi.JoinsForeign.with_foreign`."""
         backend = super().with_foreign(topics)
-        backend._external_topics = frozenset(topics)
+        backend.external_topics = frozenset(topics)
         return backend
 
     def check_limits(self, message: Message, *, max_message_bytes: int, foreign: Foreign | None) -> Rejection | None:
@@ -44,4 +44,4 @@ class RedisBackend(NetworkBackend[RedisSettings]):
 
     def checkpoints(self) -> AbstractAsyncContextManager[RedisCheckpoints]:
         """Open the checkpoints by which the core detects that the server went back in time."""
-        return open_checkpoints(self.settings, self._external_topics)
+        return open_checkpoints(self.settings, self.external_topics)

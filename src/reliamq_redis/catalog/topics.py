@@ -21,10 +21,11 @@ from reliamq_redis.wire.records import pairs_of
 from reliamq_redis.wire.servers import Servers
 
 __all__ = ["KnownTopics", "TopicFacts", "declare_topic", "differences", "groups_of", "groups_on", "make_groups"]
-__all__ += ["make_groups_on", "read_facts", "restore_topic"]
+__all__ += ["make_groups_on", "read_facts", "read_topic", "restore_topic"]
 
 logger = logging.getLogger("reliamq.redis")
 DECLARE = script("declare_topic")
+READ = script("read_topic")
 KEPT_SECONDS = 5.0
 """The age at which the facts of a topic are asked for again, because it can be deleted and declared anew."""
 LESS = "It was declared with less before, and stays so for everybody."
@@ -132,6 +133,13 @@ async def read_facts(servers: Servers, topic: str) -> TopicFacts | None:
     """
     key = TopicKeys(topic).facts
     return TopicFacts.read(await servers.call(key, "HGETALL", key))
+
+
+async def read_topic(servers: Servers, topic: str) -> tuple[TopicFacts | None, frozenset[str]]:
+    """Return the results of :func:`read_facts` and :func:`groups_of` in one round trip."""
+    keys = TopicKeys(topic)
+    fields, names = await servers.run(READ, [keys.facts, keys.groups], [])
+    return TopicFacts.read(fields), frozenset(name.decode() for name in names)
 
 
 async def groups_of(servers: Servers, topic: str) -> frozenset[str]:

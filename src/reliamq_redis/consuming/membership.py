@@ -20,7 +20,7 @@ from reliamq.parts.data_loss import report_data_loss
 from reliamq.parts.presence import Presence
 from reliamq.spi import BrokerUnavailable, Foreign
 from reliamq_redis.catalog.names import ShareKeys, TopicKeys
-from reliamq_redis.catalog.topics import TopicFacts, declare_topic, groups_of, read_facts, restore_topic
+from reliamq_redis.catalog.topics import TopicFacts, declare_topic, read_topic, restore_topic
 from reliamq_redis.consuming.lease import ShareLease, ShareLost
 from reliamq_redis.consuming.share import LONGEST_REST_SECONDS, Memory, StreamShare
 from reliamq_redis.scripts import script
@@ -94,16 +94,16 @@ class Membership(Presence):
     async def _read_facts(self, servers: Servers) -> TopicFacts:
         """Return how the topic was declared, and declare it again if somebody has deleted it since the last call."""
         try:
-            facts = await read_facts(servers, self._topic)
+            facts, registered = await read_topic(servers, self._topic)
         except (ValueError, KeyError) as error:
             raise self.unavailable(f"reading how '{self._topic}' was declared", error) from error
         if facts is None and self._facts is not None:
             report_data_loss(logger, f"topic '{self._topic}'", "the topic is gone; declaring it again")
-            facts = await restore_topic(servers, self._topic, self._facts, self._groups | {self._group})
+            registered = self._groups | {self._group}
+            facts = await restore_topic(servers, self._topic, self._facts, registered)
         if facts is None:
             raise BrokerUnavailable(self._settings.url, f"{self.label} is not declared")
 
-        registered = await groups_of(servers, self._topic)
         if self._group in self._groups - registered:  # the server was restored to a time before the group existed
             await declare_topic(servers, self._topic, facts, [self._group])
             registered |= {self._group}
