@@ -51,6 +51,7 @@ nav:
   - Deploy:
       - Processes: deploying.md
       - Kubernetes: kubernetes.md
+      - Database connections: databases.md
   - Watch it run: watching.md
   - Look at what failed:
       - The operators' page: page.md

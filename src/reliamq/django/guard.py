@@ -12,7 +12,7 @@ from contextlib import ExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import cache, partial
-from typing import Any
+from typing import Any, cast
 
 import anyio
 from django.db import DataError, Error, IntegrityError, InterfaceError, OperationalError, connections, transaction
@@ -157,7 +157,7 @@ class _Transaction:
         if connection.vendor == "sqlite":
             return
 
-        statement, key = touching(self.marking.table, self.identity, connection.vendor)
+        statement, key = touching(cast(Table, self.marking.table), self.identity, connection.vendor)
         with _outages_count_no_attempt(connection):
             connection.ensure_connection()
             with watch_for_cancelled_wait(connection.connection) as was_cancelled:
