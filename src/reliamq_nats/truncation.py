@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 
 from reliamq.logkit.history import Truncation
 from reliamq_nats.connection import NO_MESSAGE, Connection
+from reliamq_nats.polling import nanoseconds_of
 
 
 async def find_truncation(
@@ -48,4 +49,7 @@ async def _last_until(nats: Connection, stream: str, subject: str, time_ns: int,
     start_time = f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{nanoseconds:09}Z"
 
     younger = await nats.call(f"STREAM.MSG.GET.{stream}", NO_MESSAGE, next_by_subj=subject, start_time=start_time)
-    return int(younger["message"]["seq"]) - 1 if younger else end
+    # A server before 2.11 ignores start_time, and its first record must not be taken for a new one
+    if not younger or nanoseconds_of(younger["message"]["time"]) <= time_ns:
+        return end
+    return int(younger["message"]["seq"]) - 1
