@@ -102,7 +102,7 @@ class Connection:
             await start_whole(self._connect(client, server), client.close, self.url)
 
         try:
-            await self._leader_info(client, NOTES, (NO_STREAM,), {})
+            await self._leader_info(client, NOTES, (NO_STREAM,))
         except BaseException:
             await close_in_time(client.close(), self.url)
             raise
@@ -194,31 +194,28 @@ class Connection:
         (answer,) = await self.ask_all([(f"{self.api}.{api}", json.dumps(request).encode(), None)])
         return self.reply_in(answer, *expected)
 
-    async def stream_info(self, stream: str, *expected: int, **request: object) -> dict[str, Any]:
+    async def stream_info(self, stream: str, *expected: int) -> dict[str, Any]:
         """Return the state of a stream, including every confirmed write.
 
         Args:
             stream: The name of the stream.
             expected: The codes of errors for which the result is empty.
-            request: The fields of the ``STREAM.INFO`` request.
 
         Raises:
             BrokerUnavailable: Only a replica that may be stale has answered, or none.
         """
         client = await self.connected()
         try:
-            return await self._leader_info(client, stream, expected, request)
+            return await self._leader_info(client, stream, expected)
         except BrokerUnavailable:
             await self._leave_if_cut_off(client)
             raise
 
-    async def _leader_info(
-        self, client: Client, stream: str, expected: Sequence[int], request: Mapping[str, object]
-    ) -> dict[str, Any]:
+    async def _leader_info(self, client: Client, stream: str, expected: Sequence[int]) -> dict[str, Any]:
         subject = f"{self.api}.STREAM.INFO.{stream}"
         for attempt in range(LEADER_CHECKS):
             await asyncio.sleep(0.05 * attempt)  # a new leader hears from its followers a moment after the election
-            (answer,) = await self._ask(client, [(subject, json.dumps(request).encode(), None)])
+            (answer,) = await self._ask(client, [(subject, b"{}", None)])
             info = self.reply_in(answer, *expected)
             if _is_from_leader(info):
                 return info

@@ -21,8 +21,6 @@ TOPIC = "reliamq-topic-"
 _subject_of = "reliamq.topic.{}.{}".format  # of a topic and a share
 EXISTS, CHANGED = 10058, (10071, 10164, 10043, 10057)
 MAX_BYTES_REQUIRED = 10113
-PAST_ALL_SUBJECTS = 2**31 - 1
-"""With this offset, ``STREAM.INFO`` counts the matching subjects and lists none."""
 
 
 class NatsLog:
@@ -126,9 +124,8 @@ class NatsLog:
         return [note for note in await get_all(self._nats, [{"last_by_subj": NOTE + one} for one in places]) if note]
 
     async def count(self, pattern: str) -> int:
-        # Each note has its own subject
-        info = await self._nats.stream_info(NOTES, NO_STREAM, subjects_filter=NOTE + pattern, offset=PAST_ALL_SUBJECTS)
-        return int(info.get("total", 0))
+        count, _ = await self._first(NOTES, NOTE + pattern, 0)
+        return count
 
     async def write(self, notes: Sequence[Note]) -> Sequence[int | None]:
         answers = await self._nats.ask_all([_request_of(note, self._nats.api) for note in notes])

@@ -47,7 +47,7 @@ def read_settings(url: str, section: Mapping[str, object]) -> NatsSettings:
 
 def _read_server_list(url: str) -> BrokerUrl:
     """Parse ``nats://a,b``, or ``nats://a,nats://b`` as other NATS clients write it."""
-    first, *others = [read_url(one, default_port=4222) for one in NEXT_URL.split(url)]
+    first, *others = [read_url(part, default_port=4222) for part in NEXT_URL.split(url)]
     if not others:
         return first
 
@@ -61,7 +61,7 @@ def _read_server_list(url: str) -> BrokerUrl:
         raise ConfigurationError(f"{plain}: all servers must have the same credentials; write them before the first")
 
     query = others[-1].query
-    if any(one.query and one.query != query for one in (first, *others)):
+    if any(part.query and part.query != query for part in (first, *others)):
         raise ConfigurationError(f"{plain}: settings apply to all servers; write them once, after the last server")
 
     return replace(first, servers=servers, query=query, plain=plain)

@@ -78,7 +78,7 @@ class Line:
         if notice.severity_en != "WARNING":
             return
 
-        # If somebody cancels a commit that waits for a standby, PostgreSQL reports success, with a warning.
+        # If a commit is cancelled while it waits for a standby, PostgreSQL reports success, with a warning.
         # That warning has no SQLSTATE of its own and its text may be translated, so the source file identifies it.
         if notice.server_source_filename == "syncrep.c" or "synchronous replication" in notice.message:
             self._warned = True

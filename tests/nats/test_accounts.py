@@ -48,7 +48,7 @@ async def test_every_partition_is_read_although_the_account_allows_too_few_consu
             await stage.publish(*(later := [stage.message(key=b"%d" % n) for n in range(8)]))
             received += [delivery.message for delivery in await member.handle(8)]
 
-    assert sorted(received, key=lambda one: one.key) == sorted([*messages, *later], key=lambda one: one.key)
+    assert sorted(received, key=lambda sent: sent.key) == sorted([*messages, *later], key=lambda sent: sent.key)
     assert caplog.text.count("max_consumers") == 1
 
 
@@ -72,7 +72,7 @@ async def test_a_jetstream_domain_is_reached_through_a_leaf_node(tmp_path: Path)
     with run_nats(tmp_path, f'leafnodes {{ listen: "127.0.0.1:{link}" }}', jetstream="domain: hub"):
         try:
             leaf.start()
-            wait_until(lambda: any(one["subscriptions"] for one in leaf_links(monitoring)), 60, [leaf])
+            wait_until(lambda: any(remote["subscriptions"] for remote in leaf_links(monitoring)), 60, [leaf])
 
             stage = stage_on(f"nats://127.0.0.1:{port}?replicas=1&domain=hub")
             with anyio.fail_after(60):

@@ -171,7 +171,7 @@ async def test_the_audit_reports_a_cluster_that_does_not_flush_as_a_risk(cluster
         await until_reached(stage.declare, "a test", logging.getLogger())
 
     async with stage.backend.storage() as storage:
-        (finding,) = [one for one in await storage.audit([stage.spec()]) if one.setting == "sync_always"]
+        (finding,) = [found for found in await storage.audit([stage.spec()]) if found.setting == "sync_always"]
 
     assert finding.severity is Severity.RISKS
     assert "while another is down" in finding.why

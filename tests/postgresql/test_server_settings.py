@@ -67,4 +67,5 @@ async def test_an_application_starts_with_the_settings_of_neon(postgresql_url: s
     async with app:
         findings = await app.audit()
 
-    assert [(one.setting, one.found, one.severity) for one in findings] == [("fsync", "off at Neon", Severity.UNSEEN)]
+    reported = [(finding.setting, finding.found, finding.severity) for finding in findings]
+    assert reported == [("fsync", "off at Neon", Severity.UNSEEN)]
