@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import anyio
@@ -26,6 +28,21 @@ class Order(BaseModel):
 orders = Topic("orders", Order, key=lambda order: order.account)
 mails = Topic("mails", Order)
 APP = ("--app", "orders:app")
+PARK_WHILE_ASKING = """
+import contextlib, sqlite3, time, reliamq.cli.outbox
+
+def park(question, yes):
+    with contextlib.closing(sqlite3.connect("database.db")) as database, database:
+        database.execute("UPDATE reliamq_outbox SET parked_at = ? WHERE parked_at IS NULL", [time.time() + 1])
+
+reliamq.cli.outbox.ask = park
+"""
+REPORT_PEAK = """
+import atexit, pathlib, tracemalloc
+import reliamq.outbox, sqlalchemy.dialects.sqlite
+tracemalloc.start()
+atexit.register(lambda: pathlib.Path("peak").write_text(str(tracemalloc.get_traced_memory()[1])))
+"""
 
 
 @pytest.fixture
@@ -126,3 +143,31 @@ def test_the_body_of_a_sensitive_or_unknown_topic_is_shown_only_on_request(
     assert json.loads(hidden.stdout)["body"] is None
     assert "--reveal" in hidden.stderr
     assert json.loads(json.loads(revealed.stdout)["body"])["number"] == 1
+
+
+@pytest.mark.parametrize(
+    "command", [["show", "small"], ["requeue", "--all"], ["purge", "--all", "--yes"]], ids=" ".join
+)
+def test_commands_do_not_load_the_bodies_of_other_parked_rows(
+    run: Run, parked: list[str], folder: Path, command: list[str]
+) -> None:
+    anyio.run(_park_another, f"sqlite:///{folder}/database.db", "small")
+    with closing(sqlite3.connect(folder / "database.db")) as database, database:
+        database.execute("UPDATE reliamq_outbox SET body = zeroblob(10000000) WHERE topic = 'orders'")
+    with (folder / "orders.py").open("a") as source:
+        source.write(REPORT_PEAK)
+
+    done = run("outbox", *command, *APP, env={})
+
+    assert done.returncode == 0, done.stderr
+    assert int((folder / "peak").read_text()) < 10_000_000
+
+
+def test_purge_spares_rows_that_are_parked_while_it_asks(run: Run, parked: list[str], folder: Path) -> None:
+    with (folder / "orders.py").open("a") as source:
+        source.write(PARK_WHILE_ASKING)
+
+    done = run("outbox", "purge", "--all", *APP, "--yes")
+
+    assert done.stdout == "3 removed\n", done.stderr
+    assert counts(run) == (0, 1)

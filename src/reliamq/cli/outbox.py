@@ -7,13 +7,13 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Annotated, TypeVar
+from typing import TYPE_CHECKING, Annotated, NoReturn, TypeVar
 
 import typer
 from pydantic import TypeAdapter
 
 from reliamq.app import Reliamq
-from reliamq.app.databases import open_outbox, outbox_in
+from reliamq.app.databases import open_database, open_outbox, outbox_in
 from reliamq.app.tenants.listing import Tenants, in_one_line
 from reliamq.cli.application import check_topic, load_app
 from reliamq.cli.arguments import App, Ids, Json, Limit, Reveal, TenantName, Yes, command_group
@@ -35,12 +35,12 @@ from reliamq.spi import KeptWindow, OutboxStatus, OutboxStore, ParkedRow
 if TYPE_CHECKING:  # they load SQLAlchemy
     from reliamq.app.tenants.site import Site
     from reliamq.outbox import SqlOutboxStore
+    from reliamq.outbox.parked import ParkedRows, Selection
 
 __all__ = ["commands"]
 
 commands = command_group("The outbox of the configured database.")
 Everything = Annotated[bool, typer.Option("--all", help="All parked rows of the application's topics.")]
-MOST = 1_000_000
 WRITTEN = "how long ago, such as 2h, or a moment, such as 2026-11-25T10:00:00Z"
 T = TypeVar("T")
 Counts = tuple[OutboxStatus, int]
@@ -60,6 +60,16 @@ class _Outbox:
         async def work() -> T:
             async with self.app.outbox_store(tenant=self.tenant) as store:
                 return await question(store)
+
+        return run_async(work)
+
+    def with_parked(self, query: Callable[[ParkedRows], Awaitable[T]]) -> T:
+        """Call ``query`` with the parked rows of the outbox, and return its result."""
+        from reliamq.outbox.parked import ParkedRows
+
+        async def work() -> T:
+            async with open_database(self.app.settings, self.app.tenants, self.tenant) as engine:
+                return await query(ParkedRows(engine, self.app.settings.tables))
 
         return run_async(work)
 
@@ -140,15 +150,19 @@ def requeue(app: App, ids: Ids = None, everything: Everything = False, tenant: T
     """Have the relay send parked rows again, counting attempts from 0.  If one id is not parked, nothing is sent."""
     check_choice(ids, everything)
     outbox = _Outbox(load_app(app), tenant)
-    chosen, topics = _names(_parked(outbox, ids))
-    typer.echo(f"{outbox.ask(lambda store: store.requeue(chosen, topics=topics))} requeued")
+    topics = list(_select(outbox, ids or None).counts)
+    typer.echo(f"{outbox.ask(lambda store: store.requeue(ids or None, topics=topics))} requeued")
 
 
 @commands.command()
 def show(message_id: str, app: App, tenant: TenantName = None, reveal: Reveal = False) -> None:
     """Show all of a parked row: the body, the headers, and why the broker rejected the message."""
     application = load_app(app)
-    for found in _parked(_Outbox(application, tenant), [message_id]):
+    rows = _Outbox(application, tenant).with_parked(lambda parked_rows: parked_rows.load(message_id))
+    if not rows:
+        _refuse_missing([message_id])
+
+    for found in rows:
         message = whole_message(found.row.message, application.topics, reveal=reveal)
         whole = {**_short(found), "attempts": found.row.attempts, **message}
         print_message(whole)
@@ -161,33 +175,33 @@ def purge(
     """Remove parked rows for good: their messages are never sent.  If one id is not parked, nothing is removed."""
     check_choice(ids, everything)
     outbox = _Outbox(load_app(app), tenant)
-    chosen, topics = _names(_parked(outbox, ids))
-    if chosen:
-        ask(f"Remove {len(chosen)} messages that were never sent?", yes)
-    typer.echo(f"{outbox.ask(lambda store: store.purge(chosen, topics=topics))} removed")
+    selection = _select(outbox, ids or None)
+    if selection.counts:
+        ask(f"Remove {selection.counts.total()} messages that were never sent?", yes)
+
+    # Rows that were parked during the prompt are not part of what the user has confirmed
+    removed = outbox.with_parked(lambda rows: rows.purge(ids or None, list(selection.counts), selection.latest))
+    typer.echo(f"{removed} removed")
 
 
-def _parked(outbox: _Outbox, ids: Sequence[str] | None) -> Sequence[ParkedRow]:
-    """Return the parked rows with these message ids; None: all parked rows of the application's topics.
+def _select(outbox: _Outbox, ids: Sequence[str] | None) -> Selection:
+    """Summarize the parked rows with these message ids; None: all parked rows of the application's topics.
 
     Exits with 2 if an id has no parked row.
     """
-    app, rows = outbox.app, outbox.ask(lambda store: store.parked(limit=MOST))
-    if not ids:  # other applications may share the database
-        others = [one for one in rows if one.row.message.topic not in app.topics]
-        if others:
-            names = ", ".join(sorted({one.row.message.topic for one in others}))
-            say(f"left out {len(others)} of topics that the application does not have ({names}); name their ids")
-        return [one for one in rows if one.row.message.topic in app.topics]
-    there = {one.row.message.id for one in rows}
-    if missing := [one for one in ids if one not in there]:
-        refuse(f"there is no parked row of message {', '.join(missing)}; nothing was done")
-    return [one for one in rows if one.row.message.id in ids]  # topics may share an id
+    selection = outbox.with_parked(lambda rows: rows.summarize(ids))
+    if selection.missing:
+        _refuse_missing(selection.missing)
+
+    others = sorted(selection.counts.keys() - outbox.app.topics.keys())
+    if ids is None and others:  # other applications may share the database
+        left_out = sum(selection.counts.pop(topic) for topic in others)
+        say(f"left out {left_out} of topics that the application does not have ({', '.join(others)}); name their ids")
+    return selection
 
 
-def _names(rows: Sequence[ParkedRow]) -> tuple[list[str], set[str]]:
-    """Return the ids of the rows' messages, and their topics."""
-    return [one.row.message.id for one in rows], {one.row.message.topic for one in rows}
+def _refuse_missing(ids: Sequence[str]) -> NoReturn:
+    refuse(f"there is no parked row of message {', '.join(ids)}; nothing was done")
 
 
 def _short(one: ParkedRow) -> dict[str, object]:

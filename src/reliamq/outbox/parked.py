@@ -1,0 +1,100 @@
+"""Selects parked rows in the database, so that commands need no memory for the rows that they change."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+from sqlalchemy import ColumnElement, Table, delete, func, select
+from sqlalchemy.ext.asyncio import AsyncEngine
+
+from reliamq.database import READING
+from reliamq.outbox.claims.rows import COLUMNS, outbox_row
+from reliamq.outbox.positions import CHUNK
+from reliamq.outbox.standstill import end_if_it_stands_still
+from reliamq.outbox.table import outbox_tables
+from reliamq.settings import TableSettings
+from reliamq.spi import ParkedRow
+
+__all__ = ["ParkedRows", "Selection"]
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """A summary of parked rows.
+
+    Attributes:
+        counts: The number of rows of each topic.
+        missing: The requested message ids that have no parked row.
+        latest: When the last of the rows was parked, in seconds since 1970 by the database's clock.
+    """
+
+    counts: Counter[str]
+    missing: Sequence[str]
+    latest: float
+
+
+class ParkedRows:
+    """The parked rows of an outbox.  In all methods, ``message_ids=None`` selects every id."""
+
+    def __init__(self, engine: AsyncEngine, tables: TableSettings) -> None:
+        if engine.dialect.name != "sqlite":
+            engine = engine.execution_options(isolation_level="READ COMMITTED")
+        self._engine = engine
+        self._reading = engine.execution_options(**{READING: True})
+        self._table: Table = outbox_tables(tables).message
+
+    async def load(self, message_id: str) -> Sequence[ParkedRow]:
+        """Return the rows of all topics that have this id, oldest first."""
+        row = self._table.c
+        (condition,) = self._conditions([message_id])
+        query = select(row.error, row.parked_at, *[row[name] for name in COLUMNS]).where(condition)
+        async with self._reading.connect() as connection:
+            found = (await connection.execute(query.order_by(row.position))).all()
+
+        return [
+            ParkedRow(outbox_row(values), error or "", datetime.fromtimestamp(parked_at, UTC))
+            for error, parked_at, *values in found
+        ]
+
+    async def summarize(self, message_ids: Sequence[str] | None) -> Selection:
+        """Count the rows with these ids."""
+        row = self._table.c
+        groups = [row.topic] if message_ids is None else [row.topic, row.message_id]
+        query = select(func.count(), func.max(row.parked_at), *groups).group_by(*groups)
+
+        counts = Counter[str]()
+        found = set[str]()
+        latest = 0.0
+        async with self._reading.connect() as connection:
+            for condition in self._conditions(message_ids):
+                for count, parked_at, topic, *ids in await connection.execute(query.where(condition)):
+                    counts[topic] += count
+                    found.update(ids)
+                    latest = max(latest, parked_at)
+
+        return Selection(counts, [message_id for message_id in message_ids or () if message_id not in found], latest)
+
+    async def purge(self, message_ids: Sequence[str] | None, topics: Collection[str], until: float) -> int:
+        """Delete the rows with these ids and topics that were parked no later than ``until``, and return how many."""
+        row = self._table.c
+        deletion = delete(self._table).where(row.topic.in_(topics), row.parked_at <= until)
+
+        deleted = 0
+        async with self._engine.begin() as connection:
+            await end_if_it_stands_still(connection)
+            for condition in self._conditions(message_ids):
+                deleted += (await connection.execute(deletion.where(condition))).rowcount
+        return deleted
+
+    def _conditions(self, message_ids: Sequence[str] | None) -> Iterator[ColumnElement[bool]]:
+        is_parked = self._table.c.parked_at.is_not(None)
+        if message_ids is None:
+            yield is_parked
+            return
+
+        unique = list(dict.fromkeys(message_ids))
+        for start in range(0, len(unique), CHUNK):
+            yield is_parked & self._table.c.message_id.in_(unique[start : start + CHUNK])
