@@ -109,7 +109,12 @@ class ConfirmingPublisher:
         outcome = asyncio.run_coroutine_threadsafe(publish(), home)
         with anyio.move_on_after(deadline.total_seconds() + GRACE_SECONDS):
             return await asyncio.wrap_future(outcome)
-        raise Unconfirmed(message.topic, message.id, "the event loop that opened the application is blocked or stopped")
+        raise Unconfirmed(
+            message.topic,
+            message.id,
+            "the event loop that opened the application is blocked or stopped; in an async test a synchronous client "
+            "such as TestClient blocks it, so use httpx.AsyncClient with httpx.ASGITransport",
+        )
 
     def _forget(self, those: Iterable[InFlight]) -> None:
         """Forget messages whose callers have an outcome or left, and queue others that waited for room."""

@@ -2,12 +2,31 @@
 
 from __future__ import annotations
 
-from reliamq.parts.clock import Clock
+import asyncio
+import time
 
-__all__ = ["StageClock"]
+from reliamq.parts.clock import Clock
+from reliamq.spi import ConfigurationError
+
+__all__ = ["StageClock", "check_time_runs"]
 
 SLACK = 0.001
 """Each step goes this many seconds past its goal, so that no rounding leaves a message short of its time."""
+
+
+def check_time_runs() -> None:
+    """Raise ConfigurationError if a tool such as freezegun has stopped a clock that timers and timeouts need."""
+    for read in (asyncio.get_running_loop().time, time.monotonic):
+        before = read()
+        for _ in range(100):  # the clock of Windows ticks every 16 ms
+            if read() != before:
+                break
+            time.sleep(0.001)
+        else:
+            raise ConfigurationError(
+                "the monotonic clock is frozen, so timers and timeouts would never fire; use stage.advance() to move "
+                'time, and with freezegun write freeze_time(…, real_asyncio=True, ignore=["reliamq"])'
+            )
 
 
 class StageClock(Clock):

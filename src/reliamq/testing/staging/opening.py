@@ -21,7 +21,7 @@ from reliamq.settings import Settings
 from reliamq.spi import Durability, NotSupported
 from reliamq.spi.arguments import need
 from reliamq.testing.staging.broker import StagedBackend
-from reliamq.testing.staging.clock import StageClock
+from reliamq.testing.staging.clock import StageClock, check_time_runs
 from reliamq.testing.staging.database import check_is_for_tests, create_all, new_database
 from reliamq.testing.staging.ledger import Ledger
 from reliamq.testing.staging.outbox import StagedOutbox
@@ -97,6 +97,7 @@ class Plan:
     @asynccontextmanager
     async def staged(self, prepare: Callable[[StagedSurroundings], None] | None = None) -> AsyncIterator[Stage]:
         """Yield a new stage.  prepare: may change its surroundings first."""
+        check_time_runs()
         app, clock = self.app, StageClock(time.time() if self.start is None else self.start.timestamp())
         async with AsyncExitStack() as stack:
             settings, ledger = await self._settings(stack), Ledger(_groups_of(app), clock)

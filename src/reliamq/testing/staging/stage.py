@@ -14,7 +14,7 @@ from reliamq.spi import Confirmation, DeadLetterRecord, Message, Retry
 from reliamq.spi.arguments import check_time, need
 from reliamq.spi.messages import NO_HEADERS
 from reliamq.testing.staging.broker import StagedBackend
-from reliamq.testing.staging.clock import StageClock
+from reliamq.testing.staging.clock import StageClock, check_time_runs
 from reliamq.testing.staging.ledger import Ledger
 from reliamq.testing.staging.outbox import StagedOutbox
 from reliamq.testing.staging.surroundings import StagedSurroundings
@@ -84,6 +84,7 @@ class Stage:
     ) -> Confirmation:
         """Publish a message, as another program would; see :meth:`reliamq.Topic.publish`."""
         self._check(topic)
+        check_time_runs()
         return await topic.publish(model, id=id, headers=headers)
 
     async def settled(self) -> None:
@@ -91,6 +92,7 @@ class Stage:
 
         Raises TimeoutError that names the unfinished messages after ``patience``, and any error that ends the worker.
         """
+        check_time_runs()
         await self._worker.start()
         try:
             async with asyncio.timeout(self.patience.total_seconds()) as limit:
