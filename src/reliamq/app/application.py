@@ -65,6 +65,7 @@ from reliamq.spi import (
 from reliamq.spi.arguments import check_time, need
 from reliamq.telemetry import otel
 from reliamq.telemetry.health import Health, Pulse
+from reliamq.telemetry.logs import enable_loggers
 from reliamq.topics import DEFAULT_DEADLINE, Topic
 from reliamq.topics.home import Home
 
@@ -201,6 +202,7 @@ class Reliamq(Declarations):
         async with AsyncExitStack() as stack:
             if self._lifespan is not None:
                 await stack.enter_async_context(lifespan_of(self._lifespan, self))
+            enable_loggers()  # only now, because the lifespan may configure logging
             self._sessions = await stack.enter_async_context(aclosing(Sessions(self.settings, self.tenants)))
             wait = partial(once_there, self.backend, patience=self.settings.start_deadline.total_seconds())
             otel.find_metrics()  # only now, because the lifespan may set up the SDK

@@ -23,6 +23,7 @@ from reliamq.cli.terminal import TRACEBACK, refuse, say
 from reliamq.settings import masked
 from reliamq.spi import ReliamqError
 from reliamq.telemetry import JsonFormatter, MessageFilter, TextFormatter
+from reliamq.telemetry.logs import enable_loggers
 
 __all__ = ["check_topic", "load_app", "load_shared_app", "log_to_stderr"]
 
@@ -71,6 +72,7 @@ def log_to_stderr(target: str, level: LogLevel | None, form: LogFormat | None) -
     target: the application, as ``MODULE:APP``.  level: if None, it is info, or what the application has set.
     form: if None, it is text, or what the application has set.
     """
+    enable_loggers()
     root = logging.getLogger()
     if not root.handlers:  # it has not
         logging.basicConfig(level=logging.WARNING)  # clients of brokers log every heartbeat

@@ -11,7 +11,9 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Sequence
 from contextlib import ExitStack
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from types import FrameType
 
@@ -24,12 +26,14 @@ from reliamq.spi import WORKER_NUMBER
 from reliamq.telemetry import names
 from reliamq.telemetry.tally import tally
 
-__all__ = ["Supervisor", "worker_command"]
+__all__ = ["Supervisor", "worker_command", "worker_program"]
 
 logger = logging.getLogger("reliamq.run")
 LOOK_EVERY = 0.1
 ESCALATION = (signal.SIGTERM, signal.SIGINT, signal.SIGKILL)
 """The first signal lets handlers finish, the second cancels them.  After the third the supervisor kills the workers."""
+worker_program: ContextVar[Sequence[str]] = ContextVar("worker_program", default=("-m", "reliamq.cli.worker_process"))
+"""The arguments with which Python starts a worker.  Django replaces them, so that workers run through ``manage.py``."""
 
 
 def worker_command(target: str, level: LogLevel | None, form: LogFormat | None, *, counts: bool) -> list[str]:
@@ -38,7 +42,7 @@ def worker_command(target: str, level: LogLevel | None, form: LogFormat | None, 
     target: the application, as ``MODULE:APP``.  level, form: of its log.  counts: whether it keeps numbers for metrics.
     """
     options = [level and f"--log-level={level}", form and f"--log-format={form}", "--counts" * counts]
-    command = [sys.executable, "-m", "reliamq.cli.worker_process", target, f"--supervisor={os.getpid()}"]
+    command = [sys.executable, *worker_program.get(), target, f"--supervisor={os.getpid()}"]
     return [*command, *filter(None, options)]
 
 

@@ -9,18 +9,21 @@ import os
 import socket
 import sys
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
+from functools import partial
 from traceback import format_exception
 from typing import Any, ClassVar
 
-from django.db import transaction
+from django.db import connections, transaction
 from django.tasks import Task, TaskContext, TaskResult, TaskResultStatus, task_backends
 from django.tasks.backends.base import BaseTaskBackend
 from django.tasks.base import TaskError
 from django.tasks.exceptions import InvalidTask
 from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.utils import timezone
+from django.utils.json import normalize_json
 from django.utils.module_loading import autodiscover_modules
 from pydantic import BaseModel, JsonValue
 
@@ -94,6 +97,7 @@ class OutboxBackend(BaseTaskBackend):
         topic, result = self._topic_of(task), self._result(task, new_message_id(), args, kwargs, timezone.now())
         _check_workers_find(task)
         _check_transaction()
+        _check_keys(task, [result.args, result.kwargs])
         call = TaskCall(task=task.module_path, args=result.args, keywords=result.kwargs)
         with transaction.atomic(using=app.alias):
             outbox.add(topic, call, id=result.id)
@@ -106,11 +110,16 @@ class OutboxBackend(BaseTaskBackend):
         task_started.send(type(self), task_result=result)
         context = [TaskContext(task_result=result)] if result.task.takes_context else []
         try:
-            result.task.call(*context, *result.args, **result.kwargs)
+            value = result.task.call(*context, *result.args, **result.kwargs)
         except Exception as error:
             self._finish(replace(result, errors=[_as_task_error(error)]), TaskResultStatus.FAILED)
             raise
-        transaction.on_commit(lambda: self._finish(result, TaskResultStatus.SUCCESSFUL), using=app.alias)
+
+        finish = partial(self._finish, result, TaskResultStatus.SUCCESSFUL, value)
+        if connections[app.alias].in_atomic_block:
+            transaction.on_commit(finish, using=app.alias)
+        else:  # on_commit would connect, and so fail a finished task while the database is down
+            finish()
 
     def _started(self, call: TaskCall, delivery: Delivery) -> TaskResult:
         if (task := _find(call.task)) is None:  # it is tried again, because a newer worker may have the task
@@ -123,9 +132,14 @@ class OutboxBackend(BaseTaskBackend):
             result, status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now, worker_ids=workers
         )
 
-    def _finish(self, result: TaskResult, status: TaskResultStatus) -> None:
+    def _finish(self, result: TaskResult, status: TaskResultStatus, value: object = None) -> None:
+        with suppress(TypeError, ValueError):  # the value is not stored, so it need not be JSON
+            value = normalize_json(value)
+        finished = replace(result, status=status, finished_at=timezone.now())
+        object.__setattr__(finished, "_return_value", value)  # Django has no other way for a backend to set it
+
         # Django logs the errors of receivers; they must not repeat a task, or hide its own error
-        task_finished.send_robust(type(self), task_result=replace(result, status=status, finished_at=timezone.now()))
+        task_finished.send_robust(type(self), task_result=finished)
 
     def _result(
         self, task: Task, id: str, args: Sequence[object], kwargs: Mapping[str, object], enqueued_at: datetime
@@ -162,6 +176,21 @@ def _check_workers_find(task: Task) -> None:
             f"workers would not find the task {task.module_path}, because they import nothing that a message names; "
             "define it with @task as its outermost decorator in the tasks.py of an installed app, or import it there"
         )
+
+
+def _check_keys(task: Task, value: object) -> None:
+    """Raise TypeError if a dict in the arguments has a key that is not a string, which Django does not check."""
+    if isinstance(value, list):
+        for item in value:
+            _check_keys(task, item)
+    elif isinstance(value, dict):
+        for key, item in value.items():
+            if not isinstance(key, str):
+                raise TypeError(
+                    f"an argument of task {task.module_path} has a dict with the key {key!r}, but JSON keys are "
+                    "strings; convert the keys with str(), or pass a list of pairs"
+                )
+            _check_keys(task, item)
 
 
 def _check_transaction() -> None:

@@ -14,7 +14,7 @@ from reliamq.telemetry import otel
 from reliamq.telemetry.errors import format_traceback, is_sensitive
 from reliamq.telemetry.traceparent import trace_id_of
 
-__all__ = ["JsonFormatter", "MessageFilter", "TextFormatter", "handling"]
+__all__ = ["JsonFormatter", "MessageFilter", "TextFormatter", "enable_loggers", "handling"]
 
 handling: ContextVar[Delivery | None] = ContextVar("reliamq.handling", default=None)
 """Holds the delivery of the running attempt.  Tasks that a handler starts inherit it, as do ``to_thread`` threads."""
@@ -78,6 +78,12 @@ def _exception_text(record: logging.LogRecord) -> str | None:
 
 for _name in LOGGER_NAMES:
     logging.getLogger(_name).addFilter(_sanitize_record)
+
+
+def enable_loggers() -> None:
+    """Enable reliamq's loggers, which ``dictConfig`` disables by default because they exist before it is called."""
+    for name in LOGGER_NAMES:
+        logging.getLogger(name).disabled = False
 
 
 class MessageFilter(logging.Filter):

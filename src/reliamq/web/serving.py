@@ -21,6 +21,7 @@ from reliamq.parts.closing import end_tasks
 from reliamq.parts.pause import Pause
 from reliamq.spi import ConfigurationError
 from reliamq.spi.arguments import need
+from reliamq.telemetry.logs import enable_loggers
 
 __all__ = ["Serving", "Where"]
 
@@ -75,6 +76,7 @@ class Serving:
 
         At the end, running handlers have ``worker.stop_deadline`` to finish (C8).  Cancelled: they are cancelled.
         """
+        enable_loggers()  # the web application's lifespan may have configured logging
         app = self._app
         async with AsyncExitStack() as stack:
             if self._has_opened and self._relay == "here" and (app.settings.database or app.tenants):

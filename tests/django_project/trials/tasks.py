@@ -24,3 +24,8 @@ def give_up() -> None:
 
 def no_task() -> None:
     Note.objects.create(text="this must not run")
+
+
+@task
+def echo(value: object) -> object:
+    return object() if value == "no JSON" else value

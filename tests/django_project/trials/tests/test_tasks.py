@@ -13,10 +13,10 @@ from django.tasks.exceptions import InvalidTask
 from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.utils import timezone
 from sqlalchemy import select
-from trials.tasks import fail_at_first, give_up, write_note
-from trials.tests.case import TABLES, Case, dead_letters, notes, sql, work_until
+from trials.tasks import echo, fail_at_first, give_up, write_note
+from trials.tests.case import TABLES, Case, database_with, dead_letters, notes, sql, work_until
 
-from reliamq import ConfigurationError, InvalidMessage
+from reliamq import ConfigurationError, Delivery, InvalidMessage
 from reliamq.django import app, outbox
 from reliamq.django.task_backend import OutboxBackend, TaskCall
 from reliamq.spi import TransactionRequired
@@ -110,3 +110,33 @@ class TaskTests(Case):
                 ask()
 
         assert sql(select(TABLES["outbox"])) == []
+
+    def test_an_argument_with_keys_that_are_not_strings_is_refused(self) -> None:
+        for ask in (lambda: echo.enqueue({17: 2}), lambda: echo.enqueue(value=[{"a": {17: 2}}])):
+            with pytest.raises(TypeError, match=r"trials\.tasks\.echo.*key 17"):
+                ask()
+
+    def test_the_finished_signal_has_the_return_value(self) -> None:
+        values = []
+
+        def note(task_result, **_) -> None:
+            values.append(task_result.return_value)
+
+        task_finished.connect(note)
+        self.addCleanup(task_finished.disconnect, note)
+        echo.enqueue({"total": 3})
+        echo.enqueue("no JSON")
+
+        work_until(lambda: len(values) == 2)
+
+        assert {"total": 3} in values
+
+    def test_a_repeatable_task_finishes_while_the_database_is_down(self) -> None:
+        backend = OutboxBackend("mail", {"OPTIONS": {"effects": "repeatable"}})
+        connection = connections[app.alias]
+        connection.close()
+
+        with database_with(NAME="/missing/database"):
+            backend.run(TaskCall(task=echo.module_path, args=[1], keywords={}), Delivery())
+
+        assert connection.connection is None
