@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import wraps
 from typing import Any
@@ -28,6 +28,8 @@ with needing_extra("starlette"):
 __all__ = ["attach", "transactional"]
 
 Endpoint = Callable[[Request, AsyncSession], Awaitable[Response]] | Callable[[Request, Session], Response]
+ATTACHED = "_starlette_lifespans"
+"""The attribute of a Reliamq that lists the lifespans of all web applications to which it is attached."""
 
 
 def attach(
@@ -45,7 +47,7 @@ def attach(
     need(isinstance(api, Starlette), "attach: api", "an application of Starlette or FastAPI", api)
     if hasattr(api.state, "reliamq"):
         raise ConfigurationError("attach: the web application has an application of reliamq already")
-    lifespan = _Lifespan(api, Serving(app, worker, relay))
+    lifespan = _Lifespan(api, app, Serving(app, worker, relay))
     api.state.reliamq = Requests(app, tenant)
     api.router.lifespan_context = lifespan.of_server
 
@@ -80,9 +82,11 @@ def requests_of(request: HTTPConnection) -> Requests:
 class _Lifespan:
     """Wraps the user's lifespan, and shares its state with the handlers."""
 
-    def __init__(self, api: Starlette, serving: Serving) -> None:
+    def __init__(self, api: Starlette, app: Reliamq, serving: Serving) -> None:
         self._api, self._serving, self._own = api, serving, api.router.lifespan_context
         self._state: State | None = None  # it is set while a server runs the lifespan
+        self._attached: list[_Lifespan] = vars(app).setdefault(ATTACHED, [])
+        self._attached.append(self)
         serving.provide_state(State, self._of_worker)
 
     @asynccontextmanager
@@ -97,11 +101,24 @@ class _Lifespan:
 
     @asynccontextmanager
     async def _of_worker(self) -> AsyncIterator[State]:
-        if self._state is not None:
-            yield self._state
-            return
-        async with self._own(self._api) as values:
+        for lifespan in reversed(self._attached):
+            if lifespan._state is not None:
+                yield lifespan._state
+                return
+
+        # A server never runs the lifespan of a mounted application, so a worker does not either
+        root = next((lifespan for lifespan in reversed(self._attached) if not lifespan._is_mounted()), self)
+        async with root._own(root._api) as values:
             yield _state_of(values)
+
+    def _is_mounted(self) -> bool:
+        return any(_mounts(other._api.routes, self._api) for other in self._attached)
+
+
+def _mounts(routes: Sequence[object], api: Starlette) -> bool:
+    """Return whether ``api`` is mounted in these routes, at any depth."""
+    nested = [getattr(route, "routes", ()) for route in routes]
+    return any(below is api.routes or _mounts(below, api) for below in nested)
 
 
 def _state_of(values: Mapping[str, Any] | None) -> State:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, nullcontext
 from functools import wraps
 from typing import Any
 
@@ -79,8 +79,12 @@ class _Attempt:
 
     async def _call(self, step: Step, stack: AsyncExitStack) -> Any:
         arguments = self._filled(step.arguments)
+        permit = nullcontext() if step.limit is None else step.limit.hold()
         if not step.yields:
-            return await (step.call(**arguments) if step.is_async else run_in_threadpool(step.call, **arguments))
+            async with permit:
+                return await (step.call(**arguments) if step.is_async else run_in_threadpool(step.call, **arguments))
+
+        await stack.enter_async_context(permit)
         block = _block_of(step.call(**arguments))
         block = block if step.is_async else contextmanager_in_threadpool(block)
 
@@ -92,10 +96,14 @@ class _Attempt:
         return value
 
     def _call_plainly(self, step: Step, stack: ExitStack) -> Any:
-        made = step.call(**self._filled(step.arguments))
+        arguments = self._filled(step.arguments)
+        permit = nullcontext() if step.limit is None else step.limit.hold_in_thread()
         if not step.yields:
-            return made
-        block = _block_of(made)
+            with permit:
+                return step.call(**arguments)
+
+        stack.enter_context(permit)
+        block = _block_of(step.call(**arguments))
 
         def leave(*error: Any) -> None:
             block.__exit__(*error)  # as above

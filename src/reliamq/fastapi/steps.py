@@ -15,6 +15,7 @@ from fastapi.params import Depends
 from pydantic.fields import FieldInfo
 
 from reliamq.fastapi.dependencies import publisher_of, session_of, state_of, sync_session_of
+from reliamq.fastapi.limits import Limit, limit_of
 from reliamq.handlers.functions import label_of
 from reliamq.spi import HandlerSignatureError
 
@@ -33,6 +34,7 @@ class Step:
     arguments: Mapping[str, int]
     is_async: bool = False
     yields: bool = False
+    limit: Limit | None = None
 
 
 class Steps:
@@ -53,13 +55,13 @@ class Steps:
             if (depends := _depends_of(parameter)) is None:
                 self.others.append(parameter)
             else:
-                self.arguments[parameter.name] = self._add(depends)
+                self.arguments[parameter.name] = self._add(depends, limit_of(depends, handler, parameter.name))
 
     def needs(self, call: Call) -> bool:
         """Return whether the handler has this dependency, directly or through other dependencies."""
         return any(step.call is call for step in self.calls)
 
-    def _add(self, depends: Any) -> int:
+    def _add(self, depends: Any, limit: Limit | None) -> int:
         """Add the steps for a dependency, and return the number of the step that gives its value."""
         original = depends.dependency
         if depends.scope == "lifespan":
@@ -67,22 +69,22 @@ class Steps:
         if depends.use_cache and original in self._cached:
             return self._cached[original]
         call = self._overrides.get(original, original)
-        self.calls.append(Step(call, {}) if call in GIVEN else self._step(call))
+        self.calls.append(Step(call, {}) if call in GIVEN else self._step(call, limit))
         self._cached.setdefault(original, len(self.calls) - 1)
         return len(self.calls) - 1
 
-    def _step(self, call: Call) -> Step:
+    def _step(self, call: Call, limit: Limit | None) -> Step:
         is_async, yields = _kind_of(call)
         if is_async and not self._is_async:
             raise self._fault(call, "which is async, but the handler is a plain def; make the handler an async def")
         arguments = {}
         for parameter in self._parameters(call):
             if (depends := _depends_of(parameter)) is not None:
-                arguments[parameter.name] = self._add(depends)
+                arguments[parameter.name] = self._add(depends, limit_of(depends, call, parameter.name))
             elif parameter.default is parameter.empty or any(isinstance(one, FieldInfo) for one in _marks(parameter)):
                 fault = f"whose parameter '{parameter.name}' comes from a request, and a handler has no request"
                 raise self._fault(call, f"{fault}; take LifespanState in place of request.state")
-        return Step(call, arguments, is_async, yields)
+        return Step(call, arguments, is_async, yields, limit)
 
     def _parameters(self, call: Call) -> list[inspect.Parameter]:
         try:

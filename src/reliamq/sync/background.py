@@ -10,6 +10,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from typing import Any, TypeVar
+from weakref import WeakSet
 
 from reliamq.parts.closing import end_tasks
 from reliamq.sync.opened import Opened
@@ -18,6 +19,7 @@ __all__ = ["Background"]
 
 T = TypeVar("T")
 GONE_SECONDS = 5.0
+_loops: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
 
 
 class Background:
@@ -55,6 +57,13 @@ class Background:
         if not self._is_own_thread():
             self._lock.release()
 
+    def is_foreign_greenlet(self, loop: asyncio.AbstractEventLoop) -> bool:
+        """Return whether ``loop`` is the background loop, although the caller is not running in it.
+
+        Under gevent all "threads" are greenlets of one native thread, so each of them sees that loop as running.
+        """
+        return loop in _loops and not self._is_own_thread()
+
     def _end(self) -> None:
         running, self._running = self._running, None
         if running is not None:
@@ -72,6 +81,7 @@ class _Running(threading.Thread):
         super().__init__(name="reliamq.sync", daemon=True)
         self.loop, self._opened, self._ending = asyncio.new_event_loop(), Opened(), asyncio.Event()
         self._calls: set[Any] = set()
+        _loops.add(self.loop)
         self.start()
 
     def run(self) -> None:

@@ -93,7 +93,9 @@ def close() -> None:
 def _check_call(app: Reliamq, name: str, instead: str) -> None:
     need(isinstance(app, Reliamq), f"{name}: app", "a Reliamq", app)
     try:
-        asyncio.get_running_loop()
+        loop = asyncio.get_running_loop()
     except RuntimeError:
+        return
+    if _background.is_foreign_greenlet(loop):
         return
     raise ConfigurationError(f"reliamq.sync.{name} would block the event loop of this thread; use '{instead}'")
