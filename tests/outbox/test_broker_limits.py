@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import sqlite3
+import subprocess
+import sys
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -139,3 +141,24 @@ async def test_rabbitmq_accepts_headers_just_below_the_limit(rabbitmq: RabbitmqC
     async with app:
         add(topic, Note(), **headers)
         await topic.publish(Note(), headers=headers)
+
+
+TRACED = """
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+from tests.outbox.test_broker_limits import *
+
+trace.set_tracer_provider(TracerProvider())
+for size in (100, NATS_LIMIT):
+    with Session(create_engine("sqlite://")) as session:
+        outbox.add(session, topic_on("nats"), note_of_size(size))
+        print([row.headers is not None for row in session.new])
+"""
+
+
+def test_the_trace_context_is_left_out_if_the_broker_has_no_room_for_it() -> None:
+    root = Path(__file__).parents[2]
+
+    done = subprocess.run([sys.executable, "-c", TRACED], cwd=root, capture_output=True, text=True, timeout=100)
+
+    assert done.stdout.split() == ["[True]", "[False]"], done.stderr

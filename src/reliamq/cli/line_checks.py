@@ -138,7 +138,7 @@ def _compare_model(raw: dict[str, Any], model: BaseModel, path: Path) -> Iterato
             first = given.setdefault(field, name)
             if raw[first] != raw[name]:
                 error = f"field '{_dotted((*path, field))}' is given under two names, '{first}' and '{name}'."
-                yield from (_UnknownField(raw, one, type(model), error) for one in (first, name))
+                yield from (_UnknownField(raw, alias, type(model), error) for alias in (first, name))
             yield from _compare(raw[name], getattr(model, field), (*path, name))
 
 

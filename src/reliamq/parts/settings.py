@@ -27,7 +27,7 @@ def refuse_boolean_as_number(model: type[BaseModel], value: object, info: Valida
     """Validate any field of a model. pydantic would read `true` as 1 and `false` as 0."""
     if isinstance(value, bool) and info.field_name is not None:
         annotation = model.model_fields[info.field_name].annotation
-        types = {one if isinstance(one, type) else type(one) for one in (annotation, *get_args(annotation))}
+        types = {arg if isinstance(arg, type) else type(arg) for arg in (annotation, *get_args(annotation))}
         if bool not in types and types & {int, float}:
             raise ValueError("must be a number, not true or false")
     return value
