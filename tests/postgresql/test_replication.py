@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import anyio
 import pytest
 
-from reliamq import Reliamq, Settings
+from reliamq import DurabilityError, Reliamq, Settings
 from reliamq.spi import Confirmation, Durability, InDoubt, Outcome, Rejection, RejectionReason, Severity
 from reliamq.testing.conformance.dead_letters import record_of
 from reliamq.testing.harness import Stage
@@ -76,6 +76,22 @@ async def test_messages_are_rejected_while_synchronous_replication_is_off(server
 
         await set_standby_names(url, "*")
         await replicated.publish(replicated.message())
+
+
+async def test_a_relay_without_topics_requires_replication_too(servers: Servers) -> None:
+    primary, _ = servers
+    url = primary.url("postgres")
+    relay = Reliamq(Settings(broker=url, durability="replicated"))
+    stage = Stage(lambda: relay.backend)
+    await stage.declare()
+
+    async with relay:
+        await set_standby_names(url, "")
+        (outcome,) = await stage.send(stage.message())
+
+    assert isinstance(outcome, Rejection)
+    with pytest.raises(DurabilityError, match="synchronous_standby_names"):
+        await relay.__aenter__()
 
 
 async def test_a_commit_that_is_released_by_turning_synchronous_replication_off_is_in_doubt(servers: Servers) -> None:

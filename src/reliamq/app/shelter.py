@@ -33,6 +33,10 @@ async def check_shelter(
     """
     async with backend.storage() as storage:
         found = [*await storage.declare(specs), *await storage.audit(specs)]
+        if not specs and required > default_durability(backend.capabilities):
+            # A relay without topics publishes too, and this broker offers such a durability only on request
+            probed = await storage.audit([TopicSpec("reliamq.durability", durability=required)])
+            found += [finding for finding in probed if finding.severity is Severity.LOSES]
     findings = dict.fromkeys(found if name is None else on_broker(name, found))
     losing = [one for one in findings if one.severity is Severity.LOSES]
     if losing and required > Durability.DEVELOPMENT:
