@@ -35,7 +35,7 @@ def effects_for(function: Callable[..., Any]) -> Effects:
     return "transaction" if _takes(function, AsyncSession, Session) else "lease"
 
 
-def taking_the_run(function: Callable[..., Any], schedule: Schedule) -> Callable[..., Any]:
+def taking_the_run(function: Callable[..., Any], schedule: Schedule | None = None) -> Callable[..., Any]:
     """Return a handler that calls a scheduled function, except for runs that have piled up behind a slow run."""
     hints = _hints(function)
     parameters = list(inspect.signature(function).parameters.values())
@@ -51,7 +51,7 @@ def taking_the_run(function: Callable[..., Any], schedule: Schedule) -> Callable
             del arguments[name]
 
         due_at = int(run.due_at.timestamp())
-        if schedule.missed == "all" or is_replay:
+        if schedule is None or schedule.missed == "all" or is_replay:
             yield True
         elif schedule.backlog.is_superseded(due_at):
             logger.info("schedule '%s': skipping the run for %s, because a later one is due", run.schedule, run.due_at)
