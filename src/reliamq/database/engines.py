@@ -89,8 +89,8 @@ def _create(make: Any, text: str, for_files: dict[str, Any], stays_busy: bool, p
             # The connection that came back last goes out first: it needs no test, and has its statements prepared
             engine = make(url, pool_pre_ping=True, pool_use_lifo=True, pool_size=kept, max_overflow=pool_size - kept)
             connect_clearly(getattr(engine, "sync_engine", engine), text)
-            for mend in (leave_lost_servers, ping_briefly, ping_sparingly, check_every_commit):
-                mend(getattr(engine, "sync_engine", engine))
+            for configure in (leave_lost_servers, ping_briefly, ping_sparingly, check_every_commit):
+                configure(getattr(engine, "sync_engine", engine))
             return engine
         if url.database in (None, "", ":memory:"):
             engine = make(url)

@@ -272,7 +272,9 @@ class _CommitFence:
     """Keeps a handler from ending its transaction, which reliamq commits together with the processed id."""
 
     def __init__(self, session: Session, table: Table, identity: ProcessedId) -> None:
-        self._transaction, self.table, self.identity = session.get_transaction(), table, identity
+        self._transaction = session.get_transaction()
+        self.table = table
+        self.identity = identity
         self._lifted = False
         connection = session.connection()
         event.listen(session, "before_commit", self._check_session)

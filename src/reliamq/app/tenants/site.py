@@ -34,7 +34,8 @@ class Database:
     """
 
     def __init__(self, url: str | None, *, pool_size: int, stays_busy: bool = False) -> None:
-        self.url, self.tenants = url, 0
+        self.url = url
+        self.tenants = 0
         self.turns = asyncio.Semaphore(max(1, min(TURNS, pool_size - 1)))
         self._stack, self._stays_busy = AsyncExitStack(), stays_busy
         self._pool_size = pool_size
