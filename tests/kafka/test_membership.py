@@ -111,6 +111,46 @@ async def test_a_partition_without_a_leader_holds_up_no_other_and_is_there_when_
         assert await subscription.settle([Ack(one) for one in late]) == []
 
 
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+async def test_failovers_of_leaders_and_coordinators_repeat_no_message_and_report_no_loss(
+    whole: KafkaCluster, settings: KafkaSettings, topic: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    backend = KafkaBackend(whole.url, {"session_timeout_seconds": 120})
+    handled: list[str] = []
+
+    async def consume(subscription: Subscription) -> None:
+        settlements: list[Settlement] = []
+        while True:
+            with suppress(BrokerUnavailable):
+                if not settlements:
+                    deliveries = await subscription.receive(100, max_bytes=10**6, wait=timedelta(seconds=1))
+                    handled.extend(delivery.message.id for delivery in deliveries)
+                    settlements = [Ack(delivery) for delivery in deliveries]
+                await subscription.settle(settlements)
+                settlements = []
+
+    async def publish_and_wait(total: int) -> None:
+        await publish(settings, topic, 30)
+        async with asyncio.timeout(120):
+            while len(set(handled)) < total:
+                await asyncio.sleep(0.1)
+
+    async with backend.subscription(topic, "g", lease=LEASE) as subscription, asyncio.TaskGroup() as tasks:
+        consuming = tasks.create_task(consume(subscription))
+        await publish_and_wait(30)
+        for number, broker in enumerate(whole.brokers, 2):
+            await asyncio.to_thread(broker.kill)
+            await asyncio.to_thread(whole.start)
+            await asyncio.to_thread(whole.wait_until_whole)
+            await publish_and_wait(30 * number)
+        consuming.cancel()
+
+    assert len(handled) == len(set(handled))
+    assert "has lost data" not in caplog.text
+    assert "changed while disconnected" not in caplog.text
+
+
 @pytest.mark.parametrize(
     ("offset", "said"),
     [

@@ -152,6 +152,7 @@ async def test_a_worker_is_not_ready_while_its_external_topic_is_missing(server:
             await wait_until(lambda: handled == {1})
 
 
+@pytest.mark.slow
 async def test_a_deleted_topic_is_declared_again_with_its_number_of_partitions(server: RestorableKafka) -> None:
     backend = KafkaBackend(server.url)
 
@@ -164,6 +165,26 @@ async def test_a_deleted_topic_is_declared_again_with_its_number_of_partitions(s
             partitions = await admin.partitions("wide", patience=TIMEOUT.total_seconds())
 
     assert len(partitions or ()) == 5
+
+
+@pytest.mark.slow
+async def test_a_group_that_is_newer_than_a_restored_snapshot_is_declared_again(
+    server: RestorableKafka, caplog: pytest.LogCaptureFixture
+) -> None:
+    publisher = make_app(server)
+    topic = publisher.topic("older-than-its-group", Order)
+    await publisher.declare()
+    server.snapshot()
+    worker, handled = make_worker(server, topic.name)
+
+    async with worker, working(worker):
+        await anyio.to_thread.run_sync(server.restore)
+        await wait_until(lambda: "its groups ['g'] are no longer declared" in caplog.text)
+        await wait_until(lambda: "are declared again" in caplog.text)
+
+        async with publisher:
+            await topic.publish(order(1), deadline=TIMEOUT)
+        await wait_until(lambda: handled == {1})
 
 
 async def delete_topic(server: RestorableKafka, topic: str) -> None:

@@ -60,7 +60,9 @@ class Recovery:
             if is_lost and declarations.topics[name] is declared[name]:
                 self._note_loss(name, "the topic no longer exists, or was created again")
 
-        if table_is_lost and version != table:
+        if table_is_lost and version == table:  # it was lost just now; the next check reads it again
+            stored = None
+        elif table_is_lost:
             stored = stored or {}
             self._note_missing_groups(stored)
         if stored is not None:
@@ -73,7 +75,8 @@ class Recovery:
         if "Describe" not in seen.may:  # Kafka does not say whether it exists
             return False
         if seen.exists:
-            return seen.id != topic_id
+            # Brokers before Kafka 2.8 report no id, and an upgrade assigns one.
+            return seen.id != topic_id and all(known.strip("0") for known in (seen.id, topic_id))
         return await self._admin.partitions(topic, patience=HEARD_SECONDS) is None
 
     async def _is_table_lost(self, table: TableVersion | None, seen: Seen) -> bool:
