@@ -117,6 +117,7 @@ class _Running(threading.Thread):
 def _wait_until_gone(ended: Sequence[threading.Thread]) -> None:
     """Wait until Linux too has ended threads that have ended for Python."""
     # Until then such a thread may hold a lock of OpenSSL, for which the child of a fork would wait for ever
+    ended = [thread for thread in ended if thread.native_id != threading.get_native_id()]  # gevent's are greenlets
     gives_up = time.monotonic() + GONE_SECONDS
     while any(os.path.exists(f"/proc/self/task/{one.native_id}") for one in ended) and time.monotonic() < gives_up:
         time.sleep(0.001)
