@@ -69,24 +69,24 @@ class FetchGuard:
             fetched: The response.
         """
         now = time.monotonic()
-        for one in fetched:
-            partition = self._partitions.get(one.number)
-            if partition is not None and (one.error_code or now - partition.answered_at > LONGEST_GAP_SECONDS):
+        for reply in fetched:
+            partition = self._partitions.get(reply.number)
+            if partition is not None and (reply.error_code or now - partition.answered_at > LONGEST_GAP_SECONDS):
                 partition.verified_connection = None
 
         # An out-of-range error moves the consumer to the start of the log. Other errors do not move it.
-        moving = [one for one in fetched if one.error_code in (0, OffsetOutOfRangeError.errno)]
-        unverified = [one.number for one in moving if not self._is_trusted(one.number, connection)]
+        moving = [reply for reply in fetched if reply.error_code in (0, OffsetOutOfRangeError.errno)]
+        unverified = [reply.number for reply in moving if not self._is_trusted(reply.number, connection)]
         for number in unverified:
             await self._verify(number, broker, connection)
         if not all(self._is_trusted(number, connection) for number in unverified):
             await asyncio.sleep(BACKOFF_SECONDS)
 
         # Nothing is awaited from here on, because follow() may be called at any suspension point.
-        withheld = {one.number for one in moving if not self._is_trusted(one.number, connection)}
-        for one in moving:
-            if one.number not in withheld:
-                self._advance(one)
+        withheld = {reply.number for reply in moving if not self._is_trusted(reply.number, connection)}
+        for reply in moving:
+            if reply.number not in withheld:
+                self._advance(reply)
 
         return withheld
 
