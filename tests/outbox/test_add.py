@@ -393,7 +393,7 @@ class Stranger(Order):
 
 async def test_an_invalid_message_is_refused_when_it_is_added_and_the_transaction_goes_on(engine: AsyncEngine) -> None:
     small = Topic("small", Order, max_message_bytes=20)
-    numbered = Topic("numbered", Order, key=lambda order: order.number)  # type: ignore[arg-type,return-value]
+    numbered = Topic("numbered", Order, key=lambda order: order.number / 2)  # type: ignore[arg-type,return-value]
     async with AsyncSession(engine) as session, session.begin():
         session.add(Booking(number=1))
         with pytest.raises(TooLarge, match="20"):
