@@ -60,7 +60,8 @@ class Reader:
 
     def __init__(self, connection: Connection) -> None:
         self._nats = connection
-        self._resting: dict[object, tuple[str, int]] = {}  # a consumer's name, and how many it has delivered
+        # Each consumer's name, and how many messages it has delivered. Several groups can be at the same position.
+        self._resting: dict[object, list[tuple[str, int]]] = {}
         self._batch = BATCH
         self._polled = set[str]()
         self._newest: dict[tuple[str, tuple[str, ...]], int] = {}
@@ -84,7 +85,7 @@ class Reader:
         return found
 
     async def _fetch(self, stream: str, subjects: tuple[str, ...], after: int) -> dict[int, Msg]:
-        name, delivered = self._resting.pop((stream, subjects, after), ("", 0))
+        name, delivered = self._take_consumer((stream, subjects, after))
         for attempt in range(ATTEMPTS):
             if attempt or not name:  # the stream's leader may have changed, although this connection has not
                 self._nats.interruptions += 1
@@ -99,13 +100,21 @@ class Reader:
 
             found, status = _without_gap(await self._pull(stream, name), delivered)
             if status in ("404", "408") or len(found) == self._batch or (found and status == "409"):
-                self._resting[stream, subjects, max(found, default=after)] = name, delivered + len(found)
+                idle = self._resting.setdefault((stream, subjects, max(found, default=after)), [])
+                idle.append((name, delivered + len(found)))
             if found or status in ("404", "408"):
                 return found
             if status != "503" or attempt == ATTEMPTS // 2:  # the consumer has expired, or its server is gone
                 name, delivered = "", 0
             await asyncio.sleep(0.02 * attempt)  # the other servers hear of a new consumer a moment later
         raise BrokerUnavailable(self._nats.url, f"no consumer of stream {stream} answers")
+
+    def _take_consumer(self, position: object) -> tuple[str, int]:
+        """Return an idle consumer at a position and its delivery count. The name is empty if there is none."""
+        idle = self._resting.pop(position, [("", 0)])
+        if len(idle) > 1:
+            self._resting[position] = idle[:-1]
+        return idle[-1]
 
     async def _poll(self, stream: str, subject: str, after: int) -> dict[int, Msg]:
         if stream not in self._polled:

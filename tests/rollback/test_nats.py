@@ -120,3 +120,31 @@ async def test_a_deleted_stream_is_created_again(server, tmp_path, caplog):
 
         await ledger.wait_until_booked(2)
         await wait_for_loss_report(caplog)
+
+
+async def test_groups_that_read_the_same_partition_keep_their_consumers(server):
+    """A new consumer makes every partition check for a truncation, which must not cause more new consumers."""
+    app = Reliamq(Settings(broker=f"{server.url}&shares=1", durability="development"))
+    payments = app.topic("payments", Payment)
+    handled = []
+    created = []
+
+    async def book(payment: Payment) -> None:
+        handled.append(payment.number)
+
+    async def note_creation(request):
+        created.append(request.subject)
+
+    for group in ("ledger", "audit", "mail"):
+        app.handler(payments, group=group, effects="repeatable")(book)
+
+    async with await nats.connect(server.url.partition("?")[0]) as client:
+        await client.subscribe("$JS.EVENT.ADVISORY.CONSUMER.CREATED.>", cb=note_creation)
+        await client.flush()
+
+        async with app, running(app.run_worker):
+            for number in range(30):
+                await payments.publish(Payment(number=number))
+                await eventually(lambda number=number: handled.count(number) == 3, seconds=RECOVERY_SECONDS)
+
+    assert 1 <= len(created) <= 9
