@@ -4,10 +4,12 @@ import anyio
 import pytest
 
 from reliamq.backends import open_backend
-from reliamq.spi import Durability
+from reliamq.spi import Durability, GroupSpec, TopicSpec
 from reliamq.testing.harness import Stage
 from tests.rollback.conftest import BROKERS
 from tests.rollback.ledger import RECOVERY_SECONDS, Ledger, wait_for_loss_report
+from tests.rollback.test_nats import jetstream_of
+from tests.servers.restorable import QUICK
 
 pytestmark = [pytest.mark.anyio, pytest.mark.timeout(300)]
 
@@ -53,3 +55,43 @@ async def test_a_running_relay_declares_a_wiped_broker_again_and_parks_nothing(e
 
     async with ledger.running():
         await ledger.wait_until_booked(2)
+
+
+@pytest.fixture
+def empty_nats(tmp_path):
+    with BROKERS["nats"](tmp_path) as broker:
+        broker.snapshot()
+        yield broker
+
+
+async def test_a_wiped_topic_is_declared_again_with_its_number_of_partitions(empty_nats, tmp_path):
+    database = f"sqlite:///{tmp_path}/app.db"
+    async with Ledger(f"{empty_nats.url}&shares=8", database).running(worker=False):
+        pass
+
+    ledger = Ledger(f"{empty_nats.url}&shares=1", database)
+    async with ledger.running(worker=False):
+        await ledger.publish([1])
+        await anyio.to_thread.run_sync(empty_nats.restore)
+        await ledger.publish([2])
+
+        async with ledger.app.backend.storage() as storage:
+            findings = await storage.audit([TopicSpec("payments")])
+
+    assert [finding.found for finding in findings if finding.setting == "shares"] == ["8"]
+
+
+async def test_a_worker_reads_all_partitions_of_a_topic_that_another_process_declared_again(empty_nats):
+    url = empty_nats.url.replace(QUICK, "member_timeout_seconds=20")
+    before = Stage(lambda: open_backend(f"{url}&shares=1"))
+    after = Stage(lambda: open_backend(f"{url}&shares=8"), before.topic)
+
+    async with before.member_for(before.message()) as member:
+        await member.handle(1)
+        async with jetstream_of(empty_nats) as streams:
+            await streams.purge_stream("reliamq-notes")
+        await after.declare(GroupSpec("g", start="latest"))
+
+        await after.publish(*[after.message(key=b"%d" % number) for number in range(16)])
+
+        await member.handle(16)

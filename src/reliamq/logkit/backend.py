@@ -73,7 +73,7 @@ class LogBackend:
         return {}
 
     def _storage(self, log: Log) -> Storage:
-        return LogStorage(log, self.settings.shares, self.rules)
+        return LogStorage(log, self.settings.shares, self.rules, self._declarations.share_counts)
 
     def _redeclaring(self, log: Log) -> RedeclaringStorage:
         return RedeclaringStorage(self._storage(log), partial(self._log_of, log), self._declarations)
@@ -144,7 +144,7 @@ class JoiningLogBackend(LogBackend):
         return {topic: self.open_foreign(log, topic, foreign) for topic, foreign in self._foreign.items()}
 
     def _storage(self, log: Log) -> Storage:
-        own = LogStorage(log, self.settings.shares, self.rules)
+        own = LogStorage(log, self.settings.shares, self.rules, self._declarations.share_counts)
         return JoiningStorage(own, partial(self._foreign_log, log), self.rules)
 
     @asynccontextmanager

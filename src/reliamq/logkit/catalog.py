@@ -64,16 +64,28 @@ async def trim(log: Log, topic: str, shares: Collection[int], now: float) -> Non
 
 
 class LogStorage:
-    """Declares and audits topics; see :class:`reliamq.spi.Storage`.  shares: how many a new topic gets."""
+    """Declares and audits topics; see :class:`reliamq.spi.Storage`.
 
-    def __init__(self, log: Log, shares: int, rules: Sequence[Rule]) -> None:
+    Args:
+        log: The broker.
+        shares: How many partitions a new topic gets.
+        rules: The rules of the audit.
+        share_counts: Remembers the number of partitions of each declared topic. A lost topic gets the same number
+            again, because running publishers still use it.
+    """
+
+    def __init__(
+        self, log: Log, shares: int, rules: Sequence[Rule], share_counts: dict[str, int] | None = None
+    ) -> None:
         self._log, self._shares, self._rules = log, shares, rules
+        self._share_counts = {} if share_counts is None else share_counts
 
     async def declare(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
         await self._log.create([name_of(spec.name) for spec in topics])
         findings: list[Finding] = []
         for spec in topics:
             known = await self._declare_topic(spec)
+            self._share_counts[spec.name] = known.shares
             for group in spec.groups:
                 if name_of(group.name) not in known.groups:
                     await self._declare_group(spec.name, group, known.shares)
@@ -82,8 +94,9 @@ class LogStorage:
 
     async def _declare_topic(self, spec: TopicSpec) -> Declared:
         """Create the note of a topic, or raise its limits.  Try again if another process was quicker."""
+        shares = self._share_counts.get(spec.name, self._shares)
         while True:
-            old = await declared(self._log, spec.name) or Declared(self._shares, 0, 0)
+            old = await declared(self._log, spec.name) or Declared(shares, 0, 0)
             retention = max(old.retention, spec.retention.total_seconds())
             largest = max(old.max_message_bytes, spec.max_message_bytes)
             new = replace(old, retention=retention, max_message_bytes=largest)

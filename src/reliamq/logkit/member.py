@@ -96,14 +96,14 @@ class Member(Presence):
     async def _beat(self) -> float:
         """Look at the group once, and return the seconds until the next time."""
         try:
-            if not await self._share_out(self._share_count):
+            if not await self._share_out():
                 return QUICK_SECONDS * random.uniform(1, 3)  # noqa: S311  # spreads load, no secret
         except (BrokerUnavailable, ConfigurationError) as error:  # handlers may be running, so the shares are kept
             self.joined = self.is_sure
             self.fail(self.label, error)
         return self._settings.member_timeout_seconds / BEATS
 
-    async def _share_out(self, count: int) -> bool:
+    async def _share_out(self) -> bool:
         """Renew this member's entry, and take or hand over shares.  Return whether it has exactly its part now."""
         began, timeout, shares = time.monotonic(), self._settings.member_timeout_seconds, self.ownership.shares
         if not (notes := await self._log.notes(self._place, 1)):
@@ -118,6 +118,10 @@ class Member(Presence):
             )
             self.ownership.drop(list(shares.values()))
 
+        if not entry and self._confirmed_until:  # the topic may have been declared again, with other partitions
+            await self._read_declaration()
+
+        count = self._share_count
         listed = entry.get("shares")
         self.ownership.drop([share for share in shares.values() if share.number not in (listed or ())])
         members = {**members_in(notes[0], began + self._clock), self._name: {"shares": list(shares)}}
