@@ -297,3 +297,17 @@ async def test_runs_that_pile_up_behind_a_slow_run_are_skipped_as_chosen(tmp_pat
 
     gap = due_times[1] - due_times[0]
     assert gap >= 3 if skips else gap == 1
+
+
+@only_sqlite
+async def test_the_latest_run_is_not_skipped_when_the_expression_changes_during_a_slow_run(engine: AsyncEngine) -> None:
+    old = scheduled("0 * * * *")
+    new = scheduled("0 3 * * *")
+    backlog = old.schedules["schedule.job"].backlog
+    await added(engine, (old, "01T09:30"), (old, "01T10:00"))
+
+    with backlog.running(int(At("01T10:00").shared(0))):
+        runs = await added(engine, (old, "01T11:00"), (new, "01T11:30"), (old, "01T11:30"))
+
+    assert runs[-1] == "01T11:00"
+    assert not backlog.is_superseded(int(At("01T11:00").shared(0)))

@@ -17,7 +17,7 @@ class Backlog:
     skipped, however slow the relay is and whatever the worker's clock says.
 
     Attributes:
-        added_until: The due time of the newest run that any worker has added, as far as this process knows.
+        added_until: The time up to which workers have added the due runs, as far as this process knows.
     """
 
     def __init__(self, times: Times) -> None:
@@ -39,6 +39,7 @@ class Backlog:
         try:
             yield
         finally:
-            added_after = self.added_until
-            if added_before and added_after and any(self._times.between(added_before, added_after - 1)):
-                self._superseded = range(due_at + 1, added_after)
+            # For a new tenant or a changed expression, added_until is not the time of a run
+            newest = added_before and self.added_until and self._times.last_between(added_before, self.added_until)
+            if added_before and newest and any(self._times.between(added_before, newest - 1)):
+                self._superseded = range(due_at + 1, newest)
