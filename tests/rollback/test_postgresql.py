@@ -3,6 +3,9 @@
 import anyio
 import pytest
 
+from reliamq.checkpoints.database import DatabaseCheckpoints
+from reliamq.database import open_engine
+from reliamq.settings import TableSettings
 from tests.rollback.ledger import Ledger, wait_for_loss_report
 from tests.servers.pgbouncer import run_pgbouncer
 from tests.servers.restorable import QUICK, run_restorable_postgresql
@@ -41,3 +44,17 @@ async def test_a_message_whose_effect_was_undone_by_a_restore_is_handled_again(s
         await ledger.wait_until_booked(1)
         assert await ledger.booked() == [1]
         await wait_for_loss_report(caplog)
+
+
+async def test_workers_that_start_together_store_their_first_checkpoint_without_an_error(server):
+    database_url = server.url.partition("?")[0]
+    groups = [("payments", "ledger")]
+
+    async with Ledger(server.url, database_url).running(worker=False), open_engine(database_url) as engine:
+        for broker_url in ("first", "second", "third"):
+            checkpoints = DatabaseCheckpoints(engine, TableSettings(), broker_url)
+            async with anyio.create_task_group() as workers:
+                for _ in range(4):
+                    workers.start_soon(checkpoints.write, groups, 1000)
+
+            assert await checkpoints.read(groups) == [1000]

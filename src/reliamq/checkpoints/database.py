@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Sequence
+from contextlib import suppress
 from hashlib import sha256
 
 from sqlalchemy import insert, select, update
+from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.checkpoints.protocols import GroupKey
@@ -45,7 +47,8 @@ class DatabaseCheckpoints:
         names = self._row_names(groups)
         advance = update(table).where(table.c.name.in_(names), table.c.token < value).values(token=value)
 
-        with lasting_faults(self._engine.url):
+        # If another worker inserts a row first, this write is rolled back, and the next one advances the row
+        with lasting_faults(self._engine.url), suppress(IntegrityError):
             async with asyncio.timeout(TIMEOUT_SECONDS), self._engine.begin() as connection:
                 if (await connection.execute(advance)).rowcount == len(names):
                     return
