@@ -39,7 +39,8 @@ class Times:
         from cronsim import CronSimError
 
         need(isinstance(expression, str), "every: expression", FORM, expression)
-        self.expression, self.zone = _normalized(expression), _zone_of(zone)
+        self.expression = _normalized(expression)
+        self.zone = _zone_of(zone)
         try:
             first = next(self.after(int(time.time())), None)
         except CronSimError as error:
