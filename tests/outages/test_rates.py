@@ -113,7 +113,7 @@ async def test_a_new_worker_keeps_the_rate_of_the_one_before(
         await until_finished_or_waiting(0)
         await until_finished_or_waiting(1)
     assert done == [0]
-    assert await sql(database, "SELECT count(*) FROM shop_lock") == [1]
+    assert await sql(database, "SELECT count(*) FROM shop_lock WHERE name NOT LIKE 'reliamq-checkpoint/%'") == [1]
 
 
 async def test_no_call_is_made_and_no_attempt_counts_while_the_rate_cannot_be_checked(

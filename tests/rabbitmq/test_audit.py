@@ -150,7 +150,7 @@ async def test_whatever_is_missing_or_bound_otherwise_is_named(settings: Rabbitm
         (RISKS, "binding", "none, and nobody asks for the group here"),
         (NOTE, "other bindings", "amq.fanout"),
     }
-    assert found[without_group] == {(RISKS, "declaration", "missing"), (RISKS, "groups", "none bound")}
+    assert found[without_group] == {(LOSES, "declaration", "missing"), (RISKS, "groups", "none bound")}
     assert found[unbound] == {(LOSES, "binding", "none"), (RISKS, "groups", "none bound")}
     strangers = "none bound, and other queues or exchanges are"
     assert found[hidden] == {(LOSES, "binding", "none"), (LOSES, "groups", strangers)}

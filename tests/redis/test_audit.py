@@ -574,7 +574,7 @@ async def test_a_cluster_that_lacks_a_part_of_the_data_is_named_and_its_topics_a
         with anyio.fail_after(20):
             while (LOSES, "cluster_state") in severities(found := await audited(settings, "orders")):
                 await anyio.sleep(0.1)
-        assert (LOSES, "topic") in severities(found)
+        assert (RISKS, "topic") in severities(found)
     finally:
         node.process.kill()
 

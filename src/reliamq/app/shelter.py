@@ -33,7 +33,8 @@ async def check_shelter(
     """
     async with backend.storage() as storage:
         found = [*await storage.declare(specs), *await storage.audit(specs)]
-        if not specs and required > default_durability(backend.capabilities):
+        capabilities = backend.capabilities
+        if not specs and default_durability(capabilities) < required <= capabilities.durability:
             # A relay without topics publishes too, and this broker offers such a durability only on request
             probed = await storage.audit([TopicSpec("reliamq.durability", durability=required)])
             found += [finding for finding in probed if finding.severity is Severity.LOSES]

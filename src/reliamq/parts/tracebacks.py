@@ -31,10 +31,11 @@ def shortened(traceback: str, max_bytes: int) -> str:
     if len(encoded) <= max_bytes:
         return text
 
-    half = (max_bytes - len(OMISSION)) // 2
-    if half <= 0:
+    head = (max_bytes - len(OMISSION)) // 2
+    tail = max_bytes - len(OMISSION) - head
+    if head <= 0:
         return ""
-    return encoded[:half].decode(errors="ignore") + OMISSION + encoded[-half:].decode(errors="ignore")
+    return encoded[:head].decode(errors="ignore") + OMISSION + encoded[-tail:].decode(errors="ignore")
 
 
 def _cut_message(text: str) -> str:

@@ -244,6 +244,12 @@ EXPIRES = AlwaysRule(
     "The server removes the key at its time, with what is in it, handled or not.",
     "{keys} PERSIST {name}",
 )
+DAMAGED_TOPIC = AlwaysRule(
+    "topic",
+    "declared",
+    "Its messages cannot be handled, and publishing to it fails.",
+    "Restore what was changed in the hash {name}.",
+)
 TOPIC = AlwaysRule(
     "topic",
     "declared",

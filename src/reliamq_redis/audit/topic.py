@@ -50,7 +50,7 @@ async def audit_topic(audit: Audit, questions: Questions, settings: RedisSetting
         facts = TopicFacts.read(told)
     except (ValueError, KeyError) as error:
         fix = f"Restore what somebody changed in the hash {keys.facts}."
-        audit.say(rules.TOPIC, subject, f"not to be read ({error!r})", fix)
+        audit.say(rules.DAMAGED_TOPIC, subject, f"not to be read ({error!r})", fix)
         return
     if facts is None:
         audit.say(rules.TOPIC, subject, "missing")
