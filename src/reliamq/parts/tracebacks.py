@@ -22,8 +22,10 @@ def shortened(traceback: str, max_bytes: int) -> str:
 
     # Frames are at the odd indexes, and the texts between them at the even ones
     parts = _FRAME.split(text)
-    if len(parts) > 1:
-        text = "".join(part if index % 2 else _cut_message(part) for index, part in enumerate(parts))
+    if len(parts) == 1:
+        return text.encode()[-max_bytes:].decode(errors="ignore")
+
+    text = "".join(part if index % 2 else _cut_message(part) for index, part in enumerate(parts))
     if len(text.encode()) > max_bytes:
         text = text[max(0, text.rfind(HEADER)) :]
 
