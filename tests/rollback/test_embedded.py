@@ -1,0 +1,29 @@
+"""S5: the embedded broker's file is restored while a handler runs."""
+
+import pytest
+
+from reliamq.backends import open_backend
+from reliamq.spi import Ack, Release
+from reliamq.testing.harness import Stage, bodies
+from tests.servers.restorable import RestorableFile
+
+pytestmark = pytest.mark.anyio
+
+
+async def test_an_acknowledgement_from_before_a_restore_does_not_finish_a_new_message(tmp_path):
+    broker = RestorableFile(tmp_path)
+    stage = Stage(lambda: open_backend(broker.url))
+    await stage.declare()
+
+    async with stage.member() as first, stage.member() as second:
+        broker.snapshot()
+        await stage.publish(stage.message(b"lost"))
+        (lost,) = await first.take(1)
+
+        broker.restore()
+        await stage.publish(stage.message(b"new"))
+        (new,) = await second.take(1)
+
+        assert await first.settle(Ack(lost)) == [Ack(lost)]
+        await second.settle(Release(new))
+        assert bodies(await second.take(1)) == [b"new"]
