@@ -1,11 +1,16 @@
 """S5: one PostgreSQL server is both the database and the broker, so a restore also removes effects."""
 
+from contextlib import suppress
+
 import anyio
 import pytest
 
+from reliamq.backends import open_backend
 from reliamq.checkpoints.database import DatabaseCheckpoints
 from reliamq.database import open_engine
 from reliamq.settings import TableSettings
+from reliamq.spi import BrokerUnavailable, Durability
+from reliamq.testing.harness import Stage
 from tests.rollback.ledger import Ledger, wait_for_loss_report
 from tests.servers.pgbouncer import run_pgbouncer
 from tests.servers.restorable import QUICK, run_restorable_postgresql
@@ -26,6 +31,25 @@ def broker_url(request, server):
     else:  # it hides the restart from the broker's connections
         with run_pgbouncer(server.url.partition("?")[0]) as url:
             yield f"{url}?{QUICK}"
+
+
+async def test_a_member_that_joined_after_the_snapshot_reports_the_restore(server, caplog):
+    stage = Stage(lambda: open_backend(server.url))
+    await stage.declare(durability=Durability.DEVELOPMENT)
+    await stage.publish(stage.message())
+    server.snapshot()
+
+    async with stage.member() as member:
+        await member.handle(1)
+        server.restore()
+
+        deliveries = []
+        with anyio.fail_after(60):
+            while not deliveries:
+                with suppress(BrokerUnavailable):
+                    deliveries = await member.receive()
+
+    await wait_for_loss_report(caplog)
 
 
 async def test_a_message_whose_effect_was_undone_by_a_restore_is_handled_again(server, broker_url, caplog):

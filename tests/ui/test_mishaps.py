@@ -104,7 +104,9 @@ async def test_a_sum_that_lacks_a_tenant_is_not_shown(tmp_path: Path) -> None:
 
 
 def test_dead_letters_that_a_broker_does_not_let_us_count_are_not_taken_for_zero() -> None:
-    rows = [GroupRow("a", "b", GroupStatus("a", "b", 2, None, 0, dead, ()), None, None) for dead in (1, None)]
+    rows = [
+        GroupRow("a", "b", GroupStatus("a", "b", 2, None, 0, dead, ()), None, None, True, False) for dead in (1, None)
+    ]
 
     sums = Sample.of(rows, None)
 

@@ -22,6 +22,7 @@ from reliamq.spi import BrokerUnavailable, ConfigurationError
 
 logger = logging.getLogger("reliamq.logkit")
 AT_ONCE = 16  # so few retries return to the log together, because each may be large
+PROGRESS_LOST = "the stored progress is older than the last confirmed write"
 TRUNCATED = "messages that the group had already read are gone, so it resumes after the last surviving one"
 
 
@@ -37,6 +38,7 @@ class Ownership:
         self._redeclare = redeclare
         self._history = history_of(log)
         self._reported_at = -inf
+        self._confirmed: dict[str, Note] = {}  # the last progress that this member stored, also of former partitions
 
     async def take(self, numbers: Collection[int], clock: float) -> None:
         """Become the owner of shares, and begin to read them.  clock: the broker's time minus the monotonic time."""
@@ -45,6 +47,7 @@ class Ownership:
 
         taken = []
         for note in notes:
+            self._check_against_confirmed(note)
             progress, truncation = await surviving_progress(self._log, self._topic, note)
             if truncation is not None:
                 self.report_loss(TRUNCATED, truncation.stored_at)
@@ -57,6 +60,13 @@ class Ownership:
                 reader = asyncio.create_task(self._read(share, epoch), name=note.place)
                 reader.add_done_callback(self.readers.pop)
                 self.shares[share.number] = self.readers[reader] = share
+
+    def _check_against_confirmed(self, note: Note) -> None:
+        """Report a loss if a partition's progress is behind what this member stored before it lost the partition."""
+        confirmed = self._confirmed.pop(note.place, None)
+        stored = Progress.read(note)
+        if confirmed is not None and stored.finished < Progress.read(confirmed).finished:
+            self.report_loss(PROGRESS_LOST, stored.written_at or None)
 
     async def hand_over(self, shares: Collection[Share]) -> None:
         """Store that shares have no owner, and drop them.  No handler may be working on their messages."""
@@ -91,12 +101,13 @@ class Ownership:
         for share, leaving in [(share, list(share.leaving)) for share in shares if share.leaving]:
             await self._log.write(leaving)
             del share.leaving[: len(leaving)]
-        for share, version, revision in zip(shares, versions, await self._log.write(notes), strict=True):
+        for share, version, note, revision in zip(shares, versions, notes, await self._log.write(notes), strict=True):
             if revision is None:
                 await self._find_owner(share)
             else:
                 share.revision, share.written = revision, version
                 share.progress.written_at = now + share.clock
+                self._confirmed[share.place] = note
         self._member.changed.set()  # a share may have waited for this to deliver more
 
     async def _find_owner(self, share: Share) -> None:
@@ -117,7 +128,7 @@ class Ownership:
         if stored.owner != share.owner:
             self.drop([share])
         elif stored.written_at < share.progress.written_at:
-            self.report_loss("the stored progress is older than the last confirmed write", stored.written_at)
+            self.report_loss(PROGRESS_LOST, stored.written_at)
             self.drop([share])
         else:
             share.revision = notes[0].revision or 0
