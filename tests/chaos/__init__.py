@@ -1,0 +1,1 @@
+"""The fault-injection suite. `make chaos` runs it, and docs/chaos.md describes the method."""

@@ -1,0 +1,1 @@
+"""Simulated machines: hosts with their own network stack, disk and wall clock."""
