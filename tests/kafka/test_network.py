@@ -14,7 +14,7 @@ from pathlib import Path
 
 import anyio
 import pytest
-from aiokafka import ConsumerRecord
+from aiokafka import ConsumerRecord, TopicPartition
 
 from reliamq.spi import Confirmation, InDoubt, Message, Outcome, Publisher, Rejection
 from reliamq_kafka.backend import KafkaBackend
@@ -129,6 +129,28 @@ async def test_a_worker_that_is_cut_off_starts_nothing_once_its_partitions_may_b
         assert not any(subscription.may_start(delivery) for delivery in held)
         for proxy in proxies:
             proxy.heal()
+
+
+async def test_a_commit_that_fails_after_its_caller_was_cancelled_is_not_an_unhandled_error(
+    settings: KafkaSettings, proxied: KafkaSettings, proxies: Sequence[Proxy]
+) -> None:
+    """The test runner fails a test if an exception reaches the event loop's handler."""
+    partition = TopicPartition(await create_topic(settings), 0)
+
+    async with open_consumer(proxied, f"group-{uuid.uuid4()}") as consumer:
+        consumer.assign([partition])
+        await consumer.commit({partition: 0})
+
+        for proxy in proxies:
+            proxy.blackhole()
+        with anyio.move_on_after(0.2):
+            await consumer.commit({partition: 0})
+
+        for proxy in proxies:
+            proxy.heal()
+        await consumer.commit({partition: 0})
+
+    gc.collect()
 
 
 @pytest.mark.slow

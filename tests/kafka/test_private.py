@@ -32,6 +32,7 @@ USED: dict[type, tuple[str, ...]] = {
         "_do_commit_offsets",
         "_do_heartbeat",
         "_group_instance_id",
+        "commit_offsets",
         "coordinator_dead",
         "coordinator_id",
         "ensure_coordinator_known",

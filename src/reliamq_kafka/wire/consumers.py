@@ -22,6 +22,7 @@ from reliamq_kafka.wire.private import (
     client_of,
     close_whole,
     commit_for_years,
+    log_abandoned_commits,
     make_no_topics,
     read_every_record,
     reopen,
@@ -68,6 +69,7 @@ async def start(consumer: AIOKafkaConsumer, what: str) -> None:
     await start_whole(consumer.start(), partial(_stop_started, consumer), what)
     read_every_record(consumer)
     commit_for_years(consumer)
+    log_abandoned_commits(consumer)
 
 
 async def _stop_started(consumer: AIOKafkaConsumer) -> None:

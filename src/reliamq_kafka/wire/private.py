@@ -6,13 +6,14 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import secrets
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from types import FunctionType, MethodType
+from types import FunctionType, MethodType, SimpleNamespace
 from typing import Any, NamedTuple, Self, SupportsIndex
 
 import aiokafka.client
@@ -53,6 +54,7 @@ __all__ = [
     "known_positions",
     "leave_group",
     "let_fetches_wait",
+    "log_abandoned_commits",
     "make_no_topics",
     "note_heartbeats",
     "note_resets",
@@ -63,6 +65,8 @@ __all__ = [
     "subscribe",
     "use_random_epoch",
 ]
+
+logger = logging.getLogger("reliamq.kafka")
 
 # --- connections ------------------------------------------------------------------------------------------------------
 
@@ -215,6 +219,44 @@ def commit_for_years(consumer: AIOKafkaConsumer) -> None:
     # and repeat effects whose processed ids are gone by then
     if isinstance(consumer._coordinator, GroupCoordinator):
         consumer._coordinator._do_commit_offsets = MethodType(_COMMIT, consumer._coordinator)
+
+
+_running_commits = set[asyncio.Task[None]]()  # the event loop keeps only weak references to tasks
+
+
+async def _shield_commit(commit: Awaitable[None]) -> None:
+    """Like ``asyncio.shield``, but an error that comes after the caller was cancelled is logged."""
+    task = asyncio.ensure_future(commit)
+    _running_commits.add(task)
+    task.add_done_callback(_running_commits.discard)
+
+    try:
+        await asyncio.wait({task})
+    except asyncio.CancelledError:
+        task.add_done_callback(_log_abandoned_commit)
+        raise
+
+    task.result()
+
+
+def _log_abandoned_commit(task: asyncio.Task[None]) -> None:
+    if not task.cancelled() and (error := task.exception()) is not None:
+        logger.debug("a commit failed after its caller had stopped waiting: %r", error)
+
+
+_COMMIT_WITH_RETRIES = FunctionType(
+    GroupCoordinator.commit_offsets.__code__,
+    {**vars(group_coordinator), "asyncio": SimpleNamespace(**{**vars(asyncio), "shield": _shield_commit})},
+)
+"""The client's retry loop around a commit, with ``asyncio.shield`` replaced."""
+
+
+def log_abandoned_commits(consumer: AIOKafkaConsumer) -> None:
+    """Keep the error of a started consumer's cancelled commit away from the event loop's exception handler."""
+    # The client sends the request in a shielded task, and never retrieves its exception once the caller has timed out.
+    # The caller already treats such a commit as in doubt.
+    if isinstance(consumer._coordinator, GroupCoordinator):
+        consumer._coordinator.commit_offsets = MethodType(_COMMIT_WITH_RETRIES, consumer._coordinator)
 
 
 def _commit_to_no_other_topic(consumer: AIOKafkaConsumer) -> None:
