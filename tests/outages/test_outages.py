@@ -132,12 +132,13 @@ async def test_known_poison_messages_do_not_delay_new_messages(
         assert caplog.text.count("keeps failing while others succeed") == 4
 
 
+@pytest.mark.parametrize("after", [3, 1000], ids=["breaker opens", "breaker stays closed"])
 async def test_more_poison_messages_than_the_breaker_remembers_all_become_dead_letters(
-    monkeypatch: pytest.MonkeyPatch,
+    monkeypatch: pytest.MonkeyPatch, after: int
 ) -> None:
     monkeypatch.setattr("reliamq.consuming.breaker.MOST_REMEMBERED", 2)
     app = Reliamq()
-    outage = Outage(on=ConnectionError, longest_pause=timedelta(seconds=10), patience=timedelta(minutes=1))
+    outage = Outage(on=ConnectionError, after=after, longest_pause=timedelta(seconds=10), patience=timedelta(minutes=1))
 
     @app.handler(parcels(), group="shipping", effects="repeatable", outage=outage, retry=Backoff(attempts=1))
     async def ship(parcel: Parcel) -> None:

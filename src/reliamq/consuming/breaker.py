@@ -48,13 +48,13 @@ class _Failures:
     """The failures of one message.
 
     since: the time of its first failure.  first: the number of the newest call then.  last: that of its own last call.
-    failed_at: the time of its last failure.  may_be_poison: it has failed again after a later call succeeded.
+    seen_at: when it last failed or was postponed.  may_be_poison: it has failed again after a later call succeeded.
     """
 
     since: float
     first: int
     last: int = 0
-    failed_at: float = 0.0
+    seen_at: float = 0.0
     may_be_poison: bool = False
 
 
@@ -106,9 +106,16 @@ class Breaker:
         if self._pause is not None:
             if message is None:  # a batch could not tell which of its messages fails
                 raise Postponed(self._shortest, PAUSED)
+            self._mark_seen(message)
             self._check_turn(message, self._pause)
             self._pause.trial = call
         return call
+
+    def _mark_seen(self, message: str) -> None:
+        """Keep the failures of a message from being evicted while it waits for a trial call."""
+        if (failures := self._failures.pop(message, None)) is not None:
+            failures.seen_at = self._clock.monotonic()
+            self._failures[message] = failures
 
     def _check_turn(self, message: str, pause: _Pause) -> None:
         """Raise Postponed unless this message may try whether the outage is over."""
@@ -188,12 +195,15 @@ class Breaker:
         """Return the failures of a call's message, with this one.  Those of a batch are not kept."""
         failures = _Failures(now, self._calls)
         if call.message is not None:
-            failures = self._failures.pop(call.message, failures)
-            if self._make_room(now):
+            # A trial call is remembered beyond the limit, or its message would look new and could take every trial.
+            # Trial calls are too rare to fill the memory.
+            is_trial = self._pause is not None and self._pause.trial is call
+            if call.message in self._failures or self._make_room(now) or is_trial:
+                failures = self._failures.pop(call.message, failures)
                 self._failures[call.message] = failures
 
         failures.last = call.number
-        failures.failed_at = now
+        failures.seen_at = now
         return failures
 
     def _make_room(self, now: float) -> bool:
@@ -203,7 +213,7 @@ class Breaker:
 
         # A message that is still being retried must stay, or its patience would never run out
         message, oldest = next(iter(self._failures.items()))
-        if now - oldest.failed_at <= self._patience + self._longest:
+        if now - oldest.seen_at <= self._patience + self._longest:
             return False
 
         del self._failures[message]  # it has become a dead letter, or has gone to another worker
