@@ -36,9 +36,10 @@ async def test_events_of_two_sources_with_one_id_both_take_effect_and_a_repetiti
                 event = {"specversion": "1.0", "id": "1", "type": "Order", "source": source, "data": BODY}
                 client.xadd(stream_of(topic, 0), event)
             client.xadd(stream_of(topic, 0), {"id": "2", "type": "Order", "data": BODY})
+        await eventually(lambda: len(seen) >= 2)
         async with app.dead_letters() as desk:
             while not (letters := await desk.list(topic=topic)):
-                await eventually(lambda: len(seen) == 2)
+                await anyio.sleep(0.05)
 
     assert len(seen) == 2
     assert "it has no CloudEvents attribute 'source'" in letters[0].reason
@@ -81,7 +82,8 @@ async def test_an_event_keeps_its_identity_as_a_dead_letter_and_when_it_is_repla
         with redis.client(redis.primary) as client:
             client.xadd(stream_of(topic, 0), {"id": "1", "type": "Order", "source": "/shop", "data": BODY})
         await eventually(lambda: len(seen) == 1)
-        while not (letters := await desk.show("/shop 1")):
+        # The server is shared, so dead letters of other topics may have the same id
+        while not (letters := [letter for letter in await desk.show("/shop 1") if letter.message.topic == topic]):
             await anyio.sleep(0.05)
         assert await desk.replay(letters) == 1
         await eventually(lambda: len(seen) == 2)
