@@ -19,15 +19,11 @@ import pytest
 
 from tests.django_project.environments import ROOT, newest_python
 from tests.django_project.project import EXAMPLE, LEFT_BY_A_RUN, eventually, running
+from tests.servers.cluster import free_ports
 from tests.servers.installing import program
 
 STEP = re.compile(r"^\$ (.*)\n((?:[^$`].*\n)*)", re.M)
 LASTING = ("runserver", "reliamq relay", "reliamq run")
-
-
-def free_port() -> int:
-    with socket.create_server(("127.0.0.1", 0)) as taken:
-        return int(taken.getsockname()[1])
 
 
 def listens(port: int) -> bool:
@@ -38,7 +34,8 @@ def listens(port: int) -> bool:
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("django", ["newest", pytest.param("installed", marks=pytest.mark.slow)])
 def test_the_readme_of_the_example_runs_as_it_is_written(django: str, tmp_path: Path) -> None:
-    folder, port = shutil.copytree(EXAMPLE, tmp_path / "shop", ignore=LEFT_BY_A_RUN), free_port()
+    folder = shutil.copytree(EXAMPLE, tmp_path / "shop", ignore=LEFT_BY_A_RUN)
+    (port,) = free_ports(1, range(11_000, 12_000))
     programs = {
         "python": str(newest_python() if django == "newest" else sys.executable),
         "curl": program("curl", "curl"),

@@ -6,11 +6,14 @@ It lives in ``build/servers``.  A run finds the one that another left running, a
 from __future__ import annotations
 
 import random
+import re
 import shutil
 import socket
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import ClassVar, Self
 
@@ -20,6 +23,7 @@ from filelock import FileLock
 
 from tests.servers.installing import HOME
 from tests.servers.process import ServerDidNotStart, ServerProcess, wait_until
+from tests.servers.reservations import reserve_port
 
 __all__ = ["PASSWORD", "PORTS_FILE", "USER", "Cluster", "answers", "certificate_with_key", "free_ports"]
 
@@ -134,17 +138,32 @@ class Cluster(ABC):
 
 
 def free_ports(count: int, among: range) -> list[int]:
-    """Ports that nobody uses.
+    """Reserve unused ports until this process ends.
 
-    ``among``: another range for each kind of cluster, because two are started at once, and below the ports that the
-    system lends to outgoing connections (32768 and above): what is free stays free.
+    A port without a listener may belong to a server that has not started yet, or that a test has stopped for a moment.
+    So reserved ports and the ports of the shared clusters are skipped too.
+
+    Args:
+        count: The number of ports.
+        among: The candidates. They must be below the ephemeral ports of outgoing connections (32768 and above).
     """
-    free: list[int] = []
-    while len(free) < count:
-        port = random.choice(among)
-        if port not in free and not answers(port):
-            free.append(port)
+    shared = _ports_of_shared_clusters()
+    candidates = [port for port in among if port not in shared]
+    random.shuffle(candidates)
+
+    free = list(islice((port for port in candidates if reserve_port(port) and not answers(port)), count))
+    if len(free) < count:
+        raise RuntimeError(f"fewer than {count} ports are left in {among}; use a larger range")
     return free
+
+
+def _ports_of_shared_clusters() -> set[int]:
+    """Return the ports of the clusters in ``build/servers``, which outlive the process that reserved them."""
+    ports: set[int] = set()
+    for folder in HOME.glob("*"):
+        with suppress(FileNotFoundError, NotADirectoryError):  # not a cluster, or another process is recreating it
+            ports.update(map(int, re.findall(r"\d+", (folder / PORTS_FILE).read_text())))
+    return ports
 
 
 def answers(port: int) -> bool:
