@@ -8,7 +8,7 @@ CODE := src tests benchmarks examples/bridge examples/django examples/fastapi do
 # Compiled code is kept whatever the machine has by itself: the tests start a thousand processes of half a second each.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo test checks lint types imports docs browser unit soak oldest interpreter servers servers-stop format bench bench-short clean
+.PHONY: demo test checks lint types imports docs browser unit chaos soak oldest interpreter servers servers-stop format bench bench-short clean
 
 demo: $(VENV)/.installed
 	$(BIN)/reliamq prove
@@ -36,6 +36,11 @@ browser: $(VENV)/.installed-dev
 # In as many processes as tests/conftest.py says.
 unit: browser
 	$(BIN)/python -m tests.servers run $(BIN)/pytest -q -m "not slow" -n auto --dist loadgroup
+
+# The fault-injection suite, which needs root; see docs/chaos.md.
+# A part of it: make chaos BROKERS="nats redis" FAULTS="broker-restore" SEED=7
+chaos: $(VENV)/.installed-dev
+	$(BIN)/python -m tests.chaos --brokers $(BROKERS) --faults $(FAULTS) --seed $(SEED)
 
 # Long forms: many seeds, a million messages, every kind of server, twenty times as many examples of what has state; one
 # table at the end.  By hand, before a release.

@@ -101,6 +101,18 @@ class Cluster(ABC):
         self.start()
 
     @contextmanager
+    def without_power(self):
+        """Cut the power of all hosts at the same instant."""
+        with self._paused():
+            for host in self.hosts:
+                host.power_off()
+        yield
+
+        for host in self.hosts:
+            host.power_on()
+        self.start()
+
+    @contextmanager
     def full_disks(self):
         """Fill every disk. At the end, free the space and start the servers that have crashed."""
         with ExitStack() as stack:
@@ -111,9 +123,7 @@ class Cluster(ABC):
 
     def snapshot(self):
         """Take a crash-consistent snapshot of all disks at the same instant."""
-        with ExitStack() as stack:
-            for host in self.hosts:
-                stack.enter_context(host.paused())
+        with self._paused():
             for host in self.data_hosts:
                 host.disk.snapshot()
 
@@ -126,6 +136,13 @@ class Cluster(ABC):
         """Delete the data of the killed servers."""
         for host in self.data_hosts:
             host.disk.wipe()
+
+    @contextmanager
+    def _paused(self):
+        with ExitStack() as stack:
+            for host in self.hosts:
+                stack.enter_context(host.paused())
+            yield
 
     def _supervise(self):
         for host in self.hosts:

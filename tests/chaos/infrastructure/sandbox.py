@@ -15,7 +15,7 @@ from tests.servers.installing import program
 SCRATCH = Path("/mnt")
 """A memory file system that exists only inside the sandbox."""
 
-_MARKER = "RELIAMQ_CHAOS_SANDBOX"
+_MARKER = "CHAOS_SANDBOX"
 _UNSHARE = ["unshare", "--net", "--mount", "--uts", "--ipc", "--pid", "--fork", "--kill-child", "--mount-proc"]
 _PROGRAMS = {"ip": "iproute2", "nft": "nftables", "mkfs.ext4": "e2fsprogs", "gcc": "gcc", "nsenter": "util-linux"}
 _PROBE = """

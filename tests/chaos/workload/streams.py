@@ -1,0 +1,60 @@
+"""The kinds of traffic, and the records that the checker reads."""
+
+import json
+import os
+import time
+from dataclasses import dataclass
+
+KEYS = [f"account-{number}" for number in range(6)]
+SCHEDULE_SECONDS = 3
+
+TABLES = """
+    CREATE TABLE orders (number bigint PRIMARY KEY, key text NOT NULL);
+    CREATE TABLE effects (
+        position bigserial PRIMARY KEY,
+        stream text NOT NULL,
+        number bigint NOT NULL,
+        key text NOT NULL,
+        at double precision NOT NULL
+    );
+"""
+"""No constraint makes an effect unique, so a duplicate is visible."""
+
+
+@dataclass(frozen=True)
+class Stream:
+    """The messages that one handler receives from one source.
+
+    Attributes:
+        source: "outbox" (one message for each order), "direct" or "schedule".
+        timed: Whether the messages wait for the wall clock. These have no order to check.
+        transactional: Whether an effect must never repeat.
+    """
+
+    name: str
+    source: str
+    timed: bool = False
+    transactional: bool = True
+
+
+STREAMS = [
+    Stream("transaction", "outbox"),
+    Stream("batch", "outbox"),
+    Stream("lease", "outbox", transactional=False),
+    Stream("delayed-outbox", "outbox", timed=True),
+    Stream("direct", "direct"),
+    Stream("delayed-direct", "direct", timed=True),
+    Stream("schedule", "schedule", timed=True),
+]
+
+
+def next_number():
+    """Return a message's number: the milliseconds on the monotonic clock, which all hosts share."""
+    return int(time.monotonic() * 1000)
+
+
+def append_record(name, stream, number, key):
+    """Append to a file that no fault affects. One write is atomic, even if the process is killed."""
+    line = json.dumps([stream, number, key, time.monotonic()]) + "\n"
+    with open(os.path.join(os.environ["CHAOS_RECORDS"], name), "ab", buffering=0) as file:
+        file.write(line.encode())
