@@ -15,7 +15,7 @@ from tests.chaos.result import Result
 from tests.chaos.timeline import Timeline
 from tests.chaos.workload.streams import STREAMS
 
-LONGEST_HOLD_SECONDS = 75
+LONGEST_HOLD_SECONDS = 60
 STALL_SECONDS = 100
 """Without any progress for this long after healing, the system counts as stalled."""
 STEADY_SECONDS = 8
@@ -89,10 +89,9 @@ class Experiment:
         while time.monotonic() < started_at + LONGEST_HOLD_SECONDS and not self._is_as_expected(expected):
             time.sleep(1)
 
-        if expected.progress:
-            idle = self._idle(expected)
-            if idle:
-                self._note(f"no progress during the fault: {', '.join(idle)}")
+        if expected.progress and (idle := self._idle(expected)):
+            self.result.paused_until_healed = True
+            self._note(f"no progress during the fault: {', '.join(idle)}")
 
     def _is_as_expected(self, expected):
         if self._still_ready(expected) or self._silent_about_cause(expected):

@@ -18,6 +18,7 @@ class Result:
         repeated: Effects of the lease handler that happened more than once, which its guarantee allows.
         resume_seconds: From the end of the fault until every key of every stream had an effect again.
         pause_seconds: The longest pause of a key during the fault, if the healthy part should have continued.
+        paused_until_healed: Whether that pause ended only with the fault.
         unready_seconds: From the start of the fault until the affected processes failed /readyz.
         log_lines_per_minute: Of the noisiest process, in its noisiest minute.
         failures: Why the cell failed. Missing a time target is not a failure.
@@ -36,6 +37,7 @@ class Result:
     out_of_order: int = 0
     resume_seconds: float | None = None
     pause_seconds: float | None = None
+    paused_until_healed: bool = False
     unready_seconds: float | None = None
     readiness_true: bool = True
     cause_logged: bool | None = None

@@ -3,7 +3,7 @@
 from contextlib import ExitStack
 
 from tests.chaos.faults.definition import BROKER, DATABASE, Expectation, fault
-from tests.chaos.faults.timing import paused_in_transaction, paused_with_claim
+from tests.chaos.faults.timing import paused_in_handler, paused_with_claim
 
 LONGER_THAN_TIMEOUTS = 100
 
@@ -29,7 +29,7 @@ def broker_to_worker(scene):
 @fault("worker-database", "Partition: worker from database, in a transaction", target="worker")
 def worker_from_database(scene):
     with ExitStack() as stack:
-        with paused_in_transaction(scene, scene.worker):
+        with paused_in_handler(scene):
             stack.enter_context(scene.network.partitioned([scene.worker], scene.database.hosts))
         yield Expectation(progress=True, unready=[scene.worker], cause=DATABASE)
 
@@ -38,7 +38,7 @@ def worker_from_database(scene):
 def database_to_worker(scene):
     """The server receives the COMMIT, but the worker never learns its outcome."""
     with ExitStack() as stack:
-        with paused_in_transaction(scene, scene.worker):
+        with paused_in_handler(scene):
             stack.enter_context(scene.network.dropping(scene.database.hosts, [scene.worker]))
         yield Expectation(progress=True, unready=[scene.worker], cause=DATABASE)
 
@@ -46,9 +46,9 @@ def database_to_worker(scene):
 @fault("relay-database", "Partition: relay from database, with a claim", target="relay")
 def relay_from_database(scene):
     with ExitStack() as stack:
-        with paused_with_claim(scene) as relay:
-            stack.enter_context(scene.network.partitioned([relay], scene.database.hosts))
-        yield Expectation(progress=True, unready=[relay], cause=DATABASE)
+        with paused_with_claim(scene):
+            stack.enter_context(scene.network.partitioned([scene.relay], scene.database.hosts))
+        yield Expectation(progress=True, unready=[scene.relay], cause=DATABASE)
 
 
 @fault("relay-broker", "Partition: relay from broker", target="relay")

@@ -3,26 +3,26 @@
 from contextlib import ExitStack
 
 from tests.chaos.faults.definition import BROKER, DATABASE, Expectation, fault
-from tests.chaos.faults.timing import paused_in_transaction, paused_with_claim
+from tests.chaos.faults.timing import paused_between_transactions, paused_in_handler, paused_with_claim
 
 CLOCK_STEP_SECONDS = -600
 
 
-@fault("pause-worker", "SIGSTOP: worker, in a transaction", target="worker")
+@fault("pause-worker", "SIGSTOP: worker", target="worker")
 def pause_worker(scene):
-    with paused_in_transaction(scene, scene.worker):
+    with paused_between_transactions(scene):
+        yield Expectation(progress=True)
+
+
+@fault("pause-worker-in-transaction", "SIGSTOP: worker, in a transaction", target="worker")
+def pause_worker_in_transaction(scene):
+    with paused_in_handler(scene):
         yield Expectation(progress=True)
 
 
 @fault("pause-relay", "SIGSTOP: relay, with a claim", target="relay")
 def pause_relay(scene):
     with paused_with_claim(scene):
-        yield Expectation(progress=True)
-
-
-@fault("pause-relay-in-transaction", "SIGSTOP: relay, in a transaction", target="relay")
-def pause_relay_in_transaction(scene):
-    with paused_in_transaction(scene, scene.relay):
         yield Expectation(progress=True)
 
 

@@ -1,68 +1,60 @@
-"""Starts a fault at the worst moment: while a process holds locks or a claim in the database."""
+"""Starts a fault at the worst moment: while a process has an open transaction.
+
+A table lock stops the process at the right statement. The lock is released once the process is paused.
+"""
 
 import time
 from contextlib import ExitStack, contextmanager
 
-from tests.chaos.infrastructure.commands import wait_for
-
-_OPEN_TRANSACTION = """
-    SELECT pid, xact_start FROM pg_stat_activity
-    WHERE client_addr = %s::inet AND state = 'idle in transaction' AND backend_xid IS NOT NULL
+WAIT_SECONDS = 15
+_BLOCKED = """
+    SELECT 1 FROM pg_stat_activity
+    WHERE client_addr = %s::inet AND wait_event_type = 'Lock' AND query LIKE '%%INSERT INTO%%'
 """
-_CLAIMS = "SELECT bucket, owner, until FROM reliamq_outbox_lease WHERE until > extract(epoch FROM now())"
 
 
-@contextmanager
-def paused_in_transaction(scene, host):
-    """Pause a host while it has uncommitted writes."""
-    with _paused_while(scene, host, _OPEN_TRANSACTION, [host.address]):
-        scene.note(f"{host} is paused inside a transaction")
-        yield
+def paused_in_handler(scene):
+    """Pause the worker after a handler has written its effect, and before the commit."""
+    return _paused_at_insert(scene, scene.worker, "effects")
 
 
-@contextmanager
 def paused_with_claim(scene):
-    """Pause a relay while it holds a claim, and yield its host."""
-    with scene.database.connect() as connection, ExitStack() as stack:
-
-        def attempt():
-            if not connection.execute(_CLAIMS).fetchall():
-                return None
-
-            # If the same claim outlasts this relay's pause, the other relay, which runs on, is not its owner.
-            relay = scene.random.choice(scene.deployment.relays)
-            return _keep_paused_if_unchanged(stack, relay, lambda: connection.execute(_CLAIMS).fetchall(), 1) and relay
-
-        relay = wait_for(attempt, "a relay with a claim", interval=0.001)
-        scene.note(f"{relay} is paused with a claim")
-        yield relay
+    """Pause the relay after it has sent the rows of a claim, and before it has committed the result."""
+    return _paused_at_insert(scene, scene.relay, "reliamq_outbox_sent")
 
 
 @contextmanager
-def _paused_while(scene, host, query, parameters):
+def paused_between_transactions(scene):
+    """Pause the worker while it holds no lock in the database."""
+    writing = "SELECT 1 FROM pg_stat_activity WHERE client_addr = %s::inet AND backend_xid IS NOT NULL"
+    while True:
+        with scene.worker.paused():
+            time.sleep(0.1)
+            with scene.database.connect() as connection:
+                holds_locks = connection.execute(writing, [scene.worker.address]).fetchone()
+            if not holds_locks:
+                yield
+                return
+        time.sleep(0.1)
+
+
+@contextmanager
+def _paused_at_insert(scene, host, table):
     with ExitStack() as stack:
-        with scene.database.connect() as connection:
+        with scene.database.connect() as locker, scene.database.connect() as observer, locker.transaction():
+            locker.execute(f"LOCK TABLE {table} IN EXCLUSIVE MODE")
+            is_blocked = _wait_until_blocked(observer, host)
+            stack.enter_context(host.paused())
 
-            def read():
-                return connection.execute(query, parameters).fetchall()
-
-            def attempt():
-                return read() and _keep_paused_if_unchanged(stack, host, read, 0.05)
-
-            wait_for(attempt, f"{host} to open a transaction", interval=0.001)
+        time.sleep(0.2)  # the reply to the insert reaches the paused host
+        scene.note(f"{host} is paused {'inside a transaction' if is_blocked else 'without work'}")
         yield
 
 
-def _keep_paused_if_unchanged(stack, host, read, seconds):
-    with ExitStack() as attempt:
-        attempt.enter_context(host.paused())
-        before = set(read())
-        if not before:
-            return False
-
-        time.sleep(seconds)
-        if not before & set(read()):
-            return False
-
-        stack.push(attempt.pop_all())
-        return True
+def _wait_until_blocked(connection, host):
+    deadline = time.monotonic() + WAIT_SECONDS
+    while time.monotonic() < deadline:
+        if connection.execute(_BLOCKED, [host.address]).fetchone():
+            return True
+        time.sleep(0.05)
+    return False
