@@ -132,7 +132,7 @@ class NatsStream:
         return span
 
     def newest_read(self) -> int:
-        """Return the latest storage time of the messages that were read, in Unix nanoseconds."""
+        """Return the latest storage time in the last batch that was read, in Unix nanoseconds."""
         return self._reader.newest_read(self._name, self._routes)
 
     async def truncation(self, position: int, stored_until: int) -> Truncation | None:

@@ -67,7 +67,7 @@ class Reader:
         self._newest: dict[tuple[str, tuple[str, ...]], int] = {}
 
     def newest_read(self, stream: str, subjects: tuple[str, ...]) -> int:
-        """Return the latest storage time of the messages that were read, in Unix nanoseconds."""
+        """Return the latest storage time in the last batch that was read, in Unix nanoseconds."""
         return self._newest.get((stream, subjects), 0)
 
     async def read(self, stream: str, subject: str, after: int) -> list[Record]:
@@ -80,8 +80,7 @@ class Reader:
         found = await self._fetch(stream, subjects, after)
         if found:
             # After a change of leader, the clock may have gone back, so the last message need not be the latest
-            newest = max(int(numbers_of(message)[2]) for message in found.values())
-            self._newest[stream, subjects] = max(newest, self.newest_read(stream, subjects))
+            self._newest[stream, subjects] = max(int(numbers_of(message)[2]) for message in found.values())
         return found
 
     async def _fetch(self, stream: str, subjects: tuple[str, ...], after: int) -> dict[int, Msg]:

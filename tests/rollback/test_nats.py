@@ -1,14 +1,16 @@
 """S5: a NATS stream loses its end while the groups' progress survives, as in a power cut without ``sync_interval``."""
 
 import time
-from contextlib import asynccontextmanager
-from datetime import datetime
+from collections import defaultdict
+from contextlib import asynccontextmanager, suppress
+from datetime import datetime, timedelta
 
 import anyio
 import nats
 import pytest
 
-from reliamq import Plain, Reliamq, Settings
+from reliamq import BrokerUnavailable, Delivery, Plain, Rejected, Reliamq, Settings, Unconfirmed
+from reliamq_nats.records import Reader
 from tests.app.conftest import eventually
 from tests.outbox.conftest import running
 from tests.rollback.ledger import RECOVERY_SECONDS, Ledger, Payment, loss_reports, wait_for_loss_report
@@ -148,3 +150,75 @@ async def test_groups_that_read_the_same_partition_keep_their_consumers(server):
                 await eventually(lambda number=number: handled.count(number) == 3, seconds=RECOVERY_SECONDS)
 
     assert 1 <= len(created) <= 9
+
+
+class DelayedPull:
+    """Delays the next pull that returns records, as a server does that fails before it has ended the batch."""
+
+    def __init__(self, monkeypatch):
+        self.has_records = anyio.Event()
+        self.may_return = anyio.Event()
+        pull = Reader._pull
+
+        async def delayed_pull(reader, stream, name):
+            messages = await pull(reader, stream, name)
+            records = [message for message in messages if message.reply]
+            if not records or self.has_records.is_set():
+                return messages
+
+            self.has_records.set()
+            await self.may_return.wait()
+            return records
+
+        monkeypatch.setattr(Reader, "_pull", delayed_pull)
+
+
+@pytest.mark.parametrize("other_group", ["reading", "full"])
+async def test_lost_records_that_arrive_after_a_reconnect_do_not_hide_their_successors(
+    server, monkeypatch, other_group
+):
+    """One group's read spans the restore, while another group of the same process reads the restored stream."""
+    if other_group == "full":  # it then leaves its consumer idle, and the delayed group continues with that consumer
+        monkeypatch.setattr("reliamq.logkit.share.MOST_MESSAGES", 1)
+    app = Reliamq(Settings(broker=f"{server.url}&shares=1", durability="development"))
+    payments = app.topic("payments", Payment, key=lambda payment: "account")
+    groups_by_number = defaultdict(set)
+    may_finish = anyio.Event()
+
+    async def book(payment: Payment, delivery: Delivery) -> None:
+        groups_by_number[payment.number].add(delivery.group)
+        if other_group == "full" and payment.number == 200 and len(groups_by_number[200]) == 1:
+            await may_finish.wait()
+
+    async def wait_until_handled(number, *, groups):
+        await eventually(lambda: len(groups_by_number[number]) >= groups, seconds=RECOVERY_SECONDS)
+
+    async def publish_and_wait(number, *, groups):
+        with anyio.fail_after(RECOVERY_SECONDS):
+            while True:
+                with suppress(BrokerUnavailable, Rejected, Unconfirmed):  # the server has just restarted
+                    await payments.publish(Payment(number=number))
+                    break
+                await anyio.sleep(0.2)
+        await wait_until_handled(number, groups=groups)
+
+    for group in ("ledger", "audit"):
+        app.handler(payments, group=group, effects="repeatable", timeout=timedelta(minutes=5))(book)
+
+    async with app, running(app.run_worker):
+        await publish_and_wait(0, groups=2)
+        only_stream(server, "reliamq-topic-payments")
+        await anyio.to_thread.run_sync(server.snapshot)
+
+        delayed = DelayedPull(monkeypatch)
+        await publish_and_wait(100, groups=1)
+        await delayed.has_records.wait()
+        await anyio.to_thread.run_sync(server.restore)
+        await publish_and_wait(200, groups=1)
+
+        delayed.may_return.set()
+        await publish_and_wait(201, groups=1)
+        may_finish.set()
+        await wait_until_handled(201, groups=2)
+
+    assert groups_by_number[200] == {"ledger", "audit"}

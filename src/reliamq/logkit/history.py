@@ -30,7 +30,11 @@ class History:
         self.epoch = epoch
 
     def newest_read(self, topic: str, share: int) -> int:
-        """Return the latest storage time of the records that were read from a partition, in Unix nanoseconds."""
+        """Return the latest storage time in the batch that ``Log.read`` has just returned, in Unix nanoseconds.
+
+        Other reads of the partition must not count. Another group may already have read a restored log, and the time
+        of its records would hide the loss.
+        """
         return 0
 
     async def truncation(self, topic: str, share: int, position: int, stored_until: int) -> Truncation | None:

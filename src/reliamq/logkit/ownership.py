@@ -171,12 +171,13 @@ class Ownership:
                     await self._redeclare()
                     await self._verify(share)
 
+                epoch = self._history.epoch()
                 records = await self._log.read(name_of(self._topic), share.number, share.read_after)
                 newest = self._history.newest_read(name_of(self._topic), share.number)
                 # After a reconnect, the records may not follow those in the window
-                if (epoch := self._history.epoch()) != verified_epoch:
+                if self._history.epoch() != verified_epoch:
                     await self._verify(share)
-                    verified_epoch = epoch
+                    verified_epoch = epoch  # the records may predate the reconnect, so the next read verifies them
                 if not self._owns(share):
                     return
 
@@ -193,7 +194,7 @@ class Ownership:
                 await asyncio.sleep(pause.longer())
 
     def _accept(self, share: Share, records: Sequence[Record], newest: int) -> None:
-        """Add records to the window of a partition. ``newest`` is the latest storage time that has been read."""
+        """Add records to the window of a partition. ``newest`` is the latest storage time among them."""
         share.fetched(records, self._topic, self._group)
         if not records:
             return
