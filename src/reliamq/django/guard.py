@@ -26,7 +26,7 @@ from reliamq.database import open_engine
 from reliamq.database.replication import UnreplicatedCommit, watch_for_cancelled_wait
 from reliamq.django.connections import follow_primary, fresh_connections, give_up, limit_orphaned_transactions
 from reliamq.django.fence import ADVICE, ENDED, fenced
-from reliamq.django.statements import execute
+from reliamq.django.statements import count_changed_rows, execute
 from reliamq.idempotency import TransactionGuard, is_conflict, run_cleaning
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE
 from reliamq.idempotency.transaction import ROLLED_BACK, touching
@@ -162,8 +162,8 @@ class _Transaction:
             connection.ensure_connection()
             with watch_for_cancelled_wait(connection.connection) as was_cancelled:
                 with transaction.atomic(using=connection.alias, durable=True):
-                    execute(connection, statement, **key)
-                    is_stored = execute(connection, _finding(self.marking.table), **self.values)
+                    # A later query could see a row that the update has missed, and this commit would not wait for it
+                    is_stored = count_changed_rows(connection, statement, **key) > 0
                 if was_cancelled():
                     raise EffectBusy(OUTAGE_PAUSE, str(UnreplicatedCommit()))
 

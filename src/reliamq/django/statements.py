@@ -7,7 +7,7 @@ from typing import Any
 
 from sqlalchemy import ClauseElement, Dialect, make_url
 
-__all__ = ["dialect_of", "execute"]
+__all__ = ["count_changed_rows", "dialect_of", "execute"]
 
 
 @cache
@@ -25,6 +25,14 @@ def execute(connection: Any, statement: ClauseElement, **values: object) -> bool
     with connection.cursor() as cursor:
         cursor.execute(compiled.string, compiled.construct_params(values))
         return cursor.description is not None and cursor.fetchone() is not None
+
+
+def count_changed_rows(connection: Any, statement: ClauseElement, **values: object) -> int:
+    """Execute an UPDATE like :func:`execute`, and return how many rows it changed."""
+    compiled = _compiled(statement, connection.vendor, tuple(values))
+    with connection.cursor() as cursor:
+        cursor.execute(compiled.string, compiled.construct_params(values))
+        return int(cursor.rowcount)
 
 
 @cache  # compiling costs more than the database's work

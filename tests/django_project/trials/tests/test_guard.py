@@ -13,7 +13,7 @@ import anyio
 import anyio.to_thread
 import pytest
 from django.db import Error, IntegrityError, OperationalError, connections, transaction
-from sqlalchemy import insert, select, update
+from sqlalchemy import delete, insert, select, update
 from trials.handlers import Query, queries
 from trials.models import Note
 from trials.tests.case import TABLES, Case, database_with, notes, sql
@@ -109,6 +109,34 @@ class GuardTests(Case):
 
     def test_a_message_takes_effect_once(self) -> None:
         assert (apply(), apply(), notes()) == (True, False, ["effect"])
+
+    def test_a_processed_id_that_the_update_missed_does_not_count_as_replicated(self) -> None:
+        """A failover removes the id before the update, and another worker commits it again just afterwards."""
+
+        def miss_the_row(run_statement, statement, *arguments):
+            if not statement.startswith("UPDATE"):
+                return run_statement(statement, *arguments)
+
+            sql(delete(TABLES["processed"]))
+            result = run_statement(statement, *arguments)
+            sql(insert(TABLES["processed"]).values(**key_of(ID), expires_at=0))
+            return result
+
+        def deliver_again(atomic_guard: AtomicGuard) -> bool:
+            with connections[app.alias].execute_wrapper(miss_the_row):
+                return atomic_guard.transact(ID, lambda _: None)
+
+        async def run() -> bool:
+            async with guard() as atomic_guard:
+                return await anyio.to_thread.run_sync(deliver_again, atomic_guard)
+
+        assert apply()
+
+        if connections[app.alias].vendor == "sqlite":  # it has no standby, so nothing is updated
+            assert not anyio.run(run)
+        else:
+            with pytest.raises(EffectBusy, match="the processed id has disappeared"):
+                anyio.run(run)
 
     def test_the_guard_of_sqlalchemy_finds_the_processed_id(self) -> None:
         async def with_a_session() -> bool:
