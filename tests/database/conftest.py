@@ -13,6 +13,10 @@ from tests.servers.postgresql import PostgresqlServer, run_postgresql, run_stand
 
 PORTS = range(16_000, 17_000)
 WAITING = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
+IS_CHECKPOINT = """(
+    SELECT bool_and(relname LIKE 'reliamq_lock%') FROM pg_locks JOIN pg_class ON pg_class.oid = relation
+    WHERE pg_locks.pid = pg_stat_activity.pid
+)"""
 both_drivers = pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
 
 
@@ -43,8 +47,8 @@ class Pair:
         return query(self.standby.url("postgres"), statement)
 
     def waiting_commits(self) -> int:
-        """Count the commits that wait for the standby."""
-        return len(self.on_primary(f"SELECT pid {WAITING}"))
+        """Count the commits that wait for the standby, except the checkpoints that a worker may write at any time."""
+        return len(self.on_primary(f"SELECT pid {WAITING} AND {IS_CHECKPOINT} IS NOT TRUE"))
 
     def interrupt_commits(self, how: str) -> None:
         """End the wait of those commits, which makes them visible although the standby lacks them."""

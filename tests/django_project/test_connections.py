@@ -47,6 +47,9 @@ def make_primary(port, is_primary):
         while server.execute("SHOW transaction_read_only").fetchone()[0] != ("off" if is_primary else "on"):
             pass
 
+    # The postmaster signals its sessions one by one, and accepts a new connection only after the last one.
+    psycopg.connect(host="127.0.0.1", port=port, user="postgres").close()
+
 
 def write(*_):
     with connection.cursor() as cursor:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 import uuid
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
@@ -21,6 +21,7 @@ from reliamq.spi import (
     Ack,
     BrokerUnavailable,
     Confirmation,
+    Delivery,
     Durability,
     GroupSpec,
     Publisher,
@@ -97,12 +98,15 @@ async def wait_for_server(server: RestorableKafka, topic: str) -> None:
 async def consume(subscription: Subscription, last: str) -> list[str]:
     """Acknowledge messages up to the one with the body ``last``, and return their bodies."""
     bodies: list[str] = []
+    deliveries: Sequence[Delivery] = ()
     with anyio.move_on_after(TIMEOUT_SECONDS):
         while last not in bodies:
             with suppress(BrokerUnavailable):
-                deliveries = await subscription.receive(100, max_bytes=10**6, wait=timedelta(seconds=1))
+                if not deliveries:  # else settling them has failed, and they are not delivered again
+                    deliveries = await subscription.receive(100, max_bytes=10**6, wait=timedelta(seconds=1))
                 late = await subscription.settle([Ack(delivery) for delivery in deliveries])
                 bodies += [one.message.body.decode() for one in deliveries if Ack(one) not in late]
+                deliveries = ()
     return bodies
 
 

@@ -54,9 +54,11 @@ async def wait_until(condition: Callable[[], bool]) -> None:
 
 
 async def wait_for_empty_outbox(app: Reliamq) -> None:
-    with anyio.fail_after(TIMEOUT.total_seconds()):
-        while (await app.status()).outbox.waiting:
-            await anyio.sleep(0.2)
+    """Ask only the outbox, because ``app.status()`` raises while a topic that was declared again has no leader."""
+    async with app.outbox_store() as store:
+        with anyio.fail_after(TIMEOUT.total_seconds()):
+            while (await store.status()).waiting:
+                await anyio.sleep(0.2)
 
 
 async def test_workers_publishers_and_relays_declare_a_wiped_cluster_again(

@@ -50,6 +50,10 @@ async def set_standby_names(url: str, names: str) -> None:
             while await admin.fetchval("SHOW synchronous_standby_names") != names:
                 await anyio.sleep(0.02)
 
+    # The postmaster signals its sessions one by one, and accepts a new connection only after the last one.
+    async with connected(url):
+        pass
+
 
 async def test_messages_are_rejected_while_synchronous_replication_is_off(servers: Servers) -> None:
     primary, _ = servers

@@ -90,8 +90,6 @@ async def test_a_host_without_free_connections_is_skipped() -> None:
 
 
 async def test_all_connections_leave_a_host_that_went_silent(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("reliamq_postgresql.pool.CONNECT_SECONDS", 2)
-    monkeypatch.setattr("reliamq_postgresql.pool.ANSWER_SECONDS", 2)
     port, proxy_port = free_ports(2, PORTS)
     listeners = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE 'LISTEN%'"
 
@@ -100,6 +98,9 @@ async def test_all_connections_leave_a_host_that_went_silent(monkeypatch: pytest
         async with stage.member_for(stage.message()) as member, connected(server.url("postgres")) as admin:
             await member.handle(1)
             began = await admin.fetchval("SELECT now()")
+            # Only now, because a busy machine may need longer to create the tables
+            monkeypatch.setattr("reliamq_postgresql.pool.CONNECT_SECONDS", 2)
+            monkeypatch.setattr("reliamq_postgresql.pool.ANSWER_SECONDS", 2)
             proxy.blackhole()
 
             # The listening connection sends nothing, so it cannot notice by itself that the host is gone

@@ -7,7 +7,6 @@ import shutil
 import signal
 import subprocess
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -51,13 +50,12 @@ class RestorableKafka:
         url: The broker URL, with settings for a single node.
     """
 
-    def __init__(self, folder: Path, launcher: ThreadPoolExecutor) -> None:
+    def __init__(self, folder: Path) -> None:
         port, controller = free_ports(2, PORTS)
         self.url = f"kafka://127.0.0.1:{port}?{CLIENT_SETTINGS}"
         self._data = folder / "data"
         self._snapshot = folder / "snapshot"
         self._empty = folder / "empty"
-        self._launcher = launcher
 
         java = [program("java", "default-jre-headless"), *JAVA_OPTIONS, "-cp", f"{kafka_jars()}/*"]
         (folder / "server.properties").write_text(PROPERTIES.format(folder=folder, port=port, controller=controller))
@@ -70,8 +68,7 @@ class RestorableKafka:
 
     def start(self) -> None:
         """Start the server, and return when it accepts connections."""
-        # The server ends with the thread that started it, so one long-lived thread starts it every time.
-        self._launcher.submit(self._server.start).result()
+        self._server.start()
 
     def kill(self) -> None:
         """Kill the server."""
@@ -118,10 +115,9 @@ class RestorableKafka:
 @contextmanager
 def run_restorable_kafka(folder: Path) -> Iterator[RestorableKafka]:
     """Run a single-node cluster in ``folder`` until the block ends."""
-    with ThreadPoolExecutor(max_workers=1) as launcher:
-        server = RestorableKafka(folder, launcher)
-        try:
-            server.start()
-            yield server
-        finally:
-            server.kill()
+    server = RestorableKafka(folder)
+    try:
+        server.start()
+        yield server
+    finally:
+        server.kill()

@@ -11,8 +11,10 @@ import pwd
 import signal
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -58,17 +60,17 @@ class ShortLived:
         self._name, self._command, self._folder = name, [str(part) for part in command], folder
         self._user, self._answers, self._stop = user, answers, stop
         self._process: subprocess.Popen[bytes] | None = None
+        self._parent_thread: ThreadPoolExecutor | None = None
 
     def start(self) -> None:
         """Return when it answers.  Raises RuntimeError with its words when it does not.
 
-        Not from a thread that ends before the tests do: the server ends with who started it (PR_SET_PDEATHSIG).
         Tried again while it ends: what a killed one left behind may be in use for a moment.
         """
         deadline = time.monotonic() + START_SECONDS
         while not self._answers():
             if self._process is None or self._process.poll() is not None:
-                self._process = self._spawn()
+                self._process = self._spawn_from_long_lived_thread()
             if time.monotonic() > deadline:
                 raise RuntimeError(f"{self._name} did not start:\n{(self._folder / 'log').read_text()}")
             time.sleep(0.05)
@@ -77,6 +79,15 @@ class ShortLived:
     def pid(self) -> int:
         assert self._process is not None
         return self._process.pid
+
+    def _spawn_from_long_lived_thread(self) -> subprocess.Popen[bytes]:
+        # PR_SET_PDEATHSIG ends the server with the thread that spawned it, and anyio ends its idle worker threads.
+        if threading.current_thread() is threading.main_thread():
+            return self._spawn()
+
+        if self._parent_thread is None:
+            self._parent_thread = ThreadPoolExecutor(max_workers=1)
+        return self._parent_thread.submit(self._spawn).result()
 
     def _spawn(self) -> subprocess.Popen[bytes]:
         with open(self._folder / "log", "ab") as log:
@@ -103,6 +114,10 @@ class ShortLived:
             self._process.send_signal(number)
             self._process.wait(timeout=START_SECONDS)
             self._process = None
+
+        if self._parent_thread is not None:
+            self._parent_thread.shutdown()
+            self._parent_thread = None
 
 
 @contextmanager
