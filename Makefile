@@ -8,7 +8,7 @@ CODE := src tests benchmarks examples/bridge examples/django examples/fastapi do
 # Compiled code is kept whatever the machine has by itself: the tests start a thousand processes of half a second each.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo test checks lint types imports docs browser unit chaos soak oldest interpreter servers servers-stop format bench bench-short clean
+.PHONY: demo test checks lint types imports docs browser unit chaos chaos-page chaos-regressions soak oldest interpreter servers servers-stop format bench bench-short clean
 
 demo: $(VENV)/.installed
 	$(BIN)/reliamq prove
@@ -41,6 +41,14 @@ unit: browser
 # A part of it: make chaos BROKERS="nats redis" FAULTS="broker-restore" SEED=7
 chaos: $(VENV)/.installed-dev
 	$(BIN)/python -m tests.chaos --brokers $(BROKERS) --faults $(FAULTS) --seed $(SEED)
+
+# Writes docs/chaos.md from the latest results of `make chaos`.
+chaos-page: $(VENV)/.installed-dev
+	$(BIN)/python -m tests.chaos.publishing
+
+# Shows that the suite fails when the fixes of three silent losses are disabled.
+chaos-regressions: $(VENV)/.installed-dev
+	$(BIN)/python -m tests.chaos.regressions
 
 # Long forms: many seeds, a million messages, every kind of server, twenty times as many examples of what has state; one
 # table at the end.  By hand, before a release.

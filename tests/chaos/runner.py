@@ -27,6 +27,7 @@ def run_broker(broker, names, seed, *, folder=None, environment=None, say=print)
             try:
                 for line in process.stdout:
                     result = Result(**json.loads(line))
+                    (folder / result.fault / "result.json").write_text(line)
                     done.append(result.fault)
                     say(f"{broker} {result.summary()}")
                     if result.failures:
