@@ -98,9 +98,9 @@ async def test_the_server_probes_its_client_unless_it_is_configured_to_do_so_soo
 
     async with open_engine(url) as engine, engine.connect() as connection:
         await connection.rollback()
-        assert [await connection.scalar(text(f"SHOW {name}")) for name in names] == ["10", "2", "4", "30000"]
+        assert [await connection.scalar(text(f"SHOW {name}")) for name in names] == ["10", "2", "2", "20000"]
     with open_sync_engine(url) as sync_engine, sync_engine.connect() as sync_connection:
-        assert [sync_connection.scalar(text(f"SHOW {name}")) for name in names] == ["10", "2", "4", "30000"]
+        assert [sync_connection.scalar(text(f"SHOW {name}")) for name in names] == ["10", "2", "2", "20000"]
 
 
 @both_drivers

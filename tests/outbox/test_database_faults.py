@@ -113,7 +113,7 @@ async def test_a_relay_goes_on_when_its_database_was_killed_and_is_back(
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
-async def test_a_host_that_vanishes_is_given_up_after_half_a_minute(
+async def test_a_host_that_vanishes_is_given_up_after_twenty_seconds(
     own_postgresql: PostgresqlServer, database: str, driver: str
 ) -> None:
     """It sends no end of its connections, and the system would wait for it for up to two hours."""
@@ -123,7 +123,7 @@ async def test_a_host_that_vanishes_is_given_up_after_half_a_minute(
         with socket.socket(fileno=os.dup(descriptor)) as same:
             assert same.getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
             assert same.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 10
-            assert same.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 30_000
+            assert same.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 20_000
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])

@@ -46,8 +46,8 @@ REFUSES_WRITES = {"25006", 1290, 1792, 1836}
 SINCE = "reliamq_since"
 """The key in ``ConnectionPoolEntry.info`` for the time when the connection was made."""
 NEW_SECONDS = 10.0
-LOST_AFTER = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 4, "TCP_USER_TIMEOUT": 30_000}
-"""A host that does not answer is given up after half a minute; by default Linux waits for 15 minutes to two hours."""
+LOST_AFTER = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 2, "TCP_USER_TIMEOUT": 20_000}
+"""A host that does not answer is given up after 20 seconds; by default Linux waits for 15 minutes to two hours."""
 SOCKETS: dict[str, Callable[[Any], int]] = {
     "psycopg": lambda driver: driver.fileno(),
     "asyncpg": lambda driver: driver._transport.get_extra_info("socket").fileno(),

@@ -14,15 +14,15 @@ SECONDS_PER_HOST = 5
 SECONDS_FOR_ONE_HOST = 30
 
 SESSION_SETTINGS = """SELECT set_config(name, most::text, false)
-FROM (VALUES ('tcp_keepalives_idle', 10), ('tcp_keepalives_interval', 5), ('tcp_keepalives_count', 4),
-    ('tcp_user_timeout', 30000)) AS limits (name, most)
+FROM (VALUES ('tcp_keepalives_idle', 10), ('tcp_keepalives_interval', 5), ('tcp_keepalives_count', 2),
+    ('tcp_user_timeout', 20000)) AS limits (name, most)
 WHERE pg_backend_pid() = {process} AND current_setting(name, true)::integer NOT BETWEEN 1 AND most
 UNION ALL SELECT set_config('client_min_messages', 'warning', false)
 WHERE pg_backend_pid() = {process} AND current_setting('client_min_messages') = 'error'"""
 
 
 def session_settings(process: int) -> str:
-    """Return a statement that makes the server end the session of a client that has been gone for 30 seconds.
+    """Return a statement that makes the server end the session of a client that has been gone for 20 seconds.
 
     Until then its transaction keeps its locks, by default for more than two hours.  Shorter limits are left as they
     are.  The statement also enables warnings, because one of them says that a commit may not be replicated.
