@@ -37,7 +37,12 @@ class Laboratory:
         wait_for(self.is_ready, "the workers and relays to be ready")
 
         ready_at = time.monotonic()
-        wait_for(lambda: not read_history(self.deployment).idle_since(ready_at), "the first effects", interval=1)
+        wait_for(lambda: self._has_caught_up(ready_at), "the first effects", interval=1)
+
+    def _has_caught_up(self, moment):
+        """The producer starts first. Its backlog must not count against the first fault."""
+        history = read_history(self.deployment)
+        return not history.idle_since(moment) and not self.losses.unexplained(history, moment, reported=False)
 
     def is_ready(self):
         return all(monitor.ready for monitor in self.monitors.values())
