@@ -80,9 +80,13 @@ class Kafka(Cluster):
             log.cleaner.dedupe.buffer.size=4194304
         """)
 
+        # The storage tool does not fsync bootstrap.checkpoint, without which the server cannot start.
         java = shlex.join(_java())
         script = f"""
-            test -d {data} || {java} kafka.tools.StorageTool format -t {CLUSTER_ID} -c server.properties
+            if [ ! -d {data} ]; then
+                {java} kafka.tools.StorageTool format -t {CLUSTER_ID} -c server.properties
+                sync --file-system {data}
+            fi
             exec {java} kafka.Kafka server.properties
         """
         return host.start("sh", "-ec", script)
