@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 from redis.asyncio import Redis
 from redis.crc import key_slot
-from redis.exceptions import AuthenticationError, ConnectionError as ClientConnectionError, NoScriptError
+from redis.exceptions import NoScriptError
 
 from reliamq.spi import BrokerUnavailable, ConfigurationError
 from reliamq_redis.scripts import Script
@@ -30,12 +30,11 @@ from reliamq_redis.wire.errors import (
     not_permitted,
     why_not_connected,
 )
+from reliamq_redis.wire.sentinels import Sentinels, lookup_failed
 
 __all__ = ["Address", "Servers", "failure", "open_servers", "unavailable"]
 
 SLOTS = 16_384
-DOWN = frozenset({"s_down", "o_down"})
-"""Flags by which a Sentinel says that a primary does not answer it (Redis documentation, "Sentinel")."""
 Answer = TypeVar("Answer")
 
 
@@ -47,7 +46,7 @@ class Servers:
         self._context = settings.ssl_context()
         self._clients: dict[Address, Redis] = {}
         self._slots: list[Address | None] | None = None
-        self._primary: Address | None = None
+        self._sentinels = Sentinels(settings, self._context) if settings.deployment is Deployment.SENTINEL else None
         self._asking = asyncio.Lock()
 
     # --- asking ----------------------------------------------------------------------------------------------------
@@ -85,8 +84,8 @@ class Servers:
         """Return the server that holds a key.  Raises BrokerUnavailable if no server is known to hold it."""
         if self._settings.deployment is Deployment.STANDALONE:
             return self._settings.addresses[0]
-        if self._settings.deployment is Deployment.SENTINEL:
-            return self._primary or await self._find_primary()
+        if self._sentinels is not None:
+            return await self._sentinels.primary()
         slots = self._slots or await self._find_slots()
         address = slots[key_slot(key.encode())]
         if address is None:
@@ -106,27 +105,9 @@ class Servers:
 
     def forget(self) -> None:
         """Forget which servers hold the data, so that the next command finds out again."""
-        self._slots = self._primary = None
-
-    async def _find_primary(self) -> Address:
-        async with self._asking:
-            if self._primary is None:
-                self._primary = await self._first_answer(self._settings.addresses, self._ask_sentinel)
-            return self._primary
-
-    async def _ask_sentinel(self, address: Address) -> Address:
-        settings, like_server = self._settings, self._settings.for_sentinels()
-        sentinel = make_client(like_server, self._context, address)
-        try:
-            state = await sentinel.execute_command("SENTINEL MASTER", settings.primary)
-        except AuthenticationError as error:
-            hint = f"the Sentinel does not know user '{like_server.username or 'default'}' with that password"
-            raise ClientConnectionError(f"{hint}; set 'sentinel_username' and 'sentinel_password'") from error
-        finally:
-            await close_clients([sentinel])
-        if DOWN & set(state["flags"].split(",")):
-            raise ClientConnectionError(f"it does not see primary '{settings.primary}', and nobody else is it yet")
-        return str(state["ip"]), int(state["port"])
+        self._slots = None
+        if self._sentinels is not None:
+            self._sentinels.forget()
 
     async def _find_slots(self) -> list[Address | None]:
         """Return the primary of each slot of the Cluster; None stands for a slot that has none."""
@@ -153,15 +134,16 @@ class Servers:
                     return await ask(address)
             except FAILURES as error:
                 errors[address] = error
-        faults = [f"{host}:{port}: {why_not_connected(settings, error)}" for (host, port), error in errors.items()]
-        # Waiting is useless only if it is useless for each server
-        causes = sorted(errors.values(), key=lambda error: is_hopeless(settings, error))
-        raise BrokerUnavailable(settings.url, "; ".join(faults)) from causes[0]
+        raise lookup_failed(settings, errors)
 
     async def close(self) -> None:
         """Close all connections within a limited time."""
         clients, self._clients = self._clients, {}
-        await close_clients(list(clients.values()))
+        try:
+            await close_clients(list(clients.values()))
+        finally:
+            if self._sentinels is not None:
+                await self._sentinels.close()
 
 
 def unavailable(settings: RedisSettings, what: str, error: BaseException) -> BrokerUnavailable:
