@@ -7,9 +7,13 @@
 redis.call('HDEL', KEYS[2], '-')  -- a server with full memory runs a script to its end if its first write is allowed
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
-local state = redis.call('HMGET', KEYS[2], 'member', 'until', 'suspect', 'died')
+local state = redis.call('HMGET', KEYS[2], 'member', 'until', 'suspect', 'died', 'renewed')
 local holder, till, suspect = state[1], tonumber(state[2] or 0), state[3] or '0-0'
 if holder and holder ~= ARGV[2] and till > now then
+  local renewed = tonumber(state[5] or 0)
+  if renewed > now then  -- the clock has stepped back, which must not prolong the lease
+    redis.call('HSET', KEYS[2], 'until', till - (renewed - now), 'renewed', now)
+  end
   return {0}
 end
 local position
@@ -30,6 +34,6 @@ if died then
 end
 -- From the clock, so that it is larger than tokens that a failover forgot
 local token = math.max(now, tonumber(redis.call('HGET', KEYS[2], 'token') or 0) + 1)
-redis.call('HSET', KEYS[2], 'member', ARGV[2], 'until', now + ARGV[3], 'suspect', suspect,
+redis.call('HSET', KEYS[2], 'member', ARGV[2], 'until', now + ARGV[3], 'renewed', now, 'suspect', suspect,
   'died', died and 1 or 0, 'token', string.format('%.0f', token))
 return {token, anew and 1 or 0, died and 1 or 0, position, suspect, redis.call('HGETALL', KEYS[3]), now}

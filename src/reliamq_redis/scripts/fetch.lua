@@ -12,7 +12,7 @@ end
 redis.call('HDEL', KEYS[2], '-')  -- as in acquire.lua
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
-redis.call('HSET', KEYS[2], 'until', now + ARGV[3])
+redis.call('HSET', KEYS[2], 'until', now + ARGV[3], 'renewed', now)
 local due = redis.call('ZRANGEBYSCORE', KEYS[3], '-inf', now, 'LIMIT', 0, 100)
 for _, id in ipairs(due) do
   local fields = redis.call('HGET', KEYS[4], id)

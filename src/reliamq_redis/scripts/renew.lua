@@ -9,6 +9,6 @@ if state[2] or tonumber(state[1] or 0) > tonumber(ARGV[1]) then
 end
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
-redis.call('HSET', KEYS[1], 'token', ARGV[1], 'until', now + ARGV[2])
+redis.call('HSET', KEYS[1], 'token', ARGV[1], 'until', now + ARGV[2], 'renewed', now)
 redis.call('PEXPIRE', KEYS[1], ARGV[2] + ARGV[3])
 return 1

@@ -35,8 +35,8 @@ while place <= #ARGV do
   place = last + 1
 end
 if ARGV[3] == '0' then
-  redis.call('HDEL', KEYS[2], 'member', 'until')
+  redis.call('HDEL', KEYS[2], 'member', 'until', 'renewed')
 else
-  redis.call('HSET', KEYS[2], 'until', now + ARGV[3])
+  redis.call('HSET', KEYS[2], 'until', now + ARGV[3], 'renewed', now)
 end
 return redis.call('HINCRBY', KEYS[2], 'writes', 1)
