@@ -26,6 +26,13 @@ WRONG_URL = (*WRONG_NAME, asyncpg.InvalidAuthorizationSpecificationError, ValueE
 BY_INDEX = "SET enable_seqscan=off; SET enable_bitmapscan=off; SET jit=off; SET plan_cache_mode=force_generic_plan"
 # The statements rely on row locks. At a stricter level, concurrent writers would roll each other back.
 READ_COMMITTED = "SET default_transaction_isolation = 'read committed'"
+# A client that freezes or vanishes before its COMMIT would keep its row locks, and block all other publishers
+BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL idle_in_transaction_session_timeout = '5s'"
+# By default, the sessions of a client that has vanished count against max_connections for more than two hours
+KEEPALIVES = """SELECT set_config(name, most::text, false)
+FROM (VALUES ('tcp_keepalives_idle', 10), ('tcp_keepalives_interval', 5), ('tcp_keepalives_count', 4),
+    ('tcp_user_timeout', 30000)) AS limits (name, most)
+WHERE current_setting(name, true)::integer NOT BETWEEN 1 AND most"""
 SESSION = "SELECT pg_backend_pid(), current_setting('default_transaction_isolation')"
 REPLICATION = "SELECT current_setting('synchronous_standby_names') <> '', pg_conf_load_time(), clock_timestamp()"
 NOT_REPLICATED = (
@@ -63,7 +70,7 @@ class Line:
             # Behind a pooler a session setting would leak to other clients, so each transaction names its level
             self._needs_transaction = not self.direct and isolation != "read committed"
             if self.direct:
-                await self.connection.execute(f"{BY_INDEX}; {READ_COMMITTED}")
+                await self.connection.execute(f"{BY_INDEX}; {READ_COMMITTED}; {KEEPALIVES}")
             if self.direct and hear is not None:
                 await self.connection.add_listener("reliamq_broker", hear)
 
@@ -88,7 +95,7 @@ class Line:
     async def run(self, statement: str, *values: object) -> list[Any]:
         self._warned = False
         if self._needs_transaction:
-            await self.connection.execute("BEGIN ISOLATION LEVEL READ COMMITTED")
+            await self.connection.execute(BEGIN)
             rows = await self._fetch(statement, *values)  # after an error the pool closes the connection
             await self.connection.execute("COMMIT")
         else:
