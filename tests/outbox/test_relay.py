@@ -739,3 +739,12 @@ async def test_a_stopping_relay_finishes_its_batch_and_frees_its_claim(
 
     assert recorder.numbers("a") == [1, 2]
     assert [number_of(one.message) for one in await store.claim("next", limit=9, lease=LEASE)] == [3]
+
+
+def test_a_relay_whose_send_timed_out_leaves_the_topic_to_other_relays_for_a_while() -> None:
+    resting = Resting()
+    before = time.monotonic()
+
+    resting.judge({"a"}, took=set(), held_seconds=7.5)
+
+    assert before + 2 <= resting._rests["a"][0] <= time.monotonic() + 2

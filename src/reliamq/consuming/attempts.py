@@ -13,6 +13,7 @@ from reliamq.consuming.retry import Conclusion, describe
 from reliamq.consuming.station import Prepared
 from reliamq.consuming.suspects import Suspects
 from reliamq.consuming.time_limit import TimeLimit, is_stopped, take_back_cancellations
+from reliamq.parts.outage_log import OutageLog
 from reliamq.parts.pause import until_reached
 from reliamq.spi import Ack, Delivery, Release, Subscription
 
@@ -29,6 +30,7 @@ class Attempts:
     ) -> None:
         self._subscription, self._pipeline, self._suspects = subscription, pipeline, suspects
         self._threads = threads
+        self._outage_log = OutageLog(logger)
 
     async def run(self, held: Held, limit: TimeLimit) -> Conclusion:
         """Handle a message, if this member may still do so, and return what happens to the message next."""
@@ -119,4 +121,4 @@ class Attempts:
     async def _record_start(self, delivery: Delivery) -> bool:
         """Store on the broker that the handler starts, and return whether the message still belongs to this member."""
         what = f"the start of message {delivery.message.id} cannot be recorded"
-        return bool(await until_reached(lambda: self._subscription.begin([delivery]), what, logger))
+        return bool(await until_reached(lambda: self._subscription.begin([delivery]), what, self._outage_log))

@@ -32,6 +32,7 @@ from reliamq.consuming.prefetch import PrefetchLimit
 from reliamq.consuming.settlement import Settler
 from reliamq.consuming.suspects import Suspects
 from reliamq.consuming.switch import Switch
+from reliamq.parts.outage_log import OutageLog
 from reliamq.parts.pause import until_reached
 from reliamq.settings import WorkerSettings
 from reliamq.spi import DeadLetters, Subscription, TellsJoined
@@ -198,6 +199,7 @@ class Receiver:
         self._pulse = pulse
         self._switches = switches
         self._limit = limit
+        self._outage_log = OutageLog(logger)
         self._received_at = -inf
         self._released_at = self._asked_for_few_at = -inf
 
@@ -250,7 +252,7 @@ class Receiver:
         deliveries = await until_reached(
             lambda: self._subscription.receive(min(room, wanted), max_bytes=size, wait=RECEIVE_WAIT),
             f"{self._holdings.label}: nothing can be received",
-            logger,
+            self._outage_log,
         )
         if deliveries:
             self._received_at = time.monotonic()

@@ -18,6 +18,7 @@ import anyio
 from reliamq.consuming.held import Holdings
 from reliamq.consuming.observing import Observer
 from reliamq.consuming.retry import Conclusion, GivenUp
+from reliamq.parts.outage_log import OutageLog
 from reliamq.parts.pause import Pause, until_reached
 from reliamq.spi import (
     Ack,
@@ -61,6 +62,7 @@ class Settler:
         # Messages with a key that go back to the broker: in the next batch, and in the one that is on its way
         self._returns = self._returning = 0
         self._releases = 0  # in the next batch
+        self._outage_log = OutageLog(logger)
 
     @property
     def returning(self) -> bool:
@@ -87,11 +89,11 @@ class Settler:
                 await self._settle(await self._settlements.take())
 
     async def _settle(self, settlements: list[Settlement]) -> None:
-        what, buried, self._buried = f"{len(settlements)} settlements wait", self._buried, set()
+        what, buried, self._buried = f"{self._holdings.label}: {len(settlements)} settlements wait", self._buried, set()
         self._returning, self._returns = self._returns, 0
         releases = self._releases
         self._releases = 0
-        late = await until_reached(lambda: self._subscription.settle(settlements), what, logger)
+        late = await until_reached(lambda: self._subscription.settle(settlements), what, self._outage_log)
         acknowledged_late = [one.delivery.message.id for one in late if isinstance(one, Ack)]
         if acknowledged_late:
             logger.warning("lease lost before the acknowledgement, delivered again: %s", ", ".join(acknowledged_late))

@@ -16,6 +16,7 @@ import uuid
 from collections.abc import Awaitable, Collection, Iterable, Sequence
 from contextlib import AbstractContextManager
 from datetime import timedelta
+from functools import cached_property
 from typing import TypeVar
 
 import anyio
@@ -24,6 +25,7 @@ from sqlalchemy.exc import SQLAlchemyError
 from reliamq.outbox.resting import Resting
 from reliamq.outbox.waking import Bell, ringing
 from reliamq.parts.closing import end_tasks
+from reliamq.parts.outage_log import OutageLog
 from reliamq.parts.pause import Pause
 from reliamq.settings import TableSettings
 from reliamq.spi import (
@@ -51,6 +53,7 @@ T = TypeVar("T")
 LONGEST_NAME = 98  # a claim is stored under the name, or with "/2" behind it, in a column of 100 characters
 DATABASE_SECONDS = 90.0
 FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.1, 5.0
+NOT_SENT = "%d of %d rows still wait, because the broker has not confirmed them: %s"
 SLOW_CLAIM = (
     "%d rows were claimed and not sent: the claim took longer than %g s, the shorter of relay.deadline and half of "
     "relay.lease; lengthen them, or lower relay.batch"
@@ -101,6 +104,15 @@ class Relay:
         self._clean_every, self._clean_at = clean_every.total_seconds(), time.monotonic()
         self._sending, self._backlog, self._resting = asyncio.Lock(), asyncio.Event(), Resting()
         self.name = name or f"{socket.gethostname()}-{os.getpid()}-{uuid.uuid4().hex[:8]}"
+
+    # Created on first use, because a subclass replaces the logger after this class's constructor
+    @cached_property
+    def _outage_log(self) -> OutageLog:
+        return OutageLog(self._log)
+
+    @cached_property
+    def _unsent_log(self) -> OutageLog:
+        return OutageLog(self._log)
 
     async def run(self, stop: anyio.Event) -> None:
         """Send messages until ``stop`` is set, and then finish the current batch, but for no longer than ``lease``.
@@ -185,7 +197,7 @@ class Relay:
             if rows:
                 await self._relay_in_time(owner, rows, began)
         except (SQLAlchemyError, BrokerUnavailable, OSError) as error:  # asyncpg's connect raises OSError
-            self._log.warning("the relay waits: %s", error)
+            self._outage_log.warning("the relay waits: %s", error)
             self._pulse.trouble = "it waits for the database or the broker"
             return None
         if self._is_full(rows):
@@ -251,6 +263,7 @@ class Relay:
 
         deadline: when it is too late to send them, in monotonic seconds.
         """
+        began = time.monotonic()
         confirmed: list[OutboxRow] = []
         rejected: list[tuple[OutboxRow, Rejection]] = []
         left: list[Rejection | InDoubt] = []
@@ -270,14 +283,14 @@ class Relay:
             self._pulse.made_progress()
             tally.raise_to(names.RELAY_PROGRESS, (), time.time())
         if left:
-            self._log.warning("%d of %d rows still wait; the first because: %s", len(left), len(rows), left[0].detail)
+            self._unsent_log.warning(NOT_SENT, len(left), len(rows), left[0].detail)
         # A topic works, too, if the broker has rejected a message for a fault of its own.  But if messages that nobody
         # receives fill a whole claim, their topic rests, so that they do not slow down all others
         full = self._is_full(rows)
         took = {one.message.topic for one in confirmed}
         took |= {one.message.topic for one, why in rejected if why.reason is not RejectionReason.UNROUTABLE or not full}
         if confirmed or rejected or left:  # otherwise no row was sent, and no topic is to blame
-            self._resting.judge({one.message.topic for one in rows}, took)
+            self._resting.judge({one.message.topic for one in rows}, took, held_seconds=time.monotonic() - began)
         if confirmed and full:
             self._resting.end_pause()
 

@@ -16,6 +16,7 @@ __all__ = ["Resting"]
 
 FIRST_REST_SECONDS = 0.1
 LONGEST_REST_SECONDS = 5.0
+HANDOVER_SECONDS = 2.0
 POLL_SECONDS, LEAST_SECONDS = 1.0, 0.01
 IDLE_AFTER_NOTHING, IDLE_AFTER_ROWS = 19, 1
 """The pause after a claim that left out resting topics, as a multiple of the time that the claim took.  So a relay
@@ -58,11 +59,17 @@ class Resting:
         """Let the relay claim again at once, because its last claim was worth the time."""
         self._look_at = 0.0
 
-    def judge(self, tried: Collection[str], took: Collection[str]) -> None:
-        """Let claims leave out the ``tried`` topics for a while, but not those in ``took``, which the broker serves."""
+    def judge(self, tried: Collection[str], took: Collection[str], *, held_seconds: float = 0.0) -> None:
+        """Let claims leave out the ``tried`` topics for a while, but not those in ``took``, which the broker serves.
+
+        held_seconds: how long the relay has held the rows. After a timeout, only this relay may be cut off from the
+            broker, so the rest is long enough for another relay to claim the rows.
+        """
+        shortest = min(held_seconds, HANDOVER_SECONDS)
         for topic in took:
             self._rests.pop(topic, None)
         for topic in set(tried).difference(took):
             before = self._rests.get(topic)
             rest = FIRST_REST_SECONDS if before is None else min(2 * before[1], LONGEST_REST_SECONDS)
+            rest = max(rest, shortest)
             self._rests[topic] = time.monotonic() + rest, rest

@@ -47,7 +47,8 @@ async def start_whole(
 async def _close_after(starting: asyncio.Task[None], close: Callable[[], Coroutine[Any, Any, None]]) -> None:
     try:
         await asyncio.wait({starting})
-        _note_failure(starting)
+        if not starting.cancelled() and (error := starting.exception()) is not None:
+            logger.debug("a connection attempt has failed after its caller was cancelled: %r", error)
     finally:  # even if the event loop ends
         await close()
 

@@ -8,6 +8,7 @@ import random
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
+from reliamq.parts.outage_log import OutageLog
 from reliamq.spi.errors import BrokerUnavailable
 
 __all__ = ["Pause", "until_reached", "wait_for_event"]
@@ -36,10 +37,11 @@ class Pause:
         self._next = self._first
 
 
-async def until_reached(ask: Callable[[], Awaitable[T]], what: str, logger: logging.Logger) -> T:
+async def until_reached(ask: Callable[[], Awaitable[T]], what: str, logger: logging.Logger | OutageLog) -> T:
     """Return the result of ``ask``.  While ``ask`` raises BrokerUnavailable, wait and call it again.
 
     what: a text for the log that says what cannot be done meanwhile.
+    logger: gets a warning for each failure.  An ``OutageLog`` limits their rate, also across calls.
     """
     pause = Pause(first=0.1)
     while True:
