@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 
 import anyio
 
@@ -95,10 +95,10 @@ class Holdings:
             logger.warning("%s: lease of message %s lost, attempt ended", self.label, held.delivery.message.id)
             held.limit.stop_now()
 
-    def cancel_unstarted(self) -> None:
-        """Cancel the attempts whose handlers have not started, so that their messages are released uncounted."""
+    def cancel_harmless_attempts(self, is_transactional: Callable[[Delivery], bool]) -> None:
+        """Cancel the attempts that cannot have had an effect outside a transaction, and release them uncounted."""
         for held in self._held.values():
-            if held.limit is not None and not held.limit.handler_ran:
+            if held.limit is not None and (not held.limit.handler_ran or is_transactional(held.delivery)):
                 held.lost = True
                 held.limit.stop_now()
 

@@ -155,7 +155,7 @@ class GroupMember:
             elif not self._suspension.is_paused and beats_without_progress >= SUSPEND_AFTER_BEATS:
                 logger.error(SUSPENDED, self._label)
                 self._suspension.turn(is_paused=True)
-                holdings.cancel_unstarted()
+                holdings.cancel_harmless_attempts(self._pipeline.is_transactional)
 
     async def _consume(self, receiver: Receiver, lanes: Lanes, stop: anyio.Event) -> None:
         async with anyio.create_task_group() as working:

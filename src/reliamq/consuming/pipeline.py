@@ -112,6 +112,11 @@ class Pipeline:
         """True while one of the handlers pauses because of an outage."""
         return any(station.gate is not None and station.gate.is_paused for station in self._stations.values())
 
+    def is_transactional(self, delivery: Delivery) -> bool:
+        """Return whether the handler of a message has ``effects="transaction"``."""
+        handler = self._handler_of(self._as_dead_letter(delivery))
+        return handler is not None and handler.effects == "transaction"
+
     def verdict_on_crashes(self, delivery: Delivery) -> Conclusion | None:
         """Give a message up if it has killed its process too often, or return None if it may be tried again (C4)."""
         policy, name = self._policy_of(seen := self._as_dead_letter(delivery))
@@ -239,10 +244,14 @@ class Pipeline:
 
     def _policy_of(self, seen: Delivery) -> tuple[Backoff, str]:
         """Return the retry policy and the name of the handler for an identified message."""
+        handler = self._handler_of(seen)
+        return (handler.retry, handler.name) if handler else (UNHANDLED, "")
+
+    def _handler_of(self, seen: Delivery) -> Handler | None:
         station = None
         with suppress(Undecodable):  # then no handler was chosen
             station = self._stations.get(self._reader.update(seen.message).type)
-        return (station.handler.retry, station.handler.name) if station else (UNHANDLED, "")
+        return station.handler if station else None
 
     def _without_handler(self, delivery: Delivery, message_type: str, limit: TimeLimit) -> Conclusion:
         """Pass over a message that the group does not want, or let one of an unknown type wait (C14).

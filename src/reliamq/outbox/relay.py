@@ -52,6 +52,8 @@ logger = logging.getLogger("reliamq.outbox")
 T = TypeVar("T")
 LONGEST_NAME = 98  # a claim is stored under the name, or with "/2" behind it, in a column of 100 characters
 DATABASE_SECONDS = 90.0
+SILENT_DATABASE_SECONDS = 10.0
+"""A relay is not ready while a statement has had no answer for this long."""
 FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS = 0.1, 5.0
 NOT_SENT = "%d of %d rows still wait, because the broker has not confirmed them: %s"
 SLOW_CLAIM = (
@@ -197,7 +199,8 @@ class Relay:
             if rows:
                 await self._relay_in_time(owner, rows, began)
         except (SQLAlchemyError, BrokerUnavailable, OSError) as error:  # asyncpg's connect raises OSError
-            self._outage_log.warning("the relay waits: %s", error)
+            server = "broker" if isinstance(error, BrokerUnavailable) else "database"
+            self._outage_log.warning("the relay waits for the %s: %s", server, error)
             self._pulse.trouble = "it waits for the database or the broker"
             return None
         if self._is_full(rows):
@@ -234,6 +237,7 @@ class Relay:
     async def _answered(self, question: Awaitable[T]) -> T:
         """Return the database's answer.  Raises TimeoutError if none comes, for example because a proxy hides that."""
         seconds = max(DATABASE_SECONDS, 2 * self._lease.total_seconds())
+        alarm = asyncio.get_running_loop().call_later(SILENT_DATABASE_SECONDS, self._report_silent_database)
         try:
             async with asyncio.timeout(seconds) as limit:
                 return await question
@@ -241,6 +245,12 @@ class Relay:
             if not limit.expired():
                 raise
             raise TimeoutError(f"the database has not answered within {seconds:g} s") from error
+        finally:
+            alarm.cancel()
+
+    def _report_silent_database(self) -> None:
+        self._pulse.trouble = "the database does not answer"
+        self._outage_log.warning("the database has not answered for %g s; still waiting", SILENT_DATABASE_SECONDS)
 
     def _is_full(self, rows: Sequence[OutboxRow]) -> bool:
         return len(rows) == self._batch or sum(len(one.message.body) for one in rows) >= self._batch_bytes
