@@ -22,7 +22,15 @@ from aiokafka.record.memory_records import _MemoryRecordsPy
 import reliamq_kafka
 
 USED: dict[type, tuple[str, ...]] = {
-    AIOKafkaClient: ("_conns", "_metadata_update", "_sync_task", "_wait_on_metadata"),
+    AIOKafkaClient: (
+        "_conns",
+        "_get_conn",
+        "_get_conn_lock_value",
+        "_metadata_update",
+        "_sync_task",
+        "_wait_on_metadata",
+        "bootstrap",
+    ),
     AIOKafkaAdminClient: ("_client", "_send_request"),
     AIOKafkaProducer: ("_closed", "_sender", "_txn_manager"),
     TransactionManager: ("_sequence_numbers", "set_pid_and_epoch"),

@@ -41,7 +41,7 @@ from reliamq_kafka.publisher import open_publisher
 from reliamq_kafka.settings import KafkaSettings, read_settings
 from reliamq_kafka.storage import storage as storage_module
 from reliamq_kafka.storage.storage import open_storage
-from reliamq_kafka.wire.admin import Admin, group_id, open_admin
+from reliamq_kafka.wire.admin import group_id, open_admin
 from tests.kafka.conftest import PARTITIONS, log_of, message
 from tests.servers.kafka import KafkaCluster
 from tests.servers.nowhere import NOWHERE
@@ -406,5 +406,7 @@ async def test_a_group_whose_coordinator_cannot_say_is_not_taken_for_one_without
         async def _send_request(self, request: object, node: int) -> object:
             return answers.pop(0)
 
-    assert await Admin(Client(), settings).committed("g@t", "t", [0, 1]) == {0: 7}
+    async with open_admin(settings) as admin:
+        admin._client = Client()
+        assert await admin.committed("g@t", "t", [0, 1]) == {0: 7}
     assert answers == []

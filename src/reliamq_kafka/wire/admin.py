@@ -33,6 +33,7 @@ from reliamq.parts.closing import close_in_time, start_whole
 from reliamq.spi import BrokerUnavailable, ConfigurationError, MemberStatus
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.connecting import UNREACHABLE, unreachable
+from reliamq_kafka.wire.failover import Failover
 from reliamq_kafka.wire.peeking import END, FIRST, Page, ask_for_offsets, ask_for_records, members_in, page_in
 from reliamq_kafka.wire.private import ask, client_of, close_whole
 from reliamq_kafka.wire.rights import EVERYTHING, AskGroup, AskTopics, Operations, Seen, operations_in, topics_in
@@ -92,6 +93,8 @@ def _patiently(
     async def answer(self: Admin, /, *about: P.args, **options: P.kwargs) -> T:
         deadline = time.monotonic() + ATTEMPTS_SECONDS
         while True:
+            # A fenced broker would answer with old leaders, log ends and committed offsets.
+            await self._failover.refresh()
             try:
                 return await question(self, *about, **options)
             except (KafkaError, OSError) as error:  # a TimeoutError is an OSError
@@ -112,6 +115,7 @@ class Admin:
 
     def __init__(self, client: AIOKafkaAdminClient, settings: KafkaSettings) -> None:
         self._client, self._settings = client, settings
+        self._failover = Failover(client_of(client), needs_topics=False)
 
     def unavailable(self, detail: str) -> BrokerUnavailable:
         return BrokerUnavailable(self._settings.url, detail)
@@ -328,12 +332,13 @@ def _check(code: int) -> None:
 async def open_admin(settings: KafkaSettings) -> AsyncIterator[Admin]:
     """Open an admin client for the block, and close it at its end.  Raises BrokerUnavailable, NotPermitted."""
     client = AIOKafkaAdminClient(**settings.connection())
+    admin = Admin(client, settings)
     try:
         try:
             await start_whole(client.start(), partial(_close, client), "an admin client")
         except UNREACHABLE as error:
             raise await unreachable(settings, error) from error
-        yield Admin(client, settings)
+        yield admin
     finally:
         await close_in_time(_close(client), "an admin client")
 

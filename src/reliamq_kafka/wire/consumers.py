@@ -18,12 +18,12 @@ from reliamq.parts.closing import close_in_time, start_whole
 from reliamq.spi import BrokerUnavailable
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.connecting import UNREACHABLE, unreachable
+from reliamq_kafka.wire.failover import Failover
 from reliamq_kafka.wire.private import (
     client_of,
     close_whole,
     commit_for_years,
     log_abandoned_commits,
-    make_no_topics,
     read_every_record,
     reopen,
 )
@@ -91,7 +91,7 @@ async def open_consumer(
     group_id: the group whose offsets the consumer may write, if any.  options: for aiokafka's consumer.
     """
     consumer = AIOKafkaConsumer(**settings.connection(), group_id=group_id, **{**SAFE_READING, **WHOLE_LOG, **options})
-    make_no_topics(client_of(consumer))
+    Failover(client_of(consumer))
     try:
         async with bounded(settings, "connecting"):
             try:

@@ -14,7 +14,8 @@ from aiokafka.errors import IllegalStateError, KafkaError
 from reliamq.spi import BrokerUnavailable
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.consumers import SAFE_READING, start, stop
-from reliamq_kafka.wire.private import check_fetching, client_of, leave_group, make_no_topics, subscribe
+from reliamq_kafka.wire.failover import Failover
+from reliamq_kafka.wire.private import check_fetching, client_of, leave_group, subscribe
 
 __all__ = ["answered_in_time", "fetch", "fetch_only", "join_group", "leave", "new_member"]
 
@@ -44,7 +45,7 @@ def new_member(settings: KafkaSettings, group: str, assignor: type, **options: o
         max_poll_interval_ms=int(settings.poll_interval_seconds * 1000),
         metadata_max_age_ms=NEWS_SECONDS * 1000,
     )
-    make_no_topics(client_of(consumer))
+    Failover(client_of(consumer))
     return consumer
 
 

@@ -20,6 +20,7 @@ import aiokafka.client
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from aiokafka.admin import AIOKafkaAdminClient
 from aiokafka.client import AIOKafkaClient, ConnectionGroup
+from aiokafka.cluster import ClusterMetadata
 from aiokafka.consumer import fetcher, group_coordinator
 from aiokafka.consumer.group_coordinator import GroupCoordinator
 from aiokafka.errors import CommitFailedError, CorruptRecordException, UnknownTopicOrPartitionError
@@ -44,18 +45,21 @@ __all__ = [
     "check_fetching",
     "client_of",
     "close_at_once",
+    "close_connections",
     "close_whole",
     "commit_for_years",
     "commit_only_on",
     "connect_to_coordinator",
     "coordinator_connection",
     "generation_of",
+    "intercept_bootstrap",
+    "intercept_connecting",
+    "intercept_metadata_updates",
     "is_closed",
     "known_positions",
     "leave_group",
     "let_fetches_wait",
     "log_abandoned_commits",
-    "make_no_topics",
     "note_heartbeats",
     "note_resets",
     "number_as_brokers_do",
@@ -99,11 +103,60 @@ _ASK_FOR_NO_TOPIC = FunctionType(
 """The client's own question about topics, with one argument added."""
 
 
-def make_no_topics(client: AIOKafkaClient) -> None:
-    """Keep a client from creating the topics that it asks about."""
+def intercept_metadata_updates(
+    client: AIOKafkaClient, update: Callable[[ClusterMetadata, Collection[str] | None], Awaitable[bool]]
+) -> None:
+    """Replace a client's metadata requests by ``update``, as soon as the client knows a broker.
+
+    ``update`` gets the metadata to update and the topics of interest, and returns whether it succeeded. It must not
+    allow automatic topic creation.
+    """
     # A broker with ``auto.create.topics.enable`` would create a deleted topic anew, by default with one replica.
     # Messages would then be confirmed although there is a single copy
-    client._metadata_update = MethodType(_ASK_FOR_NO_TOPIC, client)
+    ask_bootstrap_server = MethodType(_ASK_FOR_NO_TOPIC, client)
+
+    async def update_metadata(cluster: ClusterMetadata, topics: Collection[str] | None) -> bool:
+        return await (update if client.cluster.brokers() else ask_bootstrap_server)(cluster, topics)
+
+    client._metadata_update = update_metadata
+
+
+def intercept_connecting(
+    client: AIOKafkaClient, connect: Callable[[int, Callable[[], Awaitable[object]]], Awaitable[object]]
+) -> None:
+    """Make a client open its connections independently of each other, and through ``connect``.
+
+    ``connect`` gets the broker's id and a function that connects. Both return the connection, or None after a failure.
+    """
+    get_connection = client._get_conn
+    locks = defaultdict[tuple[int, int], asyncio.Lock](asyncio.Lock)
+
+    async def open_connection(broker: int, group: int) -> object:
+        # With the client's single lock, an attempt to reach a silent broker would hold up those to all other brokers.
+        # The client reads this attribute before it first awaits anything.
+        client._get_conn_lock_value = locks[broker, group]
+        return await get_connection(broker, group=group)
+
+    async def get_or_open(broker: int, *, group: int = ConnectionGroup.DEFAULT) -> object:
+        connection = client._conns.get((broker, group))
+        if connection is not None and connection.connected():
+            return connection
+        return await connect(broker, partial(open_connection, broker, group))
+
+    client._get_conn = get_or_open
+
+
+def intercept_bootstrap(client: AIOKafkaClient, connect: Callable[..., Awaitable[object]]) -> None:
+    """Make a client connect to its bootstrap servers with ``connect``, which has the signature of ``create_conn``."""
+    bootstrap = FunctionType(AIOKafkaClient.bootstrap.__code__, {**vars(aiokafka.client), "create_conn": connect})
+    client.bootstrap = MethodType(bootstrap, client)
+
+
+def close_connections(client: AIOKafkaClient, *, keep: Collection[int]) -> None:
+    """Close a client's connections to all brokers but these. Their outstanding requests raise KafkaConnectionError."""
+    for (broker, _), connection in client._conns.items():
+        if broker not in keep:
+            connection.close()
 
 
 # --- producers --------------------------------------------------------------------------------------------------------

@@ -21,7 +21,8 @@ from reliamq.parts.closing import CLOSE_SECONDS, keep_until_it_ends, start_whole
 from reliamq.spi import BrokerUnavailable, NotPermitted
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.connecting import UNREACHABLE, unreachable
-from reliamq_kafka.wire.private import close_at_once, is_closed, make_no_topics, number_as_brokers_do, use_random_epoch
+from reliamq_kafka.wire.failover import Failover
+from reliamq_kafka.wire.private import close_at_once, is_closed, number_as_brokers_do, use_random_epoch
 
 __all__ = ["Producers", "open_producers"]
 
@@ -89,7 +90,7 @@ class Producers:  # fulfils partition_queue.Wire
         producer = AIOKafkaProducer(**self._settings.connection(), **SAFE_SENDING)
         number_as_brokers_do(producer)
         use_random_epoch(producer)
-        make_no_topics(producer.client)
+        Failover(producer.client)
         try:
             await start_whole(producer.start(), producer.stop, "a producer")
         except UNREACHABLE as error:
