@@ -76,7 +76,8 @@ def in_debian(folder: Path) -> list[str]:
     Their place is taken for this command alone: when it ends, nothing is left to be cleaned up.
     """
     enter = 'mount --bind "$0" /usr && exec "$@"'
-    return ["/usr/bin/unshare", "--mount", "/bin/sh", "-c", enter, str(folder / "usr")]
+    # With slave propagation, the new namespace does not keep a disk mounted that the caller unmounts.
+    return ["/usr/bin/unshare", "--mount", "--propagation=slave", "/bin/sh", "-c", enter, str(folder / "usr")]
 
 
 def _unpack_debian(package: str, folder: Path) -> None:

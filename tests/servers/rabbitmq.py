@@ -41,6 +41,7 @@ __all__ = [
     "USER",
     "OldRabbitmqCluster",
     "RabbitmqCluster",
+    "link_installation",
     "prepared_rabbitmq",
     "rabbitmq_cluster",
     "rabbitmq_runs",
@@ -140,7 +141,7 @@ class RabbitmqCluster(Cluster):
         """Draw ports and write each node's settings and certificate, and what all nodes share."""
         epmd, *free = free_ports(1 + 5 * NODES, cls.among)
         ports = [Ports(epmd, *free[5 * number : 5 * number + 5]) for number in range(NODES)]
-        _link_installation(folder / "installation", cls.debian())
+        link_installation(folder / "installation", cls.debian())
         _write_shared(folder)
         _write_nodes(folder, ports)
         (folder / PORTS_FILE).write_text(json.dumps([vars(each) for each in ports]))
@@ -394,7 +395,7 @@ def _environment(folder: Path, number: int, ports: Ports) -> dict[str, str]:
     }
 
 
-def _link_installation(folder: Path, debian: Path) -> None:
+def link_installation(folder: Path, debian: Path) -> None:
     """RabbitMQ without the plugins that nobody uses: each module is looked for in every plugin's folder.
 
     A node starts in half the time.
