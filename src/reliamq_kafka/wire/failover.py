@@ -88,7 +88,7 @@ class Failover:
 
         others = [(name, number) for name, number, _ in self._client.hosts if (name, number) != (host, port)]
         attempts = [
-            asyncio.create_task(connect_after(index * HEDGE_SECONDS, address), name="Kafka bootstrap")
+            asyncio.create_task(connect_after(index * SLOW_SECONDS, address), name="Kafka bootstrap")
             for index, address in enumerate([(host, port), *others])
         ]
 
