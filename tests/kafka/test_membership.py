@@ -172,6 +172,31 @@ async def test_a_position_that_says_more_than_is_true_skips_nothing(
     assert len({delivery.message.id for delivery in received}) == 30 - PARTITIONS * offset
 
 
+async def test_messages_published_after_a_takeover_are_not_treated_as_redelivered(
+    backend: KafkaBackend, settings: KafkaSettings, topic: str
+) -> None:
+    await publish(settings, topic, 30)
+    crashed_owner = OffsetAndMetadata(0, encode(Progress(0, 0, limit=1000)))
+    async with open_consumer(settings, group_id(topic, "g")) as consumer:
+        parts = [TopicPartition(topic, number) for number in range(PARTITIONS)]
+        consumer.assign(parts)
+        await consumer.commit(dict.fromkeys(parts, crashed_owner))
+
+    async def handle_all(subscription: Subscription) -> list[bool]:
+        redelivered: list[bool] = []
+        while len(redelivered) < 30:
+            deliveries = await receive(subscription, 1)
+            redelivered += [delivery.redelivered for delivery in deliveries]
+            await subscription.settle([Ack(delivery) for delivery in deliveries])
+        return redelivered
+
+    async with backend.subscription(topic, "g", lease=LEASE) as subscription:
+        assert all(await handle_all(subscription))
+
+        await publish(settings, topic, 30)
+        assert not any(await handle_all(subscription))
+
+
 async def test_a_topic_that_is_made_anew_under_an_idle_worker_is_read_from_its_beginning_by_the_next(
     backend: KafkaBackend, settings: KafkaSettings, topic: str
 ) -> None:

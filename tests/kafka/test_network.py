@@ -16,7 +16,7 @@ import anyio
 import pytest
 from aiokafka import ConsumerRecord, TopicPartition
 
-from reliamq.spi import Confirmation, InDoubt, Message, Outcome, Publisher, Rejection
+from reliamq.spi import Confirmation, InDoubt, Message, Outcome, Publisher, Rejection, TellsJoined
 from reliamq_kafka.backend import KafkaBackend
 from reliamq_kafka.consuming.membership import Membership
 from reliamq_kafka.delays.shift import open_shift
@@ -127,6 +127,8 @@ async def test_a_worker_that_is_cut_off_starts_nothing_once_its_partitions_may_b
         await anyio.sleep(6.5)
 
         assert not any(subscription.may_start(delivery) for delivery in held)
+        assert isinstance(subscription, TellsJoined)
+        await eventually(lambda: not subscription.joined, seconds=30)
         for proxy in proxies:
             proxy.heal()
 

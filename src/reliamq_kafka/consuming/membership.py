@@ -13,7 +13,7 @@ import math
 import time
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import aiokafka
 from aiokafka import AIOKafkaConsumer, TopicPartition
@@ -65,6 +65,8 @@ SETTLE_SECONDS = 2.0
 """How long a group waits for deliveries whose handler has not started: the worker releases them as soon as it can."""
 HANDOVER_PART = 0.8
 """The part of the rebalance timeout for handlers that run.  The rest is for the last commit and for joining."""
+CUT_OFF_SESSIONS = 2
+"""After this many session timeouts without an answer to a heartbeat, the worker is not ready."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,6 +124,12 @@ class Membership(Presence):
         """Whether this member certainly still has its partitions (C3)."""
         # Without heartbeats the group gives them to others
         return not self.recalled and time.monotonic() < self._heard_at + self._settings.session_timeout_seconds
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether heartbeats have gone unanswered for longer than a failover of the coordinator takes."""
+        silent_seconds = time.monotonic() - self._heard_at
+        return not self.recalled and silent_seconds > CUT_OFF_SESSIONS * self._settings.session_timeout_seconds
 
     def _hear(self, at: float) -> None:
         if at > self._heard_at + self._settings.session_timeout_seconds:
@@ -401,7 +409,9 @@ class Membership(Presence):
             first, limit = (offset, end) if offset <= end else (start, start)
             self._report_truncation(partition, reached, first)
             return Progress(first, first, limit)
-        return decode(offset, metadata) or Progress(offset, offset, offset)
+        progress = decode(offset, metadata) or Progress(offset, offset, offset)
+        # The previous owner cannot have delivered records that do not exist yet, so they need not run one at a time.
+        return replace(progress, limit=min(progress.limit, end))
 
     def _log_removed(self, partition: int, offset: int, start: int) -> None:
         """Log that a partition's log begins at ``start``, although the group had come only to ``offset``."""

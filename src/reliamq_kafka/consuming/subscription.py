@@ -71,7 +71,7 @@ class KafkaSubscription(PostponingSubscription[PartitionWindow, Fetched]):
     @property
     def joined(self) -> bool:
         """Whether this member is in its group, on a topic that the cluster has not lost."""
-        return super().joined and self._topic not in self._declarations.lost
+        return super().joined and not self._membership.is_cut_off and self._topic not in self._declarations.lost
 
     def message(self, share: PartitionWindow, entry: Entry[Fetched]) -> tuple[Message, str]:
         """Return the message of a record, and the partition and offset of the record as text."""

@@ -23,6 +23,7 @@ LOGGERS = (
     "aiokafka.producer.sender",
 )
 """A logger's filters do not apply to its children, so each is named."""
+ASSIGNOR_LOGGER = "aiokafka.coordinator.assignors.sticky.sticky_assignor"
 
 
 @dataclass(slots=True)
@@ -60,6 +61,12 @@ class _RepeatFilter(logging.Filter):
         return True
 
 
+def _is_not_about_former_owner(record: logging.LogRecord) -> bool:
+    """Drop a false alarm: a consumer that rejoins after a timeout names its former partitions, but has lost them."""
+    is_false_alarm = "is assigned to multiple consumers" in str(record.msg)
+    return not is_false_alarm or logging.getLogger(record.name).isEnabledFor(logging.DEBUG)
+
+
 _FILTER = _RepeatFilter()
 
 
@@ -67,3 +74,4 @@ def limit_client_log() -> None:
     """Install the limit on aiokafka's loggers. Calling this again has no effect."""
     for name in LOGGERS:
         logging.getLogger(name).addFilter(_FILTER)
+    logging.getLogger(ASSIGNOR_LOGGER).addFilter(_is_not_about_former_owner)
