@@ -29,6 +29,7 @@ from reliamq_kafka.delays.delayed import Delayed, due_at
 from reliamq_kafka.delays.shift import goes_on_at
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import HEARD_SECONDS, Admin, Log, group_id, open_admin
+from reliamq_kafka.wire.concurrency import map_concurrently
 from reliamq_kafka.wire.peeking import Page, Peeked
 from reliamq_kafka.wire.progress import Progress, decode
 
@@ -62,7 +63,8 @@ class KafkaStatus:
         try:
             await self._wait_for_topics([spec.name for spec in topics if spec.groups])
             late, dead = await self._late_retries(), await self._dead_letters.count()
-            found = [await self._group(spec.name, group.name, late, dead) for spec in topics for group in spec.groups]
+            groups = [(spec.name, group.name) for spec in topics for group in spec.groups]
+            found = await map_concurrently(lambda names: self._group(names[0], names[1], late, dead), groups)
         except (KafkaError, OSError) as error:
             raise self._admin.unavailable(f"reading the status: {error!r}") from error
         return [status for status in found if status is not None]

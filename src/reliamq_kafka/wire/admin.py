@@ -32,6 +32,7 @@ from aiokafka.protocol.metadata import MetadataRequest
 from reliamq.parts.closing import close_in_time, start_whole
 from reliamq.spi import BrokerUnavailable, ConfigurationError, MemberStatus
 from reliamq_kafka.settings import KafkaSettings
+from reliamq_kafka.wire.concurrency import map_concurrently
 from reliamq_kafka.wire.connecting import UNREACHABLE, unreachable
 from reliamq_kafka.wire.failover import Failover
 from reliamq_kafka.wire.peeking import END, FIRST, Page, ask_for_offsets, ask_for_records, members_in, page_in
@@ -207,10 +208,12 @@ class Admin:
             only: The partitions of interest; by default all.
         """
         parts = [part for part in await self.partitions(topic) or () if only is None or part.number in only]
-        logs: list[Log] = []
-        for leader in {part.leader for part in parts} - {-1}:
-            logs += await self.logs_on(leader, topic, [part.number for part in parts if part.leader == leader])
-        return logs
+
+        async def logs_led_by(leader: int) -> Sequence[Log]:
+            return await self.logs_on(leader, topic, [part.number for part in parts if part.leader == leader])
+
+        leaders = {part.leader for part in parts} - {-1}
+        return list(chain.from_iterable(await map_concurrently(logs_led_by, leaders)))
 
     async def logs_on(self, leader: int, topic: str, numbers: Sequence[int]) -> Sequence[Log]:
         """Return the logs of partitions that one broker leads. The request is not retried."""
