@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+import anyio
 import pytest
 from sqlalchemy import make_url
 
@@ -101,6 +103,35 @@ async def test_a_worker_without_its_database_releases_its_partitions_and_is_not_
     settings = make_app(on_redis(redis), tmp_path).settings
 
     await lose_and_regain_the_database(settings, database, proxy, topic, effects=effects, fault=fault)
+
+
+async def test_a_transactional_handler_that_is_running_is_cancelled_and_its_message_released(
+    database: str, proxy: Proxy, tmp_path: Path
+) -> None:
+    proxied = make_url(database).set(host="127.0.0.1", port=proxy.listen).render_as_string(hide_password=False)
+    settings = Settings(broker=f"embedded:///{tmp_path}/broker.db", database=proxied)
+    isolated = Reliamq(settings)
+    orders = isolated.topic("orders", Order, key=lambda order: order.account)
+    healthy = Worker(settings, database, "orders", "transaction")
+    started = anyio.Event()
+
+    @isolated.handler(orders, group="books", effects="transaction", timeout=timedelta(hours=1))
+    async def book(order: Order) -> None:
+        started.set()
+        await anyio.sleep_forever()
+
+    async with isolated, healthy.app, working(isolated):
+        await publish(healthy.app, "orders", range(1), accounts=1)
+        await started.wait()
+
+        proxy.refuse()
+        try:
+            async with working(healthy.app):
+                await eventually(lambda: 0 in healthy.attempts, seconds=60)
+        finally:
+            proxy.heal()
+
+    assert healthy.attempts == {0: 1}
 
 
 @pytest.mark.slow
