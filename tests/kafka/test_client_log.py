@@ -7,9 +7,9 @@ from contextlib import suppress
 
 import pytest
 
+from reliamq.parts import repeated_log
 from reliamq.spi import BrokerUnavailable
 from reliamq_kafka.backend import KafkaBackend
-from reliamq_kafka.wire import client_log
 from tests.servers.nowhere import NOWHERE
 
 pytestmark = pytest.mark.anyio
@@ -31,14 +31,14 @@ def client_lines(caplog: pytest.LogCaptureFixture) -> list[str]:
 async def test_a_repeated_error_is_logged_once_a_minute_with_the_number_of_suppressed_lines(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(client_log, "REPEAT_SECONDS", 0)
+    monkeypatch.setattr(repeated_log, "REPEAT_SECONDS", 0)
     await fail_to_connect(1)
 
-    monkeypatch.setattr(client_log, "REPEAT_SECONDS", 3600)
+    monkeypatch.setattr(repeated_log, "REPEAT_SECONDS", 3600)
     await fail_to_connect(20)
     assert len(client_lines(caplog)) == 1
 
-    monkeypatch.setattr(client_log, "REPEAT_SECONDS", 0)
+    monkeypatch.setattr(repeated_log, "REPEAT_SECONDS", 0)
     await fail_to_connect(1)
     assert client_lines(caplog)[1].endswith("(20 similar lines were suppressed)")
 
