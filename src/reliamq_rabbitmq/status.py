@@ -253,5 +253,8 @@ def _shares_of(answer: Answer) -> tuple[int, ...]:
 @asynccontextmanager
 async def open_status(settings: RabbitmqSettings) -> AsyncIterator[RabbitmqStatus]:
     """Connect for the ``with`` block, to read the status of groups.  Raises BrokerUnavailable, NotPermitted."""
-    async with open_connection(settings, "status") as connection, open_link(settings, "questions to members") as link:
+    async with (
+        open_connection(settings, "status") as connection,
+        open_link(settings, "questions to members", near=connection) as link,
+    ):
         yield RabbitmqStatus(settings, connection, link)

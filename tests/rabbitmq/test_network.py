@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from datetime import timedelta
 from pathlib import Path
+from types import SimpleNamespace
 
 import anyio
 import pytest
@@ -234,6 +235,46 @@ async def test_a_worker_is_not_ready_while_the_broker_is_silent_although_its_con
         await end_tasks({receiving})
 
 
+@pytest.fixture
+def servers_in_order(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Clients try the first server first, unless they avoid it."""
+    monkeypatch.setattr("reliamq_rabbitmq.wire.servers.random", SimpleNamespace(sample=lambda servers, _: servers))
+    monkeypatch.setattr("reliamq_rabbitmq.wire.servers._avoided_until", {})
+
+
+@pytest.mark.usefixtures("servers_in_order")
+async def test_a_worker_leaves_a_node_that_does_not_serve_it_without_waiting_for_heartbeats(
+    rabbitmq: RabbitmqCluster, proxies: Sequence[Proxy], topic: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Like a node on the minority side of a partition, which keeps its connections open."""
+    monkeypatch.setattr("reliamq_rabbitmq.consuming.membership.ELECTION_SECONDS", 0)
+    monkeypatch.setattr("reliamq_rabbitmq.wire.connection.STAGGER_SECONDS", 600)
+    patient = read_settings(rabbitmq.proxied_url, {"heartbeat_seconds": 600, "request_timeout_seconds": 5})
+
+    async with open_subscription(patient, topic, "g", timedelta(minutes=10)) as member:
+        receiving = asyncio.create_task(take_one(member))
+        await eventually(lambda: member.joined and proxies[0].connections == 2, 30)
+
+        proxies[0].blackhole()
+        await eventually(lambda: member.joined and proxies[1].connections == 2, 50)
+        await end_tasks({receiving})
+
+
+@pytest.mark.usefixtures("servers_in_order")
+async def test_a_publisher_does_not_return_to_a_node_that_confirmed_nothing(
+    rabbitmq: RabbitmqCluster, proxies: Sequence[Proxy], topic: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("reliamq_rabbitmq.wire.connection.STAGGER_SECONDS", 600)
+    patient = read_settings(rabbitmq.proxied_url, {"heartbeat_seconds": 600, "request_timeout_seconds": 300})
+
+    async with publishing(patient) as publisher:
+        assert await outcome_of(publisher, message(topic, "before")) == "confirmed"
+
+        monkeypatch.setattr("reliamq_rabbitmq.wire.channel.SILENT_SECONDS", 2)
+        proxies[0].blackhole()
+        assert await outcomes_of(publisher, [message(topic, "after")], timedelta(seconds=60)) == ["confirmed"]
+
+
 async def take(members: Sequence[Subscription], count: int = 0) -> list[list[Delivery]]:
     """What each receives, until there are so many.  Whoever receives asks again while there is no connection."""
 
@@ -283,6 +324,19 @@ async def test_a_server_that_accepts_and_never_answers_is_given_up(
         async with open_publisher(proxied.model_copy(update={"request_timeout_seconds": 1})):
             pass
     assert time.monotonic() - began < 3 * 1 + 2
+
+
+@pytest.mark.usefixtures("servers_in_order")
+async def test_a_silent_server_does_not_delay_connecting_to_the_others(
+    proxied: RabbitmqSettings, proxies: Sequence[Proxy]
+) -> None:
+    patient = proxied.model_copy(update={"request_timeout_seconds": 300, "heartbeat_seconds": 600})
+    for proxy in proxies[:-1]:
+        proxy.blackhole()
+
+    with anyio.fail_after(60):
+        async with open_publisher(patient):
+            await eventually(lambda: [proxy.connections for proxy in proxies] == [0, 0, 1])
 
 
 async def test_cancelling_an_opening_leaves_no_connection(

@@ -11,6 +11,7 @@ from aiormq.exceptions import ChannelNotFoundEntity
 
 from reliamq.parts.closing import end_tasks
 from reliamq.parts.data_loss import report_data_loss
+from reliamq.parts.outage_log import OutageLog
 from reliamq.parts.pause import wait_for_event
 from reliamq.parts.presence import REJOIN_SECONDS, Presence
 from reliamq.spi import BrokerUnavailable, Foreign
@@ -26,14 +27,17 @@ from reliamq_rabbitmq.consuming.share import Share
 from reliamq_rabbitmq.delays import Ladder
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import ConnectionLost
-from reliamq_rabbitmq.wire.connection import FAILURES, lacking_right, open_connection, unavailable
+from reliamq_rabbitmq.wire.connection import FAILURES, close, describe, lacking_right, open_connection, unavailable
 from reliamq_rabbitmq.wire.link import open_link
+from reliamq_rabbitmq.wire.servers import avoid_node
 
 __all__ = ["Membership"]
 
 logger = logging.getLogger("reliamq.rabbitmq")
 WATCH_SECONDS = 0.2
 LEAVE_SECONDS = 10.0
+ELECTION_SECONDS = 5.0
+"""A member keeps connections that do not work for this much longer than the request timeout."""
 STOOD_STILL = 2
 """A process that did nothing for so many heartbeats has lost its connections, and counts as one that died.  If a
 handler blocked the process, it will do so again, and stop all other handlers there.
@@ -47,6 +51,7 @@ class Membership(Presence):
     ladder: moves messages to queues where they wait for their retry; None while there is no connection.
     foreign: how to read the topic, if another program made it.
     probe: knows whether the broker still serves the group.
+    outage_log: for the warnings about lost shares, which all fail together and repeatedly during an outage.
     """
 
     def __init__(
@@ -65,6 +70,7 @@ class Membership(Presence):
         self._tasks: dict[int, asyncio.Task[None]] = {}
         self.ladder: Ladder | None = None
         self.probe = Probe(self.label)
+        self.outage_log = OutageLog(logger)
 
     def unavailable(self, what: str, error: BaseException) -> BrokerUnavailable:
         """Return the error that callers get when the broker fails.  what: what failed, for the text of the error."""
@@ -92,7 +98,7 @@ class Membership(Presence):
         label = f"{self._group}@{self._topic}"
         async with (
             open_connection(self._settings, f"member of {label}") as connection,
-            open_link(self._settings, f"attempts of {label}") as link,
+            open_link(self._settings, f"attempts of {label}", near=connection) as link,
         ):
             writer = await link.get(time.monotonic() + self._settings.request_timeout_seconds)
             count = await self._count_or_restore_shares(connection)
@@ -133,10 +139,27 @@ class Membership(Presence):
                 if beating.done():
                     beating.result()
                     raise ConnectionLost("the roster ended")
+                await self._disconnect_if_stalled(place, roster)
         finally:
             await end_tasks({beating, probing})
             await self._leave()
             self.ladder = None
+
+    async def _disconnect_if_stalled(self, place: Place, roster: Roster) -> None:
+        """Close both connections and raise ConnectionLost if they are open, but have not worked for long."""
+        # A node on the minority side of a partition keeps sending heartbeats
+        limit = self._settings.request_timeout_seconds + ELECTION_SECONDS
+        if max(roster.unheard_seconds, self.probe.failing_seconds) < limit:
+            return
+
+        self.joined = False
+        connections = (place.connection, place.writer.connection)
+        for connection in connections:
+            avoid_node(connection)
+
+        # Closing them first spares each share and each channel its own timeout
+        await asyncio.gather(*map(close, connections))
+        raise ConnectionLost(f"the broker's node has not served the group for {limit:g} s; trying another node")
 
     def _take_shares(self, place: Place, roster: Roster, count: int) -> None:
         """Begin to take this member's new shares and hand over former ones.  count: how many shares the group has."""
@@ -163,7 +186,7 @@ class Membership(Presence):
             await self._hold_or_restore(place, share, count)
         except (*FAILURES, NotWritten) as error:
             if not share.retiring:
-                logger.warning("%s: %s is lost, taking it again: %s", self.label, share, error)
+                self.outage_log.warning("%s: lost %s, consuming from it again: %s", self.label, share, describe(error))
                 self.fail(f"{share} of {self.label}", error)
                 await asyncio.sleep(REJOIN_SECONDS)
         except Exception:

@@ -32,6 +32,12 @@ class Probe:
     def __init__(self, label: str) -> None:
         self._label = label
         self.is_passing = True
+        self._failing_since: float | None = None
+
+    @property
+    def failing_seconds(self) -> float:
+        """How long no write has been confirmed on the current connection; 0 if the latest write was."""
+        return 0.0 if self._failing_since is None else time.monotonic() - self._failing_since
 
     async def run(self, place: Place, shares: Collection[int]) -> None:
         """Probe until cancelled.
@@ -40,9 +46,16 @@ class Probe:
             place: The group and its connections.
             shares: A live view of the numbers of this member's shares.
         """
+        self._failing_since = None
         while True:
             await asyncio.sleep(INTERVAL_SECONDS if self.is_passing else INTERVAL_SECONDS / 5)
+            began = time.monotonic()
             is_passing = await self._is_served(place, min(shares, default=0))
+            if is_passing:
+                self._failing_since = None
+            elif self._failing_since is None:
+                self._failing_since = began
+
             if self.is_passing and not is_passing:
                 logger.warning("%s: the broker does not confirm writes to the group's queues; not ready", self._label)
             self.is_passing = is_passing

@@ -65,6 +65,8 @@ class Roster:
         self._exchange = members_exchange(place.topic, place.group)
         self._heard: dict[Identity, float] = {me: float("inf")}
         self._answer = asyncio.Event()
+        self._unheard_beats = 0
+        self._unheard_since = 0.0
         self.changed = asyncio.Event()
 
     def shares(self, count: int) -> frozenset[int]:
@@ -84,6 +86,7 @@ class Roster:
             self._answer.set()
             return
         if member == self._me:
+            self._unheard_beats = 0
             return
         if left:
             if self._heard.pop(member, None) is not None:
@@ -95,17 +98,31 @@ class Roster:
         self._heard[member] = time.monotonic()
 
     @property
+    def unheard_seconds(self) -> float:
+        """How long this member's own announcements have not come back; 0 until it has missed several.
+
+        They go out on one connection and return on the other, which a load balancer may have put on another node.
+        """
+        return time.monotonic() - self._unheard_since if self._unheard_beats > MISSED_BEATS else 0.0
+
+    @property
     def _beat(self) -> float:
         return BEAT_SECONDS * max(1.0, len(self._heard) / MEMBERS_PER_BEAT)
 
     async def run(self) -> None:
         """Announce this member to the others and forget silent ones.  Raises ConnectionLost when a connection ends."""
         while True:
+            if not self._unheard_beats:
+                self._unheard_since = time.monotonic()
+            self._unheard_beats += 1
+
             await self._say(left=False)
             self._answer.clear()
             await self._tell_holdings()
             await wait_for_event(self._answer, self._beat)
-            if not await self._place.writer.is_blocked():  # else nobody can be heard
+            if await self._place.writer.is_blocked():  # nobody can be heard
+                self._unheard_beats = 0
+            else:
                 self._forget_silent()
             if lost := self._channel.lost or self._place.writer.lost:
                 raise ConnectionLost(f"the roster: {lost}")

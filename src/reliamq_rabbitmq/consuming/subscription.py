@@ -24,7 +24,7 @@ from reliamq_rabbitmq.consuming.share import Share
 from reliamq_rabbitmq.consuming.window import Held
 from reliamq_rabbitmq.delays import Postponement
 from reliamq_rabbitmq.settings import RabbitmqSettings
-from reliamq_rabbitmq.wire.connection import FAILURES
+from reliamq_rabbitmq.wire.connection import FAILURES, describe
 
 __all__ = ["RabbitmqSubscription", "open_subscription"]
 
@@ -98,7 +98,7 @@ class RabbitmqSubscription(PostponingSubscription[Share, Held]):
         try:
             gone = await ladder.postpone(list(ours.values()))
         except FAILURES as error:
-            logger.warning("group '%s': long retries wait in their queues: %s", group, error)
+            logger.warning("group '%s': long retries wait in their queues: %s", group, describe(error))
             return ()
         return {receipt for receipt, is_certain in zip(ours, gone, strict=True) if is_certain}
 
@@ -110,7 +110,7 @@ class RabbitmqSubscription(PostponingSubscription[Share, Held]):
             if isinstance(result, NotWritten):
                 refused.append(result)  # the member keeps the share all the same
             elif isinstance(result, FAILURES):
-                logger.warning("group '%s': %s is lost: %s", self._group, share, result)
+                self._membership.outage_log.warning("group '%s': lost %s: %s", self._group, share, describe(result))
                 share.lose()
                 lost.append(share)
             elif isinstance(result, BaseException):

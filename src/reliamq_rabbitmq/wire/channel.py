@@ -375,6 +375,8 @@ class Channel(ClientChannel):
 
     def _ended(self, closing: asyncio.Future[Any]) -> None:
         error = None if closing.cancelled() else closing.exception()
+        if isinstance(error, asyncio.CancelledError):  # this is how aiormq ends a connection without heartbeats
+            self.lost = self.lost or "the connection to the broker ended"
         self.lost = self.lost or (repr(error) if error is not None else "closed")
         unconfirmed, self._unconfirmed = self._unconfirmed, {}
         for batch, index, _ in unconfirmed.values():

@@ -6,9 +6,9 @@ It does not connect again by itself, because the caller must first decide about 
 from __future__ import annotations
 
 import asyncio
-import random
 import re
-from collections.abc import AsyncIterator, Awaitable, Iterator
+import ssl
+from collections.abc import AsyncIterator, Awaitable, Collection, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any, TypeVar
 
@@ -16,12 +16,14 @@ from aiormq.connection import Connection, TCPTransportFactory, TLSTransportFacto
 from aiormq.exceptions import AMQPError
 from yarl import URL
 
-from reliamq.parts.closing import close_in_time, end_tasks
+from reliamq.parts.closing import close_in_time, end_tasks, keep_until_it_ends, to_its_end
+from reliamq.parts.repeated_log import limit_repeats
 from reliamq.spi import BrokerUnavailable, NotPermitted
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost, open_channel
 from reliamq_rabbitmq.wire.errors import why_not_connected
 from reliamq_rabbitmq.wire.lenient import LenientTransport
+from reliamq_rabbitmq.wire.servers import address_of, order_servers
 
 __all__ = [
     "FAILURES",
@@ -29,6 +31,7 @@ __all__ = [
     "close",
     "close_channel",
     "connect",
+    "describe",
     "lacking_right",
     "new_channel",
     "open_connection",
@@ -40,6 +43,10 @@ __all__ = [
 ]
 
 CLOSE_SECONDS = 5.0
+CLIENT_LOGGERS = ("aiormq.connection", "aiormq.channel")
+"""During an outage they log a line for each connection attempt and for each channel."""
+STAGGER_SECONDS = 1.0
+"""How long a connection attempt runs alone before the next server is tried as well."""
 FAILURES = (AMQPError, OSError, RuntimeError, TimeoutError)
 """What any request may raise if the broker or the way to it fails; RuntimeError stands for a closed connection."""
 LACKING = re.compile(r"(?:\w+ )?access to .+ refused for user|it refuses user .+|there is no virtual host .+")
@@ -66,7 +73,7 @@ async def answered(awaitable: Awaitable[T], seconds: float) -> T:
     try:
         return asking.result()
     except asyncio.CancelledError as error:  # aiormq raises it when a connection dies, though nobody cancelled anything
-        raise ConnectionLost(f"the connection ended: {error!r}") from error
+        raise ConnectionLost("the connection to the broker ended") from error
 
 
 def _hear(asking: asyncio.Task[Any]) -> None:
@@ -74,43 +81,95 @@ def _hear(asking: asyncio.Task[Any]) -> None:
         asking.exception()  # else the event loop complains of an error that came too late for anybody
 
 
-async def connect(settings: RabbitmqSettings, purpose: str) -> Connection:
-    """Connect to one of the servers.  purpose: names the connection for people who look at the broker.
+async def connect(settings: RabbitmqSettings, purpose: str, near: Connection | None = None) -> Connection:
+    """Connect to the first server that answers.
 
-    Raises BrokerUnavailable that says what is wrong with each server.
+    A silent server delays the attempt at the next one by ``STAGGER_SECONDS``, and not by the whole request timeout.
+
+    Args:
+        settings: The cluster.
+        purpose: Names the connection in the broker's management interface.
+        near: A connection whose node is tried first.
+
+    Raises:
+        BrokerUnavailable: No server accepted the connection.  The error has the reason for each server.
     """
-    servers = random.sample(settings.servers, len(settings.servers))
-    context, faults = settings.ssl_context(), dict[str, list[str]]()
-    for server in servers:
-        transport = LenientTransport(TLSTransportFactory() if settings.tls else TCPTransportFactory())
-        connection = Connection(
-            _url(settings, server),
-            context=context,
-            transport_factory=transport,
-            client_properties={"connection_name": f"reliamq {purpose}"},
-        )
-        try:
-            await answered(connection.connect(), settings.request_timeout_seconds)
-        except FAILURES as error:
-            faults.setdefault(why_not_connected(settings, error, transport.reason), []).append(server)
-            await close(connection)  # it may have opened in the moment in which the time was over
-        except BaseException:
-            await close(connection)
-            raise
-        else:
-            return connection
-    said = "; ".join(f"{', '.join(sorted(at))}: {fault}" for fault, at in faults.items())
-    raise BrokerUnavailable(settings.url, said)
+    limit_repeats(CLIENT_LOGGERS)
+
+    untried = order_servers(settings.servers, near)
+    context = settings.ssl_context()
+    attempts: dict[asyncio.Task[Connection | str], str] = {}
+    faults: dict[str, list[str]] = {}
+    connection: Connection | None = None
+
+    try:
+        while connection is None and (untried or attempts):
+            if untried:
+                server = untried.pop(0)
+                attempts[asyncio.create_task(_connect_to(settings, server, purpose, context))] = server
+
+            timeout = STAGGER_SECONDS if untried else None
+            done, _ = await asyncio.wait(attempts, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+            if done:
+                attempt = done.pop()
+                server = attempts.pop(attempt)
+                result = attempt.result()
+                if isinstance(result, str):
+                    faults.setdefault(result, []).append(server)
+                else:
+                    connection = result
+    except BaseException:
+        await close_in_time(_abandon(attempts), "a connection attempt")
+        raise
+
+    if connection is None:
+        said = "; ".join(f"{', '.join(sorted(at))}: {fault}" for fault, at in faults.items())
+        raise BrokerUnavailable(settings.url, said)
+
+    if attempts:
+        keep_until_it_ends(asyncio.create_task(_abandon(attempts)))
+    return connection
+
+
+async def _connect_to(
+    settings: RabbitmqSettings, server: str, purpose: str, context: ssl.SSLContext | None
+) -> Connection | str:
+    """Return a connection to one server, or the reason why there is none."""
+    transport = LenientTransport(TLSTransportFactory() if settings.tls else TCPTransportFactory())
+    connection = Connection(
+        _url(settings, server),
+        context=context,
+        transport_factory=transport,
+        client_properties={"connection_name": f"reliamq {purpose}"},
+    )
+
+    try:
+        await answered(connection.connect(), settings.request_timeout_seconds)
+    except FAILURES as error:
+        reason = why_not_connected(settings, error, transport.reason)
+        await close(connection)  # it may have opened in the moment in which the time was over
+        return reason
+    except BaseException:
+        await close(connection)
+        raise
+    return connection
+
+
+async def _abandon(attempts: Collection[asyncio.Task[Connection | str]]) -> None:
+    """Cancel connection attempts, and close the connections of those that have succeeded."""
+    await end_tasks(attempts)
+    for attempt in attempts:
+        if not attempt.cancelled() and not isinstance(result := attempt.result(), str):
+            await close(result)
 
 
 def _url(settings: RabbitmqSettings, server: str) -> URL:
-    host, _, port = server.rpartition(":")
-    host = host.strip("[]")
+    host, port = address_of(server)
     user, password = settings.credentials
     return URL.build(
         scheme="amqps" if settings.tls else "amqp",
         host=host,
-        port=int(port),
+        port=port,
         user=user,
         password=password,
         path="/" if settings.virtual_host == "/" else "/" + settings.virtual_host.replace("/", "%2F"),
@@ -120,7 +179,14 @@ def _url(settings: RabbitmqSettings, server: str) -> URL:
 
 async def close(connection: Connection) -> None:
     """Close a connection within seconds, even in a cancelled task."""
-    await close_in_time(_quietly(connection.close(ConnectionLost("closed"))), "a connection")
+    await _close_quietly(connection.close(ConnectionLost("closed")))
+
+
+async def _close_quietly(closing: Awaitable[None]) -> None:
+    # Not ``close_in_time``, which would log a warning for each channel of a silent connection
+    task = asyncio.create_task(_quietly(closing))
+    keep_until_it_ends(task)
+    await to_its_end(asyncio.wait({task}, timeout=CLOSE_SECONDS))
 
 
 async def _quietly(closing: Awaitable[None]) -> None:
@@ -164,14 +230,19 @@ async def short_channel(
 
 async def close_channel(channel: Channel) -> None:
     """Close a channel within seconds, even in a cancelled task."""
-    await close_in_time(_quietly(channel.finish()), "a channel")
+    await _close_quietly(channel.finish())
+
+
+def describe(error: BaseException) -> str:
+    """Return a text for an error of the broker or the network.  A timeout has none of its own."""
+    return str(error) or ("the broker did not answer in time" if isinstance(error, TimeoutError) else repr(error))
 
 
 def unavailable(settings: RabbitmqSettings, what: str, error: BaseException) -> BrokerUnavailable:
     """Return the error that callers get when the broker or the network failed.  what: the task that failed."""
     if isinstance(error, BrokerUnavailable):
         return error
-    return BrokerUnavailable(settings.url, f"{what}: {str(error) or repr(error)}")
+    return BrokerUnavailable(settings.url, f"{what}: {describe(error)}")
 
 
 def lacking_right(settings: RabbitmqSettings, text: str) -> NotPermitted | None:

@@ -18,6 +18,7 @@ from reliamq.spi import BrokerUnavailable
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel
 from reliamq_rabbitmq.wire.connection import close, close_channel, connect, new_channel, reaching, unavailable
+from reliamq_rabbitmq.wire.servers import avoid_node
 
 __all__ = ["Link", "open_link"]
 
@@ -62,19 +63,23 @@ class Link:
     async def _link(self, number: int) -> None:
         """Open a channel again, or the connection with all its channels."""
         silent = number in self._open and self._open[number].lost is None
+        if silent:
+            avoid_node(self._open[number].connection)
         if silent or self._connection is None or not self._connection.is_opened:
             await self.close()
             await self.open()
             return
+        connection = self._connection
         try:
-            await self._open_channel(self._connection, number)
+            await self._open_channel(connection, number)
         except BrokerUnavailable:
+            avoid_node(connection)
             await self.close()  # it answers nothing
             raise
 
-    async def open(self) -> None:
-        """Open the connection and all its channels.  Raises BrokerUnavailable."""
-        connection = await connect(self._settings, self._purpose)
+    async def open(self, near: Connection | None = None) -> None:
+        """Open the connection and all its channels, if possible on the node of ``near``.  Raises BrokerUnavailable."""
+        connection = await connect(self._settings, self._purpose, near)
         try:  # all of them now, because a broker that is short of memory or disk opens none
             await asyncio.gather(*[self._open_channel(connection, number) for number in range(self._channels)])
         except BaseException:
@@ -108,10 +113,12 @@ async def _close_when_idle(channel: Channel) -> None:
 
 
 @asynccontextmanager
-async def open_link(settings: RabbitmqSettings, purpose: str, *, channels: int = 1) -> AsyncIterator[Link]:
+async def open_link(
+    settings: RabbitmqSettings, purpose: str, *, channels: int = 1, near: Connection | None = None
+) -> AsyncIterator[Link]:
     """Open a :class:`Link` for the ``with`` block.  purpose: names the connection.  Raises BrokerUnavailable."""
     link = Link(settings, purpose, channels=channels)
-    await link.open()
+    await link.open(near)
     try:
         yield link
     finally:
