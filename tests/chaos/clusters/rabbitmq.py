@@ -35,13 +35,15 @@ class Rabbitmq(Cluster):
     title = "RabbitMQ"
     description = (
         "RabbitMQ 4.0, three nodes with `cluster_partition_handling = pause_minority` and `net_ticktime = 15`, "
-        "and `heartbeat_seconds=5` in reliamq's URL."
+        "and `heartbeat_seconds=5` in reliamq's URL. The operator restarts a node that reports a partition after it "
+        "was frozen, because `pause_minority` does not cover that case."
     )
 
     def __init__(self, network):
         hosts = [network.add_host(f"rabbitmq-{number}", disk_megabytes=512) for number in (1, 2, 3)]
         super().__init__(network, hosts)
 
+        self._victim = None
         self._debian = RabbitmqCluster.debian()
         link_installation(INSTALLATION, self._debian)
 
@@ -84,7 +86,14 @@ class Rabbitmq(Cluster):
     def leader(self):
         queues = wait_for(lambda: _management_page(self.hosts[0], "queues?columns=name,node"), "the list of queues")
         leaders = Counter(queue["node"] for queue in queues if not queue["name"].startswith("reliamq."))
-        return max(self.hosts, key=lambda host: leaders[_node_name(host)])
+        self._victim = max(self.hosts, key=lambda host: leaders[_node_name(host)])
+        return self._victim
+
+    def _supervise(self):
+        if self._victim and any(map(_reports_partition, self.hosts)):
+            self.stop_server(self._victim)
+            self._victim = None
+        return super()._supervise()
 
     def _sees_whole_cluster(self, host):
         if not _management_page(host, f"health/checks/port-listener/{AMQP_PORT}"):
@@ -97,6 +106,11 @@ class Rabbitmq(Cluster):
 
 def _node_name(host):
     return f"rabbit@{host.name}"
+
+
+def _reports_partition(host):
+    nodes = _management_page(host, "nodes?columns=partitions") or []
+    return any(node.get("partitions") for node in nodes)
 
 
 def _management_page(host, path):
