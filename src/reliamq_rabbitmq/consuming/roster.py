@@ -120,7 +120,7 @@ class Roster:
             self._answer.clear()
             await self._tell_holdings()
             await wait_for_event(self._answer, self._beat)
-            if await self._place.writer.is_blocked():  # nobody can be heard
+            if await self._place.writer.is_blocked():  # the broker reads no announcements
                 self._unheard_beats = 0
             else:
                 self._forget_silent()
