@@ -43,7 +43,7 @@ class Deployment:
             "RELIAMQ_DATABASE": self.database.url,
             "RELIAMQ_DURABILITY": broker_class.durability,
             "RELIAMQ_OUTBOX__KEEP": "1d",
-            "RELIAMQ_RELAY__POLL": "200ms",
+            "RELIAMQ_RELAY__POLL": "500ms",
             "RELIAMQ_WORKER__LEASE": str(LEASE_SECONDS),
         }
 

@@ -250,7 +250,7 @@ class Relay:
 
     def _report_silent_database(self) -> None:
         self._pulse.trouble = "the database does not answer"
-        self._outage_log.warning("the database has not answered for %g s; still waiting", SILENT_DATABASE_SECONDS)
+        self._log.warning("the database has not answered for %g s; still waiting", SILENT_DATABASE_SECONDS)
 
     def _is_full(self, rows: Sequence[OutboxRow]) -> bool:
         return len(rows) == self._batch or sum(len(one.message.body) for one in rows) >= self._batch_bytes
