@@ -3,6 +3,7 @@
 import json
 from base64 import b64encode
 from collections import Counter
+from contextlib import ExitStack, contextmanager
 from http.client import HTTPConnection, HTTPException
 
 from tests.chaos.clusters.base import Cluster
@@ -36,7 +37,7 @@ class Rabbitmq(Cluster):
     description = (
         "RabbitMQ 4.0, three nodes with `cluster_partition_handling = pause_minority` and `net_ticktime = 15`, "
         "and `heartbeat_seconds=5` in reliamq's URL. The operator restarts a node that reports a partition after it "
-        "was frozen, because `pause_minority` does not cover that case."
+        "was frozen, because `pause_minority` does not cover that case, and all nodes after their disks were full."
     )
 
     def __init__(self, network):
@@ -88,6 +89,16 @@ class Rabbitmq(Cluster):
         leaders = Counter(queue["node"] for queue in queues if not queue["name"].startswith("reliamq."))
         self._victim = max(self.hosts, key=lambda host: leaders[_node_name(host)])
         return self._victim
+
+    @contextmanager
+    def full_disks(self):
+        """Restart all nodes at the end: one that survives a full disk may have stopped Mnesia or some replicas."""
+        with ExitStack() as stack:
+            for host in self.hosts:
+                stack.enter_context(host.disk.full())
+            yield
+            self.kill()
+        self.start()
 
     def _supervise(self):
         if self._victim and any(map(_reports_partition, self.hosts)):
