@@ -6,9 +6,11 @@ import json
 import logging
 import sqlite3
 from collections.abc import Sequence
+from functools import cached_property
 from typing import Any
 
 from reliamq.parts.chains import behind_rejected
+from reliamq.parts.replays import ReplayedMessage
 from reliamq.spi import NOBODY_RECEIVES, Confirmation, Message, Outcome, Rejection, RejectionReason
 from reliamq_embedded.database import Database
 from reliamq_embedded.errors import StoreFailure
@@ -43,7 +45,13 @@ SELECT EXISTS (
   WHERE state <> {LEASED}
   OR NOT EXISTS (SELECT 1 FROM dead_letter WHERE topic = :topic AND group_name = :name AND id = :id))"""
 
-NEXT_POSITION = "UPDATE topic SET last = last + 1 WHERE id = ? RETURNING last"
+FORGET_FINISHED = """
+DELETE FROM message WHERE topic_id = :topic AND id IN (SELECT value FROM json_each(:ids))
+AND NOT EXISTS (SELECT 1 FROM group_ g WHERE g.topic_id = :topic AND g.cursor < message.seq)
+AND NOT EXISTS (
+  SELECT 1 FROM group_ g JOIN delivery d ON d.group_id = g.id AND d.position = message.seq
+  WHERE g.topic_id = :topic)
+AND NOT EXISTS (SELECT 1 FROM delivery d WHERE d.seq = message.seq AND d.position <> d.seq)"""
 
 DELIVER_AGAIN = "INSERT INTO delivery (group_id, position, seq, state, due_at) VALUES (?, ?, ?, ?, 0)"
 
@@ -140,11 +148,19 @@ def _append_to_topic(
     if refused and chained:
         refused |= behind_rejected(messages, refused)
     numbered = {seq: row for seq, row in enumerate(rows, first) if seq - first not in refused}
+    if ReplayedMessage in map(type, messages):
+        _forget_finished(connection, topic_id, [messages[seq - first] for seq in numbered])
     stored = insert_messages(connection, topic_id, numbered)
     if stored == len(messages):  # else some were refused, or stored before with the same id (P4)
         return [Confirmation(one.id, str(number)) for number, one in enumerate(messages, number_in_topic(first))]
     known = _Known(connection, topic, topic_id, messages)
     return [refused.get(seq - first) or known.confirmation(message, seq) for seq, message in enumerate(messages, first)]
+
+
+def _forget_finished(connection: sqlite3.Connection, topic_id: int, messages: Sequence[Message]) -> None:
+    """Remove the earlier copies of replayed messages if every group has finished them, so that they are stored anew."""
+    ids = [message.id for message in messages if isinstance(message, ReplayedMessage)]
+    connection.execute(FORGET_FINISHED, {"topic": topic_id, "ids": json.dumps(ids)})
 
 
 def _refusals(
@@ -185,19 +201,26 @@ class _Known:
         """Return the confirmation of a message.  seq: the number in the log that this batch reserved for it.
 
         A message that was stored before keeps its older number.  If it replays a dead letter, its group gets it again.
+        After a replay of the outbox, every group gets it again.
         """
         stored, stored_for = self._by_id[message.id]
         if stored != seq and message.only_group is not None:
-            self._deliver_again(message.id, stored, stored_for, message.only_group)
+            self._deliver_again(message.id, stored, stored_for, message.only_group, seq)
+        elif stored != seq and isinstance(message, ReplayedMessage):
+            for group in self._groups:
+                self._deliver_again(message.id, stored, stored_for, group, seq)
         return Confirmation(message.id, str(number_in_topic(stored)), duplicate=stored != seq)
 
-    def _deliver_again(self, message_id: str, seq: int, stored_for: str | None, group: str) -> None:
-        groups = {name: (id_, cursor) for name, id_, cursor in self._connection.execute(GROUPS, (self._topic,))}
-        group_id, cursor = groups[group]
+    @cached_property
+    def _groups(self) -> dict[str, tuple[int, int]]:
+        return {name: (id_, cursor) for name, id_, cursor in self._connection.execute(GROUPS, (self._topic,))}
+
+    def _deliver_again(self, message_id: str, seq: int, stored_for: str | None, group: str, position: int) -> None:
+        """Deliver a stored message at the position that its repetition left unused, to keep the batch's order."""
+        group_id, cursor = self._groups[group]
         delivery = {"group": group_id, "seq": seq, "topic": self._topic, "name": group, "id": message_id}
         (unfinished,) = self._connection.execute(IS_UNFINISHED, delivery).fetchone()
         to_come = seq > cursor and stored_for in (None, group)
         if unfinished or to_come:  # the group gets it anyway
             return
-        (position,) = self._connection.execute(NEXT_POSITION, (self._topic_id,)).fetchone()
         self._connection.execute(DELIVER_AGAIN, (group_id, position, seq, BEHIND))

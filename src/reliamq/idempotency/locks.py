@@ -9,6 +9,7 @@ from __future__ import annotations
 import uuid
 from contextlib import AbstractAsyncContextManager
 from datetime import timedelta
+from math import inf
 from typing import Any
 
 from sqlalchemy import and_, insert, select, update
@@ -23,6 +24,9 @@ from reliamq.settings import DEFAULT_TABLES, TableSettings
 from reliamq.spi import FencingToken
 
 __all__ = ["SqlLock"]
+
+CLOCK_STEP_SECONDS = 2.0
+"""A lock that ends this much later than its owner's lease allows is shortened, because the clock has stepped back."""
 
 
 class SqlLock:
@@ -40,15 +44,21 @@ class SqlLock:
         return await retry_on_conflict(lambda: self._take(name, lease))
 
     async def _take(self, name: str, lease: float) -> int | None:
-        table, values = self._table, {"owner": uuid.uuid4().hex, "until": now_seconds() + lease}
+        table = self._table
+        values = {"owner": f"{uuid.uuid4().hex}/{lease!r}", "until": now_seconds() + lease}
         try:
             async with self._engine.begin() as connection:
-                query = select(table.c.token, (table.c.until - now_seconds()).label("left")).where(table.c.name == name)
+                left = (table.c.until - now_seconds()).label("left")
+                query = select(table.c.token, table.c.owner, left).where(table.c.name == name)
                 row = (await connection.execute(query.with_for_update())).one_or_none()
                 if row is None:
                     token = next_token()
                     await connection.execute(insert(table).values(name=name, token=token, **values))
                     return token
+                owners_lease = _lease_of(row.owner)
+                if row.left > owners_lease + CLOCK_STEP_SECONDS:
+                    until = now_seconds() + owners_lease
+                    await connection.execute(update(table).where(table.c.name == name).values(until=until))
                 if row.left > 0:
                     return None
                 token = next_token(row.token)
@@ -70,3 +80,9 @@ class SqlLock:
         held_by_it = and_(table.c.name == token.name, table.c.token == token.value)
         async with self._engine.begin() as connection:
             return bool((await connection.execute(update(table).where(held_by_it).values(**values))).rowcount)
+
+
+def _lease_of(owner: str | None) -> float:
+    """Return the length of an owner's lease. Older versions do not store it."""
+    _, separator, seconds = (owner or "").partition("/")
+    return float(seconds) if separator else inf

@@ -23,6 +23,9 @@ from reliamq.spi import LeaseGrant, LeaseState, ProcessedId
 
 __all__ = ["SqlLeaseStore"]
 
+CLOCK_STEP_SECONDS = 60.0
+"""A lease that ends this much later than a new one would is shortened, because the clock has stepped back."""
+
 
 class SqlLeaseStore:
     """Keeps the leases of effects, and the marks that they are done, in a SQL database.
@@ -54,6 +57,9 @@ class SqlLeaseStore:
                 elif row.done:
                     await self._touch_if_done(connection, identity, row.token)
                     return LeaseState(done=True, result=row.result)
+                elif row.left > seconds + CLOCK_STEP_SECONDS:  # an owner that is alive renews it in time
+                    await connection.execute(update(table).filter_by(**key).values(**running))
+                    return LeaseState(done=False, busy_seconds=seconds)
                 elif row.left > 0:
                     return LeaseState(done=False, busy_seconds=float(row.left))
                 else:

@@ -36,6 +36,7 @@ class SentRows:
         self._engine, self._tables, self._keep = engine, tables, keep.total_seconds()
         self._reading = engine.execution_options(**{READING: True})
         self._checked = False
+        self._last_replay = select(select(tables.replay.c.number).scalar_subquery(), now_seconds())
 
     async def check(self) -> None:
         """Raise ConfigurationError if the database lacks a table or a row that is needed to keep sent rows."""
@@ -51,19 +52,20 @@ class SentRows:
 
     # --- confirms --------------------------------------------------------------------------------------------------
 
-    async def replays(self, connection: AsyncConnection) -> int:
-        """Return how many replays there have been, in which kept rows were sent again."""
-        return int(await connection.scalar(select(self._tables.replay.c.number)) or 0)
+    async def last_replay(self, connection: AsyncConnection) -> tuple[int, bool]:
+        """Return the number of the last replay, or 0, and whether that replay is more recent than ``keep``."""
+        number, now = (await connection.execute(self._last_replay)).one()
+        return int(number or 0), bool(number) and number / 1000 > now - self._keep
 
     async def hold(self, connection: AsyncConnection) -> int:
-        """Return how many replays there have been, and block further replays until the transaction ends."""
+        """Return the number of the last replay, and block further replays until the transaction ends."""
         # A replay before that end would miss the rows that the transaction is about to move to the sent rows
         return await _locked_number(connection, self._tables.replay, alone=False)
 
     async def take_over(self, connection: AsyncConnection, confirmed: Sequence[OutboxRow], number: int) -> None:
         """Move confirmed rows to the table of sent rows, except those that were claimed before the last replay.
 
-        number: how many replays there have been.
+        number: that of the last replay.
         """
         # A row that was claimed before the last replay stays and is sent again: the broker may have lost it since
         current = [one.position for one in confirmed if one.replays == number]
@@ -95,9 +97,11 @@ class SentRows:
         row, sent, replays = self._tables.message, self._tables.sent, self._tables.replay
         # One transaction, because a relay that saw only some rows of a key could send later ones first
         async with self._engine.begin() as connection:
-            await _locked_number(connection, self._tables.replay, alone=True)  # waits for relays that are settling rows
+            last = await _locked_number(connection, replays, alone=True)  # waits for relays that are settling rows
             await end_if_it_stands_still(connection)
-            await connection.execute(update(replays).values(number=replays.c.number + 1))
+            # The time in milliseconds, so that a restored database does not use a number twice
+            now = float(await connection.scalar(select(now_seconds())) or 0.0)
+            await connection.execute(update(replays).values(number=max(last + 1, int(now * 1000))))
             window = _within(sent, *await _moments(connection, since, until), topic)
             again = select(*_of(sent)).where(*window).order_by(sent.c.position)
             await connection.execute(_insert_new(connection, row, MESSAGE, again))
@@ -134,7 +138,7 @@ class SentRows:
 
 
 async def _locked_number(connection: AsyncConnection, replays: Table, *, alone: bool) -> int:
-    """Return how many replays there have been, and block other replays until the transaction ends.
+    """Return the number of the last replay, and block other replays until the transaction ends.
 
     Call this first in a transaction.  alone: True also blocks relays that move confirmed rows to the sent rows.
     """

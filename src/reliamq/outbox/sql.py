@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import cache
 from typing import Any
@@ -21,19 +22,20 @@ from reliamq.database.replication import SHOW_WARNINGS, replicated_commit, touch
 from reliamq.outbox.claims import claims_on
 from reliamq.outbox.claims.rows import outbox_row, rows_of
 from reliamq.outbox.claims.trickle import Trickle
+from reliamq.outbox.clock_steps import ClockSteps, retry_seconds
 from reliamq.outbox.later import LaterRows
 from reliamq.outbox.positions import CHUNK, remove, still_there
 from reliamq.outbox.sent import SentRows
 from reliamq.outbox.standstill import end_if_it_stands_still
 from reliamq.outbox.table import BUCKETS, OutboxTables, add_missing_leases, outbox_tables
 from reliamq.outbox.waking import was_woken
+from reliamq.parts.replays import as_replayed
 from reliamq.settings import DEFAULT_TABLES, TableSettings
 from reliamq.spi import CLAIM_BYTES, ConfigurationError, KeptWindow, OutboxRow, OutboxStatus, ParkedRow, Rejection
 
 __all__ = ["SqlOutboxStore"]
 
 logger = logging.getLogger("reliamq.outbox")
-LONGEST_RETRY_SECONDS = 300.0
 MAX_ERROR_CHARACTERS = 2_000
 
 
@@ -67,6 +69,7 @@ class SqlOutboxStore:
         self._trickle = Trickle(pauses=self._is_sqlite)
         self._claims, self._idle, self._replays = claims_on(engine, self._rows), True, 0
         self._later, self._checked = LaterRows(engine, tables, has_tenants=has_tenants), False
+        self._clock_steps = ClockSteps(engine, self._tables)
 
     # --- sending ---------------------------------------------------------------------------------------------------
 
@@ -77,6 +80,7 @@ class SqlOutboxStore:
         await self._check_rights()
         if self._sent is not None:
             await self._sent.check()
+        await self._clock_steps.correct(lease.total_seconds())
         await self._later.move_due()
         await self._claims.prepare(idle=self._idle)
         rows: Sequence[OutboxRow] = []
@@ -159,12 +163,15 @@ class SqlOutboxStore:
     async def _first_rows(
         self, connection: AsyncConnection, buckets: Sequence[int], limit: int, max_bytes: int, resting: Sequence[str]
     ) -> list[OutboxRow]:
-        replays = 0 if self._sent is None else await self._sent.replays(connection)
+        replays, is_recent = (0, False) if self._sent is None else await self._sent.last_replay(connection)
         if replays != self._replays:
             self._replays = replays
             self._claims.forget()
         found = await self._claims.first_rows(connection, buckets, limit, max_bytes, resting)
-        return [outbox_row(one, replays) for one in found]
+        rows = [outbox_row(one, replays) for one in found]
+
+        # Not only the replayed rows: after a restore, unsent and delayed rows may have been sent before, too
+        return [replace(row, message=as_replayed(row.message)) for row in rows] if is_recent else rows
 
     async def _anything_to_send(self, resting: Sequence[str]) -> bool:
         async with self._reading.connect() as connection:  # no write lock, because idle relays ask many times a second
@@ -199,7 +206,7 @@ class SqlOutboxStore:
         attempts = one.attempts + 1
         if attempts >= self._max_attempts:
             return change.values(error=error, attempts=attempts, parked_at=now_seconds())
-        delay = min(float(2**attempts), LONGEST_RETRY_SECONDS)
+        delay = retry_seconds(attempts)
         return change.values(error=error, attempts=attempts, available_at=now_seconds() + delay)
 
     # --- looking after ---------------------------------------------------------------------------------------------

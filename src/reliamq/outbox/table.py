@@ -178,7 +178,7 @@ class SentMessage(_MessageColumns, _Tables):
 
 
 class OutboxReplay(_Tables):
-    """Counts in its only row how often kept messages were sent again, which is called a *replay*."""
+    """Has in its only row the number of the last replay: its time in milliseconds, or a count in older versions."""
 
     __tablename__ = "reliamq_outbox_replay"
     __table_args__ = BY_BYTES

@@ -28,7 +28,7 @@ class OutboxRow:
 
     position: the row's number, also ``Message.sequence``.  It grows within a key in the order of commits (O3).
     attempts: how often a broker has rejected the message (O5).
-    replays: how many replays the whole outbox had seen when the row was claimed.  If there was another one since, a
+    replays: identifies the outbox's last replay when the row was claimed, or is 0.  If there was another one since, a
         confirmation of this claim does not count, because the broker may have lost the message (O7).
     """
 

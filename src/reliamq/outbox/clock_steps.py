@@ -1,0 +1,90 @@
+"""Shortens claims and retry delays after the database's clock has stepped back (O8).
+
+Both are stored as the time at which they end, so a step back would extend them by the size of the step.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from math import inf
+
+from sqlalchemy import ColumnElement, case, select, text, update
+from sqlalchemy.ext.asyncio import AsyncEngine
+
+from reliamq.database import READING, now_seconds
+from reliamq.outbox.standstill import end_if_it_stands_still
+from reliamq.outbox.table import BUCKETS, OutboxTables
+
+__all__ = ["ClockSteps", "retry_seconds"]
+
+logger = logging.getLogger("reliamq.outbox")
+
+LONGEST_RETRY_SECONDS = 300.0
+DOUBLINGS = 9
+CHECK_SECONDS = 5.0
+TOLERANCE_SECONDS = 2.0
+LEASE_MARGIN_SECONDS = 60.0
+"""A relay that has not seen the step itself allows for other relays whose lease is so much longer than its own."""
+
+
+def retry_seconds(attempts: int) -> float:
+    """Return the delay of a row that the broker has rejected so many times."""
+    return min(float(2 ** min(attempts, DOUBLINGS)), LONGEST_RETRY_SECONDS)
+
+
+class ClockSteps:
+    """Compares the database's clock with the monotonic clock of one relay."""
+
+    def __init__(self, engine: AsyncEngine, tables: OutboxTables) -> None:
+        self._engine = engine
+        self._reading = engine.execution_options(**{READING: True})
+        self._tables = tables
+        self._checked_at = -inf
+        self._least_offset: float | None = None
+
+    async def correct(self, lease_seconds: float) -> None:
+        """Shorten the times that end too late, at the first call and after a step. Raises errors of the database."""
+        before = time.monotonic()
+        if before < self._checked_at + CHECK_SECONDS:
+            return
+
+        async with self._reading.connect() as connection:
+            now = float((await connection.execute(select(now_seconds()))).scalar_one())
+        after = time.monotonic()
+
+        if self._least_offset is None:
+            await self._shorten(lease_seconds, LEASE_MARGIN_SECONDS)
+        elif (step := self._least_offset - (now - before)) > TOLERANCE_SECONDS:
+            logger.warning("the database's clock went back by %.0f s; delayed messages and schedules follow it", step)
+            await self._shorten(lease_seconds, TOLERANCE_SECONDS)
+
+        self._least_offset = now - after
+        self._checked_at = after
+
+    async def _shorten(self, lease_seconds: float, margin: float) -> None:
+        leases = self._tables.lease
+        lease_end = now_seconds() + lease_seconds
+        is_long_lease = leases.c.owner.is_not(None) & (leases.c.until > lease_end + margin)
+
+        rows = self._tables.message
+        delays = {attempts: retry_seconds(attempts) for attempts in range(1, DOUBLINGS)}
+        retry_end = now_seconds() + case(delays, value=rows.c.attempts, else_=LONGEST_RETRY_SECONDS)
+        is_long_retry = self._is_retrying() & (rows.c.available_at > retry_end + TOLERANCE_SECONDS)
+
+        for column, is_long, end in (
+            (leases.c.until, is_long_lease, lease_end),
+            (rows.c.available_at, is_long_retry, retry_end),
+        ):
+            async with self._reading.connect() as connection:  # no write lock in the usual case
+                if await connection.scalar(select(column).where(is_long).limit(1)) is None:
+                    continue
+
+            async with self._engine.begin() as connection:
+                await end_if_it_stands_still(connection)
+                await connection.execute(update(column.table).where(is_long).values({column: end}))
+
+    def _is_retrying(self) -> ColumnElement[bool]:
+        """Return the condition in the form with which every database uses the index of rows in retry."""
+        row = self._tables.message.c
+        return row.bucket.in_(range(BUCKETS)) & text("available_at > 0") & (row.attempts > 0)
