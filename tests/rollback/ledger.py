@@ -1,8 +1,9 @@
 """An application whose transactional handler writes one row for each message."""
 
 import logging
-from contextlib import asynccontextmanager
-from datetime import timedelta
+import re
+from contextlib import asynccontextmanager, suppress
+from datetime import datetime, timedelta
 
 import anyio
 from pydantic import BaseModel
@@ -14,6 +15,7 @@ from reliamq.database import open_sync_engine
 from reliamq.settings import Settings
 
 RECOVERY_SECONDS = 90
+NO_EFFECT = -1
 effects = Table(
     "effects", MetaData(), Column("position", Integer, primary_key=True), Column("number", Integer, nullable=False)
 )
@@ -48,7 +50,8 @@ class Ledger:
         async def book(payment: Payment, session: AsyncSession) -> None:
             if self.blocked:
                 raise RetryAfter(timedelta(seconds=0.5), keep_order=True)
-            await session.execute(insert(effects).values(number=payment.number))
+            if payment.number != NO_EFFECT:
+                await session.execute(insert(effects).values(number=payment.number))
 
         stop = anyio.Event()
         async with self.app, anyio.create_task_group() as tasks:
@@ -73,10 +76,10 @@ class Ledger:
             return False
         return True
 
-    async def add_to_outbox(self, numbers):
+    async def add_to_outbox(self, numbers, **options):
         async with self.app.transaction() as session:
             for number in numbers:
-                outbox.add(session, self.payments, Payment(number=number), id=str(number))
+                outbox.add(session, self.payments, Payment(number=number), id=str(number), **options)
 
     async def booked(self):
         return await anyio.to_thread.run_sync(self._booked)
@@ -115,6 +118,21 @@ class Ledger:
         async with self.app.backend.checkpoints() as checkpoints:
             return (await checkpoints.read([("payments", "ledger")]))[0]
 
+    async def wait_for_checkpoint_above(self, value):
+        with anyio.fail_after(RECOVERY_SECONDS):
+            while await self.checkpoint() <= value:
+                await anyio.sleep(0.1)
+
+    async def wait_for_checkpoints(self, count):
+        """Keep the group busy with messages that have no effect, until it has written so many more checkpoints."""
+        for _ in range(count):
+            before = await self.checkpoint()
+            with anyio.fail_after(RECOVERY_SECONDS):
+                while await self.checkpoint() <= before:
+                    with suppress(BrokerUnavailable, Rejected, Unconfirmed):
+                        await self.payments.publish(Payment(number=NO_EFFECT))
+                    await anyio.sleep(0.3)
+
     async def forget_effects(self):
         """Remove all effects together with their inbox rows, as a restore of the database does."""
         async with self.app.transaction() as session:
@@ -122,14 +140,18 @@ class Ledger:
             await session.execute(text("DELETE FROM reliamq_processed"))
 
 
-def loss_reports(caplog):
+def loss_reports(caplog, server="broker"):
     errors = [record.getMessage() for record in caplog.records if record.levelno == logging.ERROR]
-    return [error for error in errors if "the broker has lost data" in error and "reliamq outbox replay" in error]
+    return [error for error in errors if f"the {server} has lost data" in error and "reliamq outbox replay" in error]
 
 
-async def wait_for_loss_report(caplog):
+def since_of(report):
+    return datetime.fromisoformat(re.search(r"'reliamq outbox replay --since ([^ ']+)'", report)[1])
+
+
+async def wait_for_loss_report(caplog, server="broker"):
     with anyio.move_on_after(RECOVERY_SECONDS):
-        while not loss_reports(caplog):
+        while not loss_reports(caplog, server):
             await anyio.sleep(0.1)
-    assert loss_reports(caplog), "no error names the loss"
-    return loss_reports(caplog)[0]
+    assert loss_reports(caplog, server), "no error names the loss"
+    return loss_reports(caplog, server)[0]

@@ -74,11 +74,15 @@ async def test_workers_that_start_together_store_their_first_checkpoint_without_
     database_url = server.url.partition("?")[0]
     groups = [("payments", "ledger")]
 
+    async def advance(checkpoints):
+        await checkpoints.confirm(groups, await checkpoints.reserve(groups, 0, lambda state: None))
+
     async with Ledger(server.url, database_url).running(worker=False), open_engine(database_url) as engine:
         for broker_url in ("first", "second", "third"):
             checkpoints = DatabaseCheckpoints(engine, TableSettings(), broker_url)
             async with anyio.create_task_group() as workers:
                 for _ in range(4):
-                    workers.start_soon(checkpoints.write, groups, 1000)
+                    workers.start_soon(advance, checkpoints)
 
-            assert await checkpoints.read(groups) == [1000]
+            state = await checkpoints.read(groups)
+            assert state.confirmed[groups[0]] == state.reserved[groups[0]] > 0

@@ -1,29 +1,68 @@
-"""Starts a checkpoint monitor for each broker of a worker (S5)."""
+"""Starts the monitors by which a worker notices that a broker or a database has lost data (S5)."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
+from functools import partial
+from typing import TYPE_CHECKING
 
 from reliamq.app.brokers import backend_of, each_backend
 from reliamq.app.registry import GroupKey
-from reliamq.checkpoints import CheckpointMonitor, KeepsCheckpoints
+from reliamq.checkpoints import CheckpointMonitor, DatabaseLossReporter, KeepsCheckpoints
+from reliamq.parts.closing import running_beside
 from reliamq.settings import Settings
-from reliamq.spi import Backend
+from reliamq.spi import Backend, EffectGuard
 from reliamq.telemetry.health import Pulse
 
+if TYPE_CHECKING:  # it loads SQLAlchemy
+    from reliamq.idempotency.commits import RecentCommits
+
 __all__ = ["monitoring_checkpoints"]
+
+logger = logging.getLogger("reliamq.checkpoints")
+
+VERIFY_INTERVAL_SECONDS = 1.0
+VERIFY_TIMEOUT_SECONDS = 10.0
 
 
 @asynccontextmanager
 async def monitoring_checkpoints(
-    settings: Settings, backend: Backend, pulses: Mapping[GroupKey, Pulse]
+    settings: Settings,
+    backend: Backend,
+    pulses: Mapping[GroupKey, Pulse],
+    *,
+    groups_with_inbox: Collection[GroupKey],
+    transactions: EffectGuard | None,
 ) -> AsyncIterator[None]:
-    """Monitor the checkpoints of a worker's groups during the block, on each broker that keeps checkpoints."""
+    """Monitor the checkpoints of a worker's groups, and the commits of its handlers, during the block.
+
+    Args:
+        settings: The application's settings.
+        backend: The brokers. Those without checkpoints are left out.
+        pulses: The health state of each group.
+        groups_with_inbox: The groups that keep processed ids or leases in the application's database.
+        transactions: The guard of transactional handlers, if there are any.
+    """
+    reporters: dict[str | None, DatabaseLossReporter] = {}
+
+    def reporter_of(tenant: str | None) -> DatabaseLossReporter:
+        return reporters.setdefault(tenant, DatabaseLossReporter(settings, tenant))
+
+    def flush_reports() -> None:
+        for reporter in reporters.values():
+            reporter.flush()
+
+    durable_brokers = [broker for broker in each_backend(backend) if broker.capabilities.survives_restart]
+
     async with AsyncExitStack() as stack:
-        for broker in each_backend(backend):
+        stack.callback(flush_reports)
+
+        for broker in durable_brokers:
             groups = {group: pulse for group, pulse in pulses.items() if backend_of(backend, group[0]) is broker}
-            if not groups or not broker.capabilities.survives_restart or not isinstance(broker, KeepsCheckpoints):
+            if not groups or not isinstance(broker, KeepsCheckpoints):
                 continue
 
             database = None
@@ -34,6 +73,48 @@ async def monitoring_checkpoints(
                 engine = await stack.enter_async_context(open_engine(settings.database))
                 database = DatabaseCheckpoints(engine, settings.tables, broker.url)
 
-            await stack.enter_async_context(CheckpointMonitor(broker, groups, database).running())
+            monitor = CheckpointMonitor(broker, groups, database, groups_with_inbox, reporter_of(None))
+            await stack.enter_async_context(monitor.running())
+
+        if durable_brokers and transactions is not None:
+            verifying = _verify_commits(partial(_recent_commits, transactions), reporter_of)
+            await stack.enter_async_context(running_beside(verifying, name="reliamq commits"))
 
         yield
+
+
+def _recent_commits(guard: EffectGuard) -> Mapping[str | None, RecentCommits]:
+    """Return the recent commits of a guard by tenant. A guard that the user has written has none."""
+    from reliamq.app.tenants.guards import TenantTransactions
+    from reliamq.idempotency import TransactionGuard
+
+    guards: dict[str | None, TransactionGuard] = {}
+    if isinstance(guard, TenantTransactions):
+        guards.update(guard.guards_by_tenant().items())
+    elif isinstance(guard, TransactionGuard):
+        guards[None] = guard
+
+    return {tenant: each.commits for tenant, each in guards.items() if each.commits is not None}
+
+
+async def _verify_commits(
+    recent_commits: Callable[[], Mapping[str | None, RecentCommits]],
+    reporter_of: Callable[[str | None], DatabaseLossReporter],
+) -> None:
+    while True:
+        await asyncio.sleep(VERIFY_INTERVAL_SECONDS)
+
+        # One tenant at a time, so that handlers lose at most one connection
+        for tenant, commits in recent_commits().items():
+            if not commits.is_due:
+                continue
+
+            try:
+                async with asyncio.timeout(VERIFY_TIMEOUT_SECONDS):
+                    loss = await commits.verify()
+            except Exception as error:  # the handlers already log an outage, and the next round tries again
+                logger.debug("cannot verify the latest commits: %r", error)
+                continue
+
+            if loss is not None:
+                reporter_of(tenant).report(loss)

@@ -85,7 +85,14 @@ class Worker:
             self._timetable = await stack.enter_async_context(timetable)
             dead_letters = await stack.enter_async_context(once_open(backend, backend.dead_letters, stop=self.stop))
             self._switches = await self._follow_pauses(stack)
-            await stack.enter_async_context(monitoring_checkpoints(self.settings, backend, pulses))
+            monitoring = monitoring_checkpoints(
+                self.settings,
+                backend,
+                pulses,
+                groups_with_inbox={source for source, key in sources.items() if self._has_inbox_in_database(key)},
+                transactions=guards.get("transaction"),
+            )
+            await stack.enter_async_context(monitoring)
             members = [
                 self._member(backend, source[0], key, pulses[source], guards, providers, dead_letters)
                 for source, key in sources.items()
@@ -130,6 +137,12 @@ class Worker:
         needs = {"transaction": has_transactions, "lease": has_leases, "repeatable": False}
 
         return any(needs[handler.effects] or handler.rate is not None for handler in self.registry.handlers[key])
+
+    def _has_inbox_in_database(self, key: GroupKey) -> bool:
+        """Return whether a handler of a topic and group keeps processed ids or leases in the application's database."""
+        effects = {handler.effects for handler in self.registry.handlers[key]}
+        has_leases = self.stores.leases is None and self.settings.leases is None
+        return "transaction" in effects or ("lease" in effects and has_leases)
 
     def _sources_of(self, topic: str) -> Sequence[str]:
         """Return the topics on the broker from which the messages of a topic come."""

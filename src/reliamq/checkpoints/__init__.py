@@ -1,9 +1,18 @@
-"""Detects that a broker went back in time, even if no process was running when it happened (S5).
+"""Detects that a broker or the database went back in time, even if no process was running when it happened (S5).
 
-A broker that was restored from a backup is consistent in itself, so the evidence has to be kept elsewhere. Workers
-write a timestamp for each consumer group, the checkpoint, to the broker, and then copy it to the application's
-database. A broker that returns an older checkpoint than the copy has lost data.
+A server that was restored from a backup is consistent in itself, so the evidence has to be kept elsewhere. Workers
+store a growing number for each consumer group, the checkpoint, in three steps: they *reserve* it in the application's
+database, write it to the broker, and *confirm* it in the database. Wherever a worker stops,
+
+    confirmed <= the broker's checkpoint <= reserved.
+
+A broker whose checkpoint is below the confirmed one has lost data, and so has a database whose reserved checkpoint is
+below the broker's. Reserved checkpoints are odd. A worker without a database writes even ones, which say nothing about
+any database.
+
+A checkpoint is the time in Unix milliseconds, unless a clock has stepped. Detection depends only on their order.
 """
 
 from reliamq.checkpoints.monitor import CheckpointMonitor as CheckpointMonitor
 from reliamq.checkpoints.protocols import KeepsCheckpoints as KeepsCheckpoints
+from reliamq.checkpoints.reporting import DatabaseLossReporter as DatabaseLossReporter

@@ -1,20 +1,26 @@
-"""Advances the checkpoints of a worker's consumer groups, and reports a broker that returns older ones (S5)."""
+"""Advances the checkpoints of a worker's consumer groups, and reports a server that returns older ones (S5)."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from math import inf
+from typing import TYPE_CHECKING
 
-from reliamq.checkpoints.protocols import Checkpoints, GroupKey, KeepsCheckpoints
+from reliamq.checkpoints.protocols import Checkpoints, DatabaseState, GroupKey, KeepsCheckpoints
+from reliamq.checkpoints.reporting import DatabaseLossReporter
 from reliamq.parts.closing import running_beside
-from reliamq.parts.data_loss import report_data_loss
+from reliamq.parts.data_loss import DatabaseLoss, report_data_loss
 from reliamq.parts.pause import Pause
 from reliamq.spi import BrokerUnavailable
 from reliamq.telemetry.health import Pulse
+
+if TYPE_CHECKING:  # it loads SQLAlchemy
+    from reliamq.checkpoints.database import DatabaseCheckpoints
 
 __all__ = ["CheckpointMonitor"]
 
@@ -35,20 +41,36 @@ class CheckpointMonitor:
         backend: The broker.
         pulses: For each group, the health state that shows whether it has handled messages.
         database: Keeps the checkpoints across restarts; None if the application has no database.
+        groups_with_inbox: The groups for which a loss of the database is reported. The workers of any other group
+            need not share a database.
+        reporter: Logs a loss of the database.
     """
 
     def __init__(
-        self, backend: KeepsCheckpoints, pulses: Mapping[GroupKey, Pulse], database: Checkpoints | None
+        self,
+        backend: KeepsCheckpoints,
+        pulses: Mapping[GroupKey, Pulse],
+        database: DatabaseCheckpoints | None,
+        groups_with_inbox: Collection[GroupKey],
+        reporter: DatabaseLossReporter,
     ) -> None:
         self._backend = backend
         self._pulses = pulses
         self._groups = list(pulses)
         self._database = database
         self._broker: Checkpoints | None = None
-        self._expected = dict.fromkeys(self._groups, 0)
+        self._groups_with_inbox = groups_with_inbox
+        self._reporter = reporter
+        self._expected = dict.fromkeys(self._groups, 0)  # the least that the broker must have
+        self._reserved = dict.fromkeys(self._groups, 0)  # the least that the database must have
+        self._written_at = dict.fromkeys(self._groups, -inf)
+        self._state: DatabaseState | None = None
+        self._lead = 0.0
+        self._clock_offset = time.time() - time.monotonic()
         self._activity = {group: pulse.active_at for group, pulse in pulses.items()}
         self._reported: dict[GroupKey, int] = {}
-        self._has_loaded = False
+        self._has_reserved = False
+        self._lacks_database = False
         self._read_all_at = -inf
         self._failing: set[str] = set()
 
@@ -95,8 +117,8 @@ class CheckpointMonitor:
         return [group for group, pulse in self._pulses.items() if pulse.active_at != self._activity[group]]
 
     async def _check(self, broker: Checkpoints) -> None:
-        """Compare the broker's checkpoints with the expected ones, and then advance them."""
-        await self._load()
+        """Compare the checkpoints of the broker and of the database with the expected ones, and then advance them."""
+        may_advance = await self._load()
 
         # The expected values must be older than the read, or a concurrent write would look like a loss
         expected = dict(self._expected)
@@ -107,65 +129,144 @@ class CheckpointMonitor:
         groups = self._groups if reads_all else sorted(due)
         stored = dict(zip(groups, await broker.read(groups), strict=True))
 
-        now = time.time_ns() // 1_000_000
         for group, value in stored.items():
             if value < expected[group]:
                 self._report(group, value, expected[group])
-            if value < max(expected[group], now - IDLE_WRITE_SECONDS * 1000):
                 due.add(group)
-            self._expected[group] = max(self._expected[group], value)
+            self._note_stored(group, value)
 
-        if due:
-            await self._advance(broker, sorted(due), now)
+            is_stale = began >= self._written_at[group] + IDLE_WRITE_SECONDS
+            if is_stale or self._may_be_missing_in_database(group):
+                due.add(group)
+
+        if due and not (may_advance and await self._advance(broker, sorted(due))):
+            return  # the same groups are due in the next round
+
         self._activity = activity
         if reads_all:
             self._read_all_at = began
         self._failing.discard("broker")
 
-    async def _advance(self, broker: Checkpoints, groups: Sequence[GroupKey], now: int) -> None:
-        value = max(now, *(self._expected[group] + 1 for group in groups))
+    def _note_stored(self, group: GroupKey, value: int) -> None:
+        self._expected[group] = max(self._expected[group], value)
+        if value % 2:
+            self._reserved[group] = max(self._reserved[group], value)
+        if self._state is None:
+            self._lead = max(self._lead, value / 1000 - self._local_time())
+
+    def _may_be_missing_in_database(self, group: GroupKey) -> bool:
+        """Return whether the database was behind when it was read. A concurrent write may be the reason."""
+        if self._state is None or group not in self._groups_with_inbox:
+            return False
+        return self._state.reserved.get(group, 0) < self._reserved[group]
+
+    async def _advance(self, broker: Checkpoints, groups: Sequence[GroupKey]) -> bool:
+        """Write the next checkpoint of the groups. Return False if the database did not reserve one."""
+        highest = max(max(self._expected[group], self._reserved[group]) for group in groups)
+        database = None if self._lacks_database else self._database
+        value = None
+
+        if database is not None:
+            reserved = {group: self._reserved[group] for group in groups}
+            try:
+                value = await database.reserve(groups, highest, partial(self._compare_database, reserved))
+            except Exception as error:
+                if not self._database_failed(database, error):
+                    return False
+            else:
+                self._has_reserved = True
+                self._reserved.update({group: max(self._reserved[group], value) for group in groups})
+
+        if value is None:
+            database = None
+            value = max(highest + 1, int(self._local_time() * 1000))
+            value += value % 2
+
         await broker.write(groups, value)
         for group in groups:
-            self._expected[group] = max(self._expected[group], value)
+            self._note_stored(group, value)
+            self._written_at[group] = time.monotonic()
 
-        if self._database is not None:
+        if database is not None:
             try:
-                await self._database.write(groups, value)
-            except Exception as error:  # an older copy detects less, but raises no false alarm
-                self._database_failed(error)
+                await database.confirm(groups, value)
+            except Exception as error:  # an older value detects less, but raises no false alarm
+                self._database_failed(database, error)
             else:
                 self._failing.discard("database")
 
-    async def _load(self) -> None:
-        """Read the checkpoints that earlier workers have left in the database."""
-        if self._database is None or self._has_loaded:
-            return
+        return True
 
-        self._has_loaded = True
+    async def _load(self) -> bool:
+        """Read the checkpoints that all workers have left in the database.
+
+        Returns:
+            Whether the checkpoints may advance. After a failed read, that could overwrite the evidence of a loss.
+        """
+        if self._database is None:
+            return True
+
         try:
-            values = await self._database.read(self._groups)
+            state = await self._database.read(self._groups)
         except Exception as error:
-            self._database_failed(error)
-        else:
-            self._expected = dict(zip(self._groups, values, strict=True))
+            self._lacks_database = self._database_failed(self._database, error)
+            return self._lacks_database
+
+        self._lacks_database = False
+        self._state = state
+        self._lead = max(self._lead, state.lead)
+        for group, value in state.confirmed.items():
+            self._expected[group] = max(self._expected[group], value)
+        return True
+
+    def _compare_database(self, reserved: Mapping[GroupKey, int], state: DatabaseState) -> None:
+        """Report a database that lacks a checkpoint that was reserved before its state was read."""
+        self._lead = max(self._lead, state.lead)
+
+        for group, expected in reserved.items():
+            stored = state.reserved.get(group, 0)
+            if stored >= expected or group not in self._groups_with_inbox:
+                continue
+
+            survived_until = stored / 1000 - self._lead if stored else None
+            loss = DatabaseLoss(
+                subject=_subject(group),
+                evidence=_evidence(stored, expected),
+                survived_until=survived_until and min(survived_until, state.now),
+                age_seconds=state.now - expected / 1000,
+                noticed_at=state.now,
+            )
+            self._reporter.report(loss)
+
+    def _local_time(self) -> float:
+        """Return Unix time, without any step forward that the clock has made since the start."""
+        return min(time.time(), self._clock_offset + time.monotonic())
 
     def _report(self, group: GroupKey, stored: int, expected: int) -> None:
         if self._reported.get(group) == expected:
             return
 
         self._reported[group] = expected
-        subject = "topic '{}', group '{}'".format(*group)
-        if stored:
-            evidence = f"its checkpoint went back by {(expected - stored) / 1000:.1f} s"
-            report_data_loss(logger, subject, evidence, since=stored / 1000)
-        else:
-            report_data_loss(logger, subject, "its checkpoint is gone")
+        since = stored / 1000 - self._lead if stored else None
+        report_data_loss(logger, _subject(group), _evidence(stored, expected), since=since)
 
-    def _database_failed(self, error: Exception) -> None:
-        problem = "cannot keep checkpoints in the database, so a restarted worker may miss a restore of the broker"
+    def _database_failed(self, database: DatabaseCheckpoints, error: Exception) -> bool:
+        """Log a failure, and return whether this worker has to keep checkpoints without the database."""
+        problem = "cannot keep checkpoints in the database, so a restore may go unnoticed"
         self._warn_once("database", problem, error)
+
+        # While a dump is being restored, a database that has worked before may lack its tables too
+        return not self._has_reserved and database.is_permanent(error)
 
     def _warn_once(self, store: str, problem: str, error: Exception) -> None:
         if store not in self._failing:
             self._failing.add(store)
             logger.warning("%s: %s: %s", problem, type(error).__name__, str(error).partition("\n")[0])
+
+
+def _subject(group: GroupKey) -> str:
+    return "topic '{}', group '{}'".format(*group)
+
+
+def _evidence(stored: int, expected: int) -> str:
+    return f"its checkpoint went back by {(expected - stored) / 1000:.1f} s" if stored else "its checkpoint is gone"

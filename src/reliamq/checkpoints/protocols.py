@@ -1,13 +1,32 @@
 """The optional backend interface for checkpoints. It is not part of the public SPI."""
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
-__all__ = ["Checkpoints", "GroupKey", "KeepsCheckpoints"]
+__all__ = ["Checkpoints", "DatabaseState", "GroupKey", "KeepsCheckpoints"]
 
 GroupKey = tuple[str, str]
 """A topic and a consumer group."""
+
+
+@dataclass(frozen=True, slots=True)
+class DatabaseState:
+    """The checkpoints of some groups in the application's database.
+
+    Attributes:
+        reserved: The reserved checkpoint of each group that has one.
+        confirmed: The confirmed checkpoint of each group that has one.
+        lead: The most seconds by which a checkpoint has ever been ahead of the database's clock. Since a checkpoint
+            was written, the clock has never shown a time earlier than the checkpoint minus the lead.
+        now: The database's clock, in Unix seconds.
+    """
+
+    reserved: Mapping[GroupKey, int]
+    confirmed: Mapping[GroupKey, int]
+    lead: float
+    now: float
 
 
 class Checkpoints(Protocol):

@@ -46,6 +46,7 @@ from reliamq.database import MYSQL, is_about_values, now_seconds
 from reliamq.database.faults import IN_TRANSACTION, known_status
 from reliamq.database.replication import SHOW_WARNINGS, UnreplicatedCommit, replicated_commit, touched
 from reliamq.idempotency.cleaning import Marks
+from reliamq.idempotency.commits import RecentCommits
 from reliamq.idempotency.fence import ends_transaction
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE, LateThreads, run_noting_its_end
 from reliamq.idempotency.tables import key_of, placed, processed
@@ -88,12 +89,16 @@ class TransactionGuard:
         self._keep, self._idle = keep.total_seconds(), None if idle is None else f"{int(idle.total_seconds())}s"
         self._table = placed(processed, tables)
         self._marks = None if engine is None else Marks(engine, self._table, keep=self._keep)
+        self.commits = None if engine is None else RecentCommits(engine, self._table, keep=self._keep)
         self._threads, self._late = anyio.CapacityLimiter(threads), LateThreads(wait)
 
     async def apply(self, identity: ProcessedId, effect: Callable[[Any], Awaitable[None]]) -> bool:
         """See :meth:`reliamq.spi.EffectGuard.apply`."""
         # After a conflict with another transaction, the whole handler runs again at once (I4)
-        return await retry_on_conflict(lambda: self._once(identity, effect))
+        applied = await retry_on_conflict(lambda: self._once(identity, effect))
+        if applied and self.commits is not None:
+            self.commits.add(identity)
+        return applied
 
     async def _once(self, identity: ProcessedId, effect: Callable[[Any], Awaitable[None]]) -> bool:
         if self._engine is None:
@@ -138,6 +143,9 @@ class TransactionGuard:
                 forget = self._late.add(identity, is_in_handler=lambda: in_handler and IS_BATCH not in info)
                 _call_at_its_end(ended, forget)
             raise
+
+        if applied and self.commits is not None:
+            self.commits.add(identity)
         return applied
 
     def _apply_plainly(self, identity: ProcessedId, effect: Callable[[Any], None]) -> bool:

@@ -63,6 +63,10 @@ class TenantTransactions:
         self._behind = [site for site in sites if results[site.tenant.name] == limit]
         return max((result for result in results.values() if isinstance(result, int)), default=0)
 
+    def guards_by_tenant(self) -> dict[str, TransactionGuard]:
+        """Return the guards that have been opened so far."""
+        return {site.tenant.name: gate.guard for site, gate in self._gates.items() if gate.guard is not None}
+
     async def close(self) -> None:
         """End the checks that still run."""
         await _end_checks(list(self._gates.values()))
@@ -92,6 +96,10 @@ class _Gate:
         self._guard: TransactionGuard | None = None
         self.check: asyncio.Task[str | None] | None = None
         self._began = self._failed_at = 0.0
+
+    @property
+    def guard(self) -> TransactionGuard | None:
+        return self._guard
 
     @asynccontextmanager
     async def passing(self) -> AsyncIterator[TransactionGuard]:

@@ -1,0 +1,70 @@
+"""Reports each loss of the application's database once, however many groups and detectors notice it."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable
+from functools import partial
+from math import inf
+
+from reliamq.parts.data_loss import REPORT_INTERVAL_SECONDS, DatabaseLoss, report_database_loss
+from reliamq.settings import Settings
+
+__all__ = ["DatabaseLossReporter"]
+
+logger = logging.getLogger("reliamq.checkpoints")
+
+
+class DatabaseLossReporter:
+    """Logs the losses of one database. A loss that closely follows another one is logged after a delay.
+
+    Args:
+        settings: The application's settings.
+        tenant: The tenant whose tables are monitored, or None.
+    """
+
+    def __init__(self, settings: Settings, tenant: str | None = None) -> None:
+        self._settings = settings
+        self._tenant = tenant
+        self._noticed_at = -inf
+        self._logged_at = -inf
+        self._pending: Callable[[], None] | None = None
+        self._timer: asyncio.TimerHandle | None = None
+
+    def report(self, loss: DatabaseLoss) -> None:
+        """Log a loss, unless the lost write is older than the previous report."""
+        now = time.monotonic()
+        if now - loss.age_seconds <= self._noticed_at:
+            return
+
+        self._noticed_at = now
+        if self._pending is not None:
+            return
+
+        since = self._replay_start(loss)
+        self._pending = partial(report_database_loss, logger, loss, replay_since=since, tenant=self._tenant)
+        delay = self._logged_at + REPORT_INTERVAL_SECONDS - now
+        if delay > 0:
+            self._timer = asyncio.get_running_loop().call_later(delay, self.flush)
+        else:
+            self.flush()
+
+    def flush(self) -> None:
+        """Log the delayed report now, if there is one."""
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._pending is not None:
+            self._pending()
+            self._pending = None
+            self._logged_at = time.monotonic()
+
+    def _replay_start(self, loss: DatabaseLoss) -> float:
+        """Return a time before every kept row, because a message of any age may have been handled during the loss."""
+        survived_until = loss.survived_until or loss.noticed_at
+        if keep := self._settings.outbox.keep:
+            return survived_until - keep.total_seconds()
+
+        # Only the relays have outbox.keep, or the outbox is another application's. Replays are safe within the window
+        return min(survived_until, loss.noticed_at - self._settings.worker.processed_window.total_seconds())
