@@ -16,6 +16,8 @@ SERVER_PORT = 6379
 SENTINEL_PORT = 26379
 QUORUM = 2
 
+_FAILOVER_LOSS = "A confirmation waits for one of the two replicas, and Sentinel may promote the other."
+
 
 class RedisSentinel(Cluster):
     title = "Valkey"
@@ -25,7 +27,9 @@ class RedisSentinel(Cluster):
         "`down-after-milliseconds 5000` and `failover-timeout 10000`."
     )
     may_lose = {  # noqa: RUF012
-        "broker-failover": "A confirmation waits for one of the two replicas, and Sentinel may promote the other.",
+        "leader-followers": _FAILOVER_LOSS,
+        "broker-failover": _FAILOVER_LOSS,
+        "broker-disk-full": "A server exits when it cannot write, and Sentinel may promote a replica that lags behind.",
     }
 
     def __init__(self, network):

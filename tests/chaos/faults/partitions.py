@@ -71,5 +71,6 @@ def leader_from_followers(scene):
     scene.note(f"{leader} is the leader")
 
     with scene.network.partitioned([leader], [host for host in scene.broker.hosts if host is not leader]):
+        scene.allow_loss_by_guarantee("leader-followers")
         yield Expectation(progress=scene.broker.elects_leader)
     scene.broker.start()
