@@ -17,16 +17,17 @@ from contextlib import suppress
 
 from reliamq.parts.closing import end_tasks
 from reliamq.parts.data_loss import report_data_loss
+from reliamq.parts.outage_log import OutageLog
 from reliamq.parts.presence import Presence
 from reliamq.spi import BrokerUnavailable, Foreign
 from reliamq_redis.catalog.names import ShareKeys, TopicKeys
 from reliamq_redis.catalog.topics import TopicFacts, declare_topic, read_topic, restore_topic
 from reliamq_redis.consuming.lease import ShareLease, ShareLost
-from reliamq_redis.consuming.share import LONGEST_REST_SECONDS, Memory, StreamShare
+from reliamq_redis.consuming.share import LONGEST_REST_SECONDS, REQUEST_FAILED, Memory, StreamShare
 from reliamq_redis.scripts import script
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.storage.retention import Trimming
-from reliamq_redis.wire.errors import FAILURES, said
+from reliamq_redis.wire.errors import FAILURES, explained, said
 from reliamq_redis.wire.servers import Servers, open_servers, unavailable
 
 __all__ = ["Membership"]
@@ -62,6 +63,11 @@ class Membership(Presence):
         self._groups: frozenset[str] = frozenset()
         self._beat = BEAT_SECONDS
 
+        # An outage hits all streams at once, so each kind of warning is limited for the whole group.
+        self._retry_log = OutageLog(logger)
+        self._failure_log = OutageLog(logger)
+        self._lease_log = OutageLog(logger)
+
     def unavailable(self, what: str, error: BaseException) -> BrokerUnavailable:
         """See :meth:`reliamq.parts.presence.Presence.unavailable`."""
         return unavailable(self._settings, what, error)
@@ -78,6 +84,8 @@ class Membership(Presence):
             lanes = await self._prepare(servers)
             try:
                 await self._stay_in(servers, lanes)
+            except TimeoutError as error:  # it has no text for the log
+                raise self.unavailable(self.label, error) from error
             finally:
                 await self._leave(servers)
 
@@ -126,7 +134,7 @@ class Membership(Presence):
             except (*FAILURES, BrokerUnavailable) as error:
                 if began - heard >= self._lease:
                     raise
-                logger.warning("%s: a request failed; retrying: %s", self.label, said(error))
+                self._retry_log.warning(REQUEST_FAILED, self.label, explained(self._settings, error))
                 await self._pause(AWAY_SECONDS, time.monotonic())
                 continue
             if self._facts is not None and self._facts.lanes != lanes:
@@ -174,7 +182,8 @@ class Membership(Presence):
         keys = ShareKeys(self._topic, number, self._group, foreign=self.foreign is not None)
         memory = self._memories.setdefault(number, Memory())
         lease = ShareLease(servers, keys, self._member, self._lease, label)
-        share = self.shares[number] = StreamShare(lease, self._settings, self, memory, self.foreign)
+        share = StreamShare(lease, self._settings, self, memory, self.foreign, retry_log=self._retry_log)
+        self.shares[number] = share
         self._tasks[number] = asyncio.create_task(self._hold(share, memory, label), name=label)
 
     async def _hold(self, share: StreamShare, memory: Memory, label: str) -> None:
@@ -182,10 +191,10 @@ class Membership(Presence):
         try:
             await share.hold()
         except ShareLost as error:
-            logger.warning("%s; taking it again", error)
+            self._lease_log.warning("%s; taking it again", error)
         except (*FAILURES, BrokerUnavailable) as error:
             if not share.retiring:
-                logger.warning("%s is lost, taking it again: %s", label, error)
+                self._failure_log.warning("%s is lost, taking it again: %s", label, explained(self._settings, error))
                 self.fail(label, error)
                 await self._rest(share, memory, began)
         except Exception as error:

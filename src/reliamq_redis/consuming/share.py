@@ -15,6 +15,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from reliamq.parts.data_loss import report_data_loss
+from reliamq.parts.outage_log import OutageLog
 from reliamq.parts.pause import Pause, wait_for_event
 from reliamq.parts.presence import REJOIN_SECONDS, Presence
 from reliamq.parts.shares import foreign_message
@@ -22,11 +23,11 @@ from reliamq.spi import BrokerUnavailable, Foreign, Message, RejectionReason
 from reliamq_redis.consuming.lease import NEW, ShareLease, ShareLost
 from reliamq_redis.consuming.window import Grant, StreamWindow, order_of
 from reliamq_redis.settings import RedisSettings
-from reliamq_redis.wire.errors import FAILURES, is_elsewhere, said, why_refused
+from reliamq_redis.wire.errors import FAILURES, explained, is_elsewhere, why_refused
 from reliamq_redis.wire.foreign import read_foreign
 from reliamq_redis.wire.records import DATA, KEY, Fields, attempts_in, message_of, own_fields, readable, usual_message
 
-__all__ = ["LONGEST_REST_SECONDS", "Memory", "StreamShare"]
+__all__ = ["LONGEST_REST_SECONDS", "REQUEST_FAILED", "Memory", "StreamShare"]
 
 logger = logging.getLogger("reliamq.redis")
 SETTLE_SECONDS = 2.0
@@ -43,6 +44,7 @@ MOST_FIELDS = 6_900
 """Names and values of an entry that can be written again; Lua passes on 8,000 at once."""
 LONGEST_REST_SECONDS = 5.0
 """The longest pause before a member takes a share again that it could not keep."""
+REQUEST_FAILED = "%s: a request to the broker failed; retrying: %s"
 
 
 @dataclass(slots=True)
@@ -66,15 +68,24 @@ class StreamShare:
     settled: an event that is set whenever a delivery ends.
     presence: the member in its group.  The share tells it of new messages, and asks it whether handlers still run.
     foreign: how to read the entries, if the stream is another program's.
+    retry_log: gets the requests that fail and are retried.  All streams of a consumer use the same one.
     """
 
     def __init__(
-        self, lease: ShareLease, settings: RedisSettings, presence: Presence, memory: Memory, foreign: Foreign | None
+        self,
+        lease: ShareLease,
+        settings: RedisSettings,
+        presence: Presence,
+        memory: Memory,
+        foreign: Foreign | None,
+        *,
+        retry_log: OutageLog,
     ) -> None:
         self.number, self.retiring, self.settled = lease.keys.lane, False, asyncio.Event()
         self._topic, self._group = lease.keys.topic, lease.keys.group
         self._lease, self._settings, self._presence, self._memory = lease, settings, presence, memory
         self._foreign, self._writing = foreign, asyncio.Lock()
+        self._retry_log = retry_log
         self._ended = asyncio.Event()  # the share is retiring, or lost
         self._window: StreamWindow | None = None
 
@@ -162,7 +173,7 @@ class StreamShare:
                 away = busy or isinstance(error, BrokerUnavailable) or is_elsewhere(error)
                 if not away or not self._lease.is_sure():
                     raise
-                logger.warning("%s: a request failed; retrying: %s", self._lease.label, said(error))
+                self._retry_log.warning(REQUEST_FAILED, self._lease.label, explained(self._settings, error))
                 await asyncio.sleep(ASK_SECONDS)
         if self._window is None:
             raise ShareLost(f"{self._lease.label} may be another member's: its lease ended")
