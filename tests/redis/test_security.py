@@ -324,8 +324,10 @@ async def test_a_worker_that_may_not_read_a_topic_says_so_and_does_not_spin(
         async with open_subscription(theirs, topic, "g", LEASE) as member:
             told = await ask_for(2, lambda: member.receive(1, max_bytes=1, wait=timedelta(seconds=1)))
             assert all(f"user '{theirs.username}' may not do that: " in str(error) for error in told)
-            warnings = [one for one in log.records if one.levelno >= logging.WARNING]
-            assert 0 < len(told) <= len(warnings) < 30
+            # Repeated failures are logged at debug level.
+            failures = [record for record in log.records if record.name.startswith("reliamq")]
+            assert 0 < len(told) <= len(failures) < 30
+            assert any(record.levelno >= logging.WARNING for record in failures)
 
             permit("~*")
             came: Sequence[Delivery] = ()
