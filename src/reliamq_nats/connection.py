@@ -29,6 +29,10 @@ LEADER_CHECKS = 5
 NOTES = "reliamq-notes"
 NO_STREAM, NO_MESSAGE = 10059, 10037
 NO_CLUSTER = b'"err_code":10008'
+NO_JETSTREAM = (
+    "JetStream does not answer; is it switched on (nats-server -js)? A server whose disk is full switches it off "
+    "until it is restarted. Behind a leaf node, check the setting 'domain'"
+)
 Request = tuple[str, bytes, dict[str, str] | None]  # a subject, a payload and headers
 
 
@@ -180,8 +184,7 @@ class Connection:
         if isinstance(answer, Exception):
             raise answer
         if not answer.data:
-            hint = "is it switched on (nats-server -js)? Behind a leaf node, check the setting 'domain'"
-            raise BrokerUnavailable(self.url, f"JetStream does not answer; {hint}")
+            raise BrokerUnavailable(self.url, NO_JETSTREAM)
         reply: dict[str, Any] = json.loads(answer.data)
         if (error := reply.get("error")) is None or error.get("err_code") in expected:
             return {} if error else reply

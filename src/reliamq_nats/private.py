@@ -18,6 +18,13 @@ class OwnClient(Client):
             self._max_payload = info["max_payload"]
         await super()._process_info(info, initial_connection)
 
+    async def _close(self, status: int, do_cbs: bool = True) -> None:
+        # The client would first send its buffer. On a broken connection that raises or hangs, and then its tasks and
+        # its socket are never closed, and no waiting request learns of the end. Unanswered requests are in doubt.
+        self._pending = []
+        self._pending_data_size = 0
+        await super()._close(status, do_cbs)
+
     async def parse_headers(self, block: bytes) -> dict[str, str] | None:
         """Parse the headers of a stored message exactly as those of a delivered one."""
         return await self._process_headers(block)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import logging
 import time
@@ -19,6 +20,7 @@ from reliamq.backends import open_backend
 from reliamq.parts.pause import until_reached
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Confirmation, Severity
 from reliamq.testing.conformance.dead_letters import bury, record_of
+from reliamq_nats.private import OwnClient
 from reliamq_nats.settings import read_settings
 from tests.nats.test_nats import check_works, stage_on
 from tests.servers.cluster import free_ports
@@ -191,3 +193,25 @@ async def test_a_deposed_leader_is_not_believed(cluster: SplittableCluster) -> N
     with pytest.raises(BrokerUnavailable):
         async with open_backend(cluster.url(0)).dead_letters() as dead_letters:
             await dead_letters.find()
+
+
+async def test_closing_a_broken_connection_with_unsent_requests_leaves_no_task_behind(tmp_path: Path) -> None:
+    with run_nats(tmp_path) as server, Proxy(free_ports(1, PORTS)[0], server.port) as proxy:
+        tasks_before = asyncio.all_tasks()
+        client = OwnClient()
+        await client.connect(f"nats://127.0.0.1:{proxy.listen}", allow_reconnect=False)
+
+        async def ignore(message: object) -> None:
+            pass
+
+        await client.subscribe("replies", cb=ignore)
+        await client.flush()
+
+        # Nothing yields to the event loop between these, so the client has not noticed the reset when it closes
+        proxy.refuse()
+        await client.publish("requests", b"unsent")
+        await client.close()
+
+        with anyio.fail_after(30):
+            while asyncio.all_tasks() - tasks_before:
+                await anyio.sleep(0.02)

@@ -2,6 +2,7 @@
 
 import json
 from collections import Counter
+from contextlib import ExitStack, contextmanager
 from http.client import HTTPConnection, HTTPException
 
 from tests.chaos.clusters.base import Cluster
@@ -13,7 +14,7 @@ MONITORING_PORT = 8222
 
 class Nats(Cluster):
     title = "NATS"
-    description = "NATS 2.15, three servers with `sync_interval: always`."
+    description = "NATS 2.15, three servers with `sync_interval: always`. They are restarted after a full disk."
     not_applicable = {  # noqa: RUF012
         "broker-clock": "NATS is a Go program, which does not read the clock through the C library.",
     }
@@ -45,6 +46,18 @@ class Nats(Cluster):
         streams = [stream for account in page["account_details"] for stream in account["stream_detail"]]
         leaders = Counter(stream["cluster"].get("leader") for stream in streams)
         return max(self.hosts, key=lambda host: leaders[host.name])
+
+    @contextmanager
+    def full_disks(self):
+        """A server switches JetStream off when a write fails, so the operator restarts it after freeing space."""
+        with ExitStack() as stack:
+            for host in self.hosts:
+                stack.enter_context(host.disk.full())
+            yield
+
+        for host in self.hosts:
+            self.stop_server(host)
+        self.start()
 
 
 def _monitoring_page(host, path):
