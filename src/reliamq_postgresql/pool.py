@@ -52,6 +52,21 @@ class Replication:
     required: bool = False
 
 
+@dataclass(frozen=True, slots=True)
+class ReplicationState:
+    """What a session reports about replication.
+
+    Attributes:
+        is_synchronous: Whether ``synchronous_standby_names`` is set.
+        loaded_at: When the session last loaded the server's configuration.
+        read_at: The server's time.
+    """
+
+    is_synchronous: bool
+    loaded_at: datetime
+    read_at: datetime
+
+
 class Line:
     """Wraps one connection.  direct: no pool such as PgBouncer is in between, so it can prepare and listen."""
 
@@ -111,23 +126,25 @@ class Line:
         fetch = self._prepared[statement].fetch if self.direct else partial(self.connection.fetch, statement)
         return list(await fetch(*values))
 
-    async def synchronous_at(self) -> datetime | None:
-        """Return the server's time if synchronous replication is on, and None if it is off."""
-        ((is_on, _, now),) = await self._fetch(REPLICATION)
-        return now if is_on else None
+    async def replication_state(self) -> ReplicationState:
+        (row,) = await self._fetch(REPLICATION)
+        return ReplicationState(*row)
 
-    async def verify_synchronous_since(self, since: datetime) -> None:
-        """Raise ConnectionError unless synchronous replication was on all the time since ``since``.
+    async def verify_synchronous_since(self, before: ReplicationState) -> None:
+        """Raise ConnectionError unless synchronous replication was on all the time since ``before`` was read.
 
         Emptying ``synchronous_standby_names`` releases waiting commits without a warning. The setting may have been
         restored since, so any reload of the configuration leaves the commit in doubt.
         """
         try:
-            ((is_on, loaded_at, _),) = await self._fetch(REPLICATION)
+            after = await self.replication_state()
         except asyncpg.PostgresError as error:  # it must not be taken for a rollback of the write
             raise ConnectionError(f"cannot verify that the commit was replicated: {error}") from error
 
-        if not is_on or loaded_at > since:
+        # The server's clock can step back, so the order of two times alone proves no reload. It matters only behind a
+        # pooler, where different sessions may have answered, each with a load time of its own.
+        has_reloaded = after.loaded_at != before.loaded_at and (self.direct or after.loaded_at > before.read_at)
+        if not after.is_synchronous or has_reloaded:
             raise ConnectionError("the server reloaded its configuration during the commit; a standby may lack it")
 
 
@@ -208,12 +225,12 @@ class Pool:
             return rows
 
     async def _run_replicated(self, line: Line, statement: str, *values: object) -> list[Any]:
-        began = await line.synchronous_at()
-        if began is None:
+        before = await line.replication_state()
+        if not before.is_synchronous:
             raise BrokerUnavailable(self.url, NOT_REPLICATED)
 
         rows = await line.run(statement, *values)
-        await line.verify_synchronous_since(began)
+        await line.verify_synchronous_since(before)
         return rows
 
     def _discard_unused(self) -> None:

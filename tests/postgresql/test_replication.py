@@ -143,3 +143,19 @@ async def test_the_audit_counts_only_synchronous_standbys(servers: Servers) -> N
             while await admin.fetchval("SELECT sync_state FROM pg_stat_replication") != "async":
                 await anyio.sleep(0.02)
     assert await audit("postgres") == {("synchronous standbys", Severity.RISKS)}
+
+
+async def test_messages_are_confirmed_after_the_servers_clock_has_stepped_back(servers: Servers) -> None:
+    primary, _ = servers
+    url = primary.url("postgres")
+    async with connected(url) as admin:
+        await admin.execute(
+            """CREATE FUNCTION public.clock_timestamp() RETURNS timestamptz LANGUAGE sql
+              AS $$ SELECT pg_catalog.clock_timestamp() - interval '1 hour' $$;
+            ALTER DATABASE postgres SET search_path = public, pg_catalog"""
+        )
+    app, stage = application(url, "replicated")
+
+    with anyio.fail_after(60):
+        async with app:
+            await stage.publish(stage.message())
