@@ -4,7 +4,7 @@ Only two things cannot be recovered: a directly published message, and a busines
 lost. Even these count as lost unless the fault allowed it and reliamq reported it.
 """
 
-from tests.chaos.faults.definition import BROKER, DATABASE
+from tests.chaos.faults.definition import DATABASE
 from tests.chaos.workload.streams import STREAMS
 
 _DIRECT = {stream.name for stream in STREAMS if stream.source == "direct"}
@@ -65,9 +65,10 @@ class Losses:
                 continue
 
             in_window = entry.at >= loss.since
-            if loss.server == BROKER and name in _DIRECT and in_window:
+            if in_window and (name in _DIRECT or (name == _ORDER and loss.server == DATABASE)):
                 return True
-            # The database loses the effect, which may be much younger than the message.
-            if loss.server == DATABASE and (name in _DIRECT or (name == _ORDER and in_window)):
+            # The database loses the effect, which may be much younger than the message. A shared server loses the
+            # acknowledgement with it, so the message must be delivered again.
+            if loss.server == DATABASE and name in _DIRECT and not loss.is_shared:
                 return True
         return False

@@ -60,6 +60,14 @@ def test_only_a_reported_loss_excuses_a_direct_message_from_its_time_range(
     assert missing == ([] if is_excused else [(stream, entry(second))])
 
 
+def test_a_message_that_survives_in_a_shared_database_must_be_handled_again():
+    losses = after(AllowedLoss(DATABASE, since=10, until=20, is_shared=True))
+
+    missing = losses.unexplained(history({"direct": [entry(5), entry(15)]}), cutoff=100, reported=True)
+
+    assert missing == [("direct", entry(5))]
+
+
 def test_a_committed_order_that_vanishes_is_lost_unless_the_database_went_back():
     facts = history(vanished=[entry(15)])
 

@@ -7,6 +7,8 @@ from tests.chaos.faults.definition import BROKER, DATABASE, Expectation, fault
 
 LOST_SECONDS = 8
 DOWN_SECONDS = 2
+BACKLOG_SECONDS = 4
+"""Long enough for a message of every key, and too short for a worker to lose its partitions."""
 
 
 @fault("broker-restore", "Restore: broker, from a snapshot", target=BROKER)
@@ -20,8 +22,16 @@ def database_restore(scene):
 
 
 def _restore(scene, cluster, server):
-    since = time.monotonic()
-    cluster.snapshot()
+    with ExitStack() as stack:
+        if scene.broker is scene.database:
+            # The snapshot must have messages that are stored but not handled: the restore undoes their effects.
+            for worker in scene.deployment.workers:
+                stack.enter_context(worker.paused())
+            time.sleep(BACKLOG_SECONDS)
+
+        since = time.monotonic()
+        cluster.snapshot()
+
     scene.note(f"snapshot of the {server}")
     time.sleep(LOST_SECONDS)
 

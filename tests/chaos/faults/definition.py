@@ -31,11 +31,16 @@ class Expectation:
 
 @dataclass(frozen=True)
 class AllowedLoss:
-    """A server may have lost what it confirmed between two moments on the monotonic clock."""
+    """A server may have lost what it confirmed between two moments on the monotonic clock.
+
+    Attributes:
+        is_shared: Whether the server is both broker and database, so that messages and effects went back together.
+    """
 
     server: str
     since: float
     until: float
+    is_shared: bool = False
 
 
 class Scene:
@@ -65,7 +70,7 @@ class Scene:
 
     def allow_loss(self, server, since):
         """Declare that a server, which must be down now, has lost its writes since a moment."""
-        self.losses.append(AllowedLoss(server, since, time.monotonic()))
+        self.losses.append(AllowedLoss(server, since, time.monotonic(), is_shared=self.broker is self.database))
 
     def allow_loss_by_guarantee(self, fault_name):
         """Allow a loss in the broker, which must be down now, if its own guarantee does."""
