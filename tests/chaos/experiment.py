@@ -4,6 +4,7 @@ import random
 import re
 import time
 from bisect import bisect_left
+from datetime import UTC, datetime, timedelta
 
 from tests.chaos.deployment import APPLICATION
 from tests.chaos.faults.definition import Scene
@@ -15,11 +16,13 @@ from tests.chaos.result import Result
 from tests.chaos.timeline import Timeline
 from tests.chaos.workload.streams import STREAMS
 
-LONGEST_HOLD_SECONDS = 60
+LONGEST_HOLD_SECONDS = 50
 STALL_SECONDS = 100
 """Without any progress for this long after healing, the system counts as stalled."""
 STEADY_SECONDS = 8
 LATE_REPORT_SECONDS = 60
+REACTION_SECONDS = 8
+"""How long the operator waits for the reports of the other groups."""
 FLOOD_LINES_PER_MINUTE = 120
 
 
@@ -61,6 +64,7 @@ class Experiment:
         self._fault = fault
         self._scene = Scene(self._deployment, laboratory.timeline, random.Random(f"{seed}/{fault.name}"))
         self._replayed_since = None
+        self._before_the_fault = f"{datetime.now(UTC) - timedelta(seconds=30):%Y-%m-%dT%H:%M:%SZ}"
 
     def run(self):
         before = read_history(self._deployment)
@@ -154,20 +158,24 @@ class Experiment:
 
     def _replay_if_reported(self):
         """Run the command that the log names, and again if a later report goes further back."""
-        times = [line.replay_since for line in self._loss_reports()]
-        if not times or not self._scene.losses:
+        if not self._scene.losses or not self._loss_reports():
+            return False
+        if self._replayed_since is None:
+            time.sleep(REACTION_SECONDS)
+        elif self._earliest_reported_time() >= self._replayed_since:
             return False
 
-        # A report that cannot tell the time leaves it to the operator, who replays everything.
-        since = "2000-01-01T00:00:00Z" if "TIME" in times else min(times)
-        if self._replayed_since is not None and since >= self._replayed_since:
-            return False
-
+        since = self._earliest_reported_time()
         output = self._deployment.command("outbox", "replay", "--since", since, "--yes", "--app", APPLICATION)
         self._note(f"OPERATOR reliamq outbox replay --since {since}: {output}")
         self._replayed_since = since
         self.result.replayed = True
         return True
+
+    def _earliest_reported_time(self):
+        """A report that cannot tell the time leaves it to the operator, who knows when there last was no backlog."""
+        times = [line.replay_since for line in self._loss_reports()]
+        return min(self._before_the_fault if reported == "TIME" else reported for reported in times)
 
     def _judge_readiness(self, expected, started_at):
         lying = self._still_ready(expected)

@@ -16,7 +16,7 @@ class Embedded(Cluster):
     elects_leader = False
     runs_in_application = True
     not_applicable = {  # noqa: RUF012
-        **dict.fromkeys(["worker-broker", "worker-broker-outbound", "worker-broker-inbound"], _NO_NETWORK),
+        **dict.fromkeys(["worker-broker", "worker-broker-inbound"], _NO_NETWORK),
         "relay-broker": _NO_NETWORK,
         **dict.fromkeys(["leader-followers", "pause-broker", "broker-failover"], _NO_SERVER),
         **dict.fromkeys(["broker-clock", "broker-rolling-restart"], _NO_SERVER),

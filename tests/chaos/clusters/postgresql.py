@@ -162,7 +162,6 @@ class SharedPostgresql(Postgresql):
     not_applicable = dict.fromkeys(
         [
             "worker-broker",
-            "worker-broker-outbound",
             "worker-broker-inbound",
             "relay-broker",
             "leader-followers",

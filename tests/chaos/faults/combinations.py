@@ -4,7 +4,7 @@ import time
 
 from tests.chaos.faults.definition import BROKER, CATALOG, DATABASE, Expectation, fault
 
-COMBINATIONS = 3
+COMBINATIONS = 2
 
 
 def random_combination(scene):

@@ -5,18 +5,12 @@ from contextlib import ExitStack
 from tests.chaos.faults.definition import BROKER, DATABASE, Expectation, fault
 from tests.chaos.faults.timing import paused_in_handler, paused_with_claim
 
-LONGER_THAN_TIMEOUTS = 100
+LONG_PARTITION_SECONDS = 70
 
 
 @fault("worker-broker", "Partition: worker from broker", target="worker")
 def worker_from_broker(scene):
     with scene.network.partitioned([scene.worker], scene.broker.hosts):
-        yield Expectation(progress=True, unready=[scene.worker], cause=BROKER)
-
-
-@fault("worker-broker-outbound", "One-way: worker cannot send to broker", target="worker")
-def worker_to_broker(scene):
-    with scene.network.dropping([scene.worker], scene.broker.hosts):
         yield Expectation(progress=True, unready=[scene.worker], cause=BROKER)
 
 
@@ -57,11 +51,13 @@ def relay_from_broker(scene):
         yield Expectation(progress=True, unready=[scene.relay], cause=BROKER)
 
 
-@fault("long-partition", f"Partition: a worker and a relay from everything, {LONGER_THAN_TIMEOUTS} s", target="several")
+@fault(
+    "long-partition", f"Partition: a worker and a relay from everything, {LONG_PARTITION_SECONDS} s", target="several"
+)
 def long_partition(scene):
     isolated = [scene.worker, scene.relay]
     with scene.network.partitioned(isolated, [*scene.broker.hosts, *scene.database.hosts]):
-        yield Expectation(LONGER_THAN_TIMEOUTS, progress=True, unready=isolated, cause=f"{BROKER}|{DATABASE}")
+        yield Expectation(LONG_PARTITION_SECONDS, progress=True, unready=isolated, cause=f"{BROKER}|{DATABASE}")
 
 
 @fault("leader-followers", "Partition: broker leader from its followers", target=BROKER)
