@@ -110,7 +110,7 @@ class Rabbitmq(Cluster):
         if not _management_page(host, f"health/checks/port-listener/{AMQP_PORT}"):
             return False
 
-        nodes = _management_page(host, "nodes?columns=running,partitions") or []
+        nodes = _management_page(host, "nodes?columns=name,running,partitions") or []
         connected = [node for node in nodes if node["running"] and not node.get("partitions")]
         return len(connected) == len(self.hosts) and _management_page(host, "health/checks/node-is-quorum-critical")
 
@@ -120,7 +120,7 @@ def _node_name(host):
 
 
 def _reports_partition(host):
-    nodes = _management_page(host, "nodes?columns=partitions") or []
+    nodes = _management_page(host, "nodes?columns=name,partitions") or []
     return any(node.get("partitions") for node in nodes)
 
 
