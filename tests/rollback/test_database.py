@@ -12,6 +12,8 @@ from sqlalchemy import text
 from reliamq.checkpoints import monitor
 from reliamq.database import open_sync_engine
 from reliamq.idempotency import commits
+from tests.databases import KINDS, database_url
+from tests.rollback.conftest import BROKERS
 from tests.rollback.ledger import RECOVERY_SECONDS, Ledger, loss_reports, since_of, wait_for_loss_report
 from tests.servers.cluster import free_ports
 from tests.servers.postgresql import PORTS, run_postgresql, run_standby
@@ -68,6 +70,11 @@ async def snapshot_with_a_backlog(ledger, database):
     database.snapshot()
 
 
+@pytest.mark.parametrize(
+    "broker",
+    [name if name in ("embedded", "valkey") else pytest.param(name, marks=pytest.mark.slow) for name in BROKERS],
+    indirect=True,
+)
 async def test_a_replay_after_a_restore_of_the_database_applies_every_row_once(broker, database, caplog):
     ledger = Ledger(broker.url, database.url)
     await snapshot_with_a_backlog(ledger, database)
@@ -222,6 +229,22 @@ async def test_a_running_worker_reports_a_restore_of_a_database_that_is_also_the
             server.restore()
 
             await wait_for_loss_report(caplog, "database")
+
+
+@pytest.mark.parametrize("kind", KINDS)
+async def test_a_lost_commit_is_reported_on_every_database_and_a_stored_one_is_not(
+    kind, request, embedded, tmp_path, caplog
+):
+    ledger = Ledger(embedded.url, database_url(request, kind, tmp_path))
+
+    async with ledger.running():
+        await ledger.wait_for_checkpoints(3)
+        await ledger.wait_until_idle()
+        assert loss_reports(caplog, "database") == []
+
+        await ledger.forget_effects()
+
+        assert "the commit that applied message" in await wait_for_loss_report(caplog, "database")
 
 
 async def test_a_replaced_database_is_reported(embedded, tmp_path, caplog):

@@ -93,8 +93,10 @@ class CheckpointMonitor:
             try:
                 async with self._backend.checkpoints() as self._broker:
                     while True:
-                        await self._check(self._broker)
-                        backoff.reset()
+                        if await self._check(self._broker):
+                            backoff.reset()
+                        else:
+                            await asyncio.sleep(backoff.longer())
                         await self._wait_for_activity()
             except BrokerUnavailable as error:  # the consumers already log the outage
                 logger.debug("cannot reach the checkpoints on the broker: %s", error)
@@ -116,8 +118,8 @@ class CheckpointMonitor:
     def _active_groups(self) -> list[GroupKey]:
         return [group for group, pulse in self._pulses.items() if pulse.active_at != self._activity[group]]
 
-    async def _check(self, broker: Checkpoints) -> None:
-        """Compare the checkpoints of the broker and of the database with the expected ones, and then advance them."""
+    async def _check(self, broker: Checkpoints) -> bool:
+        """Compare the stored checkpoints with the expected ones, and advance them. False if the database failed."""
         may_advance = await self._load()
 
         # The expected values must be older than the read, or a concurrent write would look like a loss
@@ -140,12 +142,13 @@ class CheckpointMonitor:
                 due.add(group)
 
         if due and not (may_advance and await self._advance(broker, sorted(due))):
-            return  # the same groups are due in the next round
+            return False  # the same groups are due in the next round
 
         self._activity = activity
         if reads_all:
             self._read_all_at = began
         self._failing.discard("broker")
+        return True
 
     def _note_stored(self, group: GroupKey, value: int) -> None:
         self._expected[group] = max(self._expected[group], value)
