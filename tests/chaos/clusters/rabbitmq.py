@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager
 from http.client import HTTPConnection, HTTPException
 
 from tests.chaos.clusters.base import Cluster
-from tests.chaos.infrastructure.commands import wait_for
+from tests.chaos.infrastructure.commands import execute, wait_for
 from tests.chaos.infrastructure.sandbox import SCRATCH
 from tests.servers.installing import in_debian
 from tests.servers.rabbitmq import RabbitmqCluster, link_installation
@@ -80,6 +80,13 @@ class Rabbitmq(Cluster):
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": ERLANG_OPTIONS,
         }
         return host.start(*in_debian(self._debian), INSTALLATION / "sbin" / "rabbitmq-server", environment=environment)
+
+    def start(self):
+        super().start()
+
+        # A new node does not fsync its feature flags or its Mnesia schema, without which it cannot start again.
+        for host in self.hosts:
+            execute("sync", "--file-system", host.disk.path)
 
     def is_healthy(self):
         return all(map(self._sees_whole_cluster, self.hosts))
