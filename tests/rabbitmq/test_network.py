@@ -5,6 +5,7 @@ hangs (P2 P5 C1).
 from __future__ import annotations
 
 import asyncio
+import socket
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator, Sequence
@@ -27,6 +28,7 @@ from reliamq_rabbitmq.consuming.subscription import open_subscription
 from reliamq_rabbitmq.publisher import open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings, read_settings
 from reliamq_rabbitmq.wire.connection import answered, open_connection, short_channel
+from reliamq_rabbitmq.wire.servers import order_servers
 from tests.brokers.application import Order, eventually, make_app, publish, working
 from tests.effort import slow
 from tests.rabbitmq.conftest import LANES, bodies, drain, message, on_rabbitmq
@@ -274,6 +276,8 @@ async def test_a_publisher_does_not_return_to_a_node_that_confirmed_nothing(
         proxies[0].blackhole()
         assert await outcomes_of(publisher, [message(topic, "after")], timedelta(seconds=60)) == ["confirmed"]
 
+    assert order_servers(patient.servers)[-1] == patient.servers[0]
+
 
 async def take(members: Sequence[Subscription], count: int = 0) -> list[list[Delivery]]:
     """What each receives, until there are so many.  Whoever receives asks again while there is no connection."""
@@ -327,16 +331,14 @@ async def test_a_server_that_accepts_and_never_answers_is_given_up(
 
 
 @pytest.mark.usefixtures("servers_in_order")
-async def test_a_silent_server_does_not_delay_connecting_to_the_others(
-    proxied: RabbitmqSettings, proxies: Sequence[Proxy]
-) -> None:
-    patient = proxied.model_copy(update={"request_timeout_seconds": 300, "heartbeat_seconds": 600})
-    for proxy in proxies[:-1]:
-        proxy.blackhole()
+async def test_a_silent_server_does_not_delay_connecting_to_the_others(settings: RabbitmqSettings) -> None:
+    # Not a proxy: behind it, RabbitMQ would end the handshake after 10 s
+    with socket.create_server(("127.0.0.1", 0)) as silent, anyio.fail_after(30):
+        servers = (f"127.0.0.1:{silent.getsockname()[1]}", *settings.servers)
+        patient = settings.model_copy(update={"servers": servers, "request_timeout_seconds": 300})
 
-    with anyio.fail_after(60):
-        async with open_publisher(patient):
-            await eventually(lambda: [proxy.connections for proxy in proxies] == [0, 0, 1])
+        async with open_connection(patient, "test") as connection:
+            assert connection.is_opened
 
 
 async def test_cancelling_an_opening_leaves_no_connection(
