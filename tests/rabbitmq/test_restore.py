@@ -15,6 +15,7 @@ import pytest
 from reliamq.spi import Ack, BrokerUnavailable, Confirmation, Durability, GroupSpec, Publisher, Rejection, TopicSpec
 from reliamq_rabbitmq.backend import RabbitmqBackend
 from reliamq_rabbitmq.catalog.topology import count_shares
+from reliamq_rabbitmq.storage import RabbitmqStorage
 from reliamq_rabbitmq.wire.connection import open_connection
 from tests.brokers.application import eventually
 from tests.rabbitmq.conftest import drain, message
@@ -41,11 +42,11 @@ async def declare(backend: RabbitmqBackend, *groups: str, durability: Durability
     return topic
 
 
-async def publish_until_confirmed(publisher: Publisher, topic: str, text: str) -> None:
+async def publish_until_confirmed(publisher: Publisher, topic: str, text: str, seconds: float = 30) -> None:
     with anyio.fail_after(60):
         while True:
             with suppress(BrokerUnavailable):
-                (outcome,) = await publisher.send([message(topic, text)], deadline=time.monotonic() + 30)
+                (outcome,) = await publisher.send([message(topic, text)], deadline=time.monotonic() + seconds)
                 if isinstance(outcome, Confirmation):
                     return
             await anyio.sleep(0.2)
@@ -98,6 +99,22 @@ async def test_a_publisher_declares_a_wiped_broker_again_with_all_its_groups(
 
     assert [stored.body for stored in await drain(backend.settings, topic, 1)] == [b"after"]
     assert len(loss_reports(caplog, topic)) == 1
+
+
+async def test_a_topic_is_declared_again_although_that_takes_longer_than_each_deadline(
+    broker: RestorableRabbitmq, backend: RabbitmqBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    topic = await declare(backend, "g")
+    await anyio.to_thread.run_sync(broker.wipe)
+    declare_topics = RabbitmqStorage.declare
+
+    async def declare_slowly(storage: RabbitmqStorage, topics: list[TopicSpec]) -> object:
+        await anyio.sleep(3)
+        return await declare_topics(storage, topics)
+
+    monkeypatch.setattr(RabbitmqStorage, "declare", declare_slowly)
+    async with backend.publisher() as publisher:
+        await publish_until_confirmed(publisher, topic, "after", seconds=2)
 
 
 async def test_a_replicated_topic_is_not_declared_again_on_a_single_node(

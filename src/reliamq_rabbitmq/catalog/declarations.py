@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 
 from reliamq.parts.data_loss import report_data_loss
+from reliamq.parts.outage_log import OutageLog
 from reliamq.spi import BrokerUnavailable, DurabilityError, Severity, Storage, TopicSpec
 
 __all__ = ["Declarations"]
@@ -27,7 +30,8 @@ class Declarations:
         self._open_storage = open_storage
         self._specs: dict[str, TopicSpec] = {}
         self._lost: set[str] = set()
-        self._restoring: set[str] = set()
+        self._restoring: dict[str, asyncio.Task[None]] = {}
+        self._failures = OutageLog(logger)
 
     def remember(self, spec: TopicSpec) -> None:
         """Record that a topic was declared."""
@@ -48,6 +52,9 @@ class Declarations:
     async def restore(self, topic: str, missing: str) -> None:
         """Report the loss of a remembered topic, and declare it again with all its groups.
 
+        If the call is cancelled, the declaration continues.  It may take longer than any deadline of a publisher, which
+        would otherwise start it over and over.
+
         Args:
             topic: The topic's name.
             missing: What the caller found missing, such as ``group 'billing'``.
@@ -63,13 +70,20 @@ class Declarations:
             self._lost.add(topic)
             report_data_loss(logger, f"topic '{topic}'", f"{missing} is gone; declaring it again")
 
-        self._restoring.add(topic)
-        try:
-            await self._declare(self._specs[topic])
-        finally:
-            self._restoring.remove(topic)
+        task = asyncio.create_task(self._declare(self._specs[topic]), name=f"declaration of {topic}")
+        self._restoring[topic] = task
+        task.add_done_callback(partial(self._finish_restoring, topic))
+        await asyncio.shield(task)
 
-        self._lost.remove(topic)
+    def _finish_restoring(self, topic: str, task: asyncio.Task[None]) -> None:
+        del self._restoring[topic]
+        if task.cancelled():
+            return
+
+        if (error := task.exception()) is None:
+            self._lost.remove(topic)
+        else:
+            self._failures.warning("topic '%s' is not declared again yet: %s", topic, error)
 
     async def _declare(self, spec: TopicSpec) -> None:
         async with self._open_storage() as storage:
