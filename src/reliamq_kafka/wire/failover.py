@@ -17,7 +17,7 @@ from typing import Any
 from aiokafka.client import AIOKafkaClient
 from aiokafka.cluster import ClusterMetadata
 from aiokafka.conn import AIOKafkaConnection, create_conn
-from aiokafka.errors import KafkaError
+from aiokafka.errors import KafkaError, RequestTimedOutError
 from aiokafka.protocol.metadata import MetadataRequest
 
 from reliamq_kafka.wire.private import (
@@ -77,7 +77,13 @@ class Failover:
 
     async def _send_and_watch(self, broker: int, request: Any, **options: Any) -> Any:
         with _Repeating(self._client.force_metadata_update):
-            return await self._send(broker, request, **options)
+            try:
+                return await self._send(broker, request, **options)
+            except KeyError as error:
+                # After a timeout the client looks up the connection to close it. Another request may have removed it.
+                if isinstance(error.__context__, TimeoutError):
+                    raise RequestTimedOutError from error
+                raise
 
     async def _connect_to_any(self, host: str, port: int, **options: Any) -> AIOKafkaConnection:
         """Connect to a bootstrap server, or to another one if that is much faster. Raises the first server's error."""
@@ -170,7 +176,7 @@ class Failover:
 
     async def _ask(self, broker: int, request: MetadataRequest) -> Any:
         try:
-            answer = await self._send(broker, request)
+            answer = await self._send_and_watch(broker, request)
         except KafkaError as error:
             logger.debug("broker %s did not answer a metadata request: %r", broker, error)
             return None
