@@ -309,6 +309,8 @@ class Membership(Presence):
         windows = {number: one.window for number, one in opened.items()}
         if self.recalled:  # the group has just shared out its partitions
             self._drop([number for number in self.windows if number not in stay])
+            # If such a partition came back much later, its old anchor would report a loss that is long repaired.
+            self._guard.forget_others(missing)
             windows |= self.windows
         for number, window in windows.items():
             with suppress(IllegalStateError):  # the partition is changing hands

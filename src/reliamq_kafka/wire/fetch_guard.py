@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from aiokafka.errors import KafkaError, OffsetOutOfRangeError
@@ -50,6 +50,11 @@ class FetchGuard:
     def follow(self, number: int, anchor: Anchor | None) -> None:
         """Start guarding a partition. ``anchor`` must cover all records below the consumer's position."""
         self._partitions[number] = _Partition(anchor)
+
+    def forget_others(self, assigned: Collection[int]) -> None:
+        """Forget the anchors of all partitions but these."""
+        for number in self._partitions.keys() - assigned:
+            self.follow(number, None)
 
     def anchor(self, number: int) -> Anchor | None:
         """Return the anchor that covers everything that the consumer has read from a partition."""
