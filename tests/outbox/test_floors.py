@@ -18,6 +18,7 @@ from reliamq import outbox
 from reliamq.database import open_engine
 from reliamq.outbox import OutboxMessage, SqlOutboxStore
 from reliamq.outbox.claims import floors
+from reliamq.outbox.claims.postgresql import PostgresqlClaims
 from reliamq.outbox.claims.rows import Rows
 from reliamq.spi import OutboxRow
 from tests.effort import slow
@@ -301,3 +302,26 @@ async def test_whoever_commits_when_each_key_is_sent_in_the_order_of_its_commits
         await until(empty)
 
     assert {account: recorder.numbers(account) for account in committed} == committed
+
+
+@on_postgresql
+async def test_a_replay_by_another_process_during_a_claim_keeps_the_order_of_a_key(
+    engine: AsyncEngine, keeping: SqlOutboxStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The replay commits just before the claim reads its rows, from a floor that is above the replayed rows."""
+    for number in range(3):
+        await add(engine, ("a", number))
+        await send_all(keeping)
+    await add(engine, ("a", 3))
+    replayed = []
+    first_rows = PostgresqlClaims.first_rows
+
+    async def replay_first(*arguments):
+        if not replayed:
+            command = SqlOutboxStore(engine, keep=timedelta(days=1))
+            replayed.append(await command.replay(since=timedelta(hours=1)))
+        return await first_rows(*arguments)
+
+    monkeypatch.setattr(PostgresqlClaims, "first_rows", replay_first)
+
+    assert numbers_of("a", await send_all(keeping)) == [0, 1, 2, 3]

@@ -163,11 +163,17 @@ class SqlOutboxStore:
     async def _first_rows(
         self, connection: AsyncConnection, buckets: Sequence[int], limit: int, max_bytes: int, resting: Sequence[str]
     ) -> list[OutboxRow]:
-        replays, is_recent = (0, False) if self._sent is None else await self._sent.last_replay(connection)
-        if replays != self._replays:
+        # A replay puts rows back below the floors, so the rows are valid only if no replay is found after reading them
+        while True:
+            known_replays = self._replays
+            found = await self._claims.first_rows(connection, buckets, limit, max_bytes, resting)
+            replays, is_recent = (0, False) if self._sent is None else await self._sent.last_replay(connection)
+            if replays == known_replays:
+                break
+
             self._replays = replays
             self._claims.forget()
-        found = await self._claims.first_rows(connection, buckets, limit, max_bytes, resting)
+
         rows = [outbox_row(one, replays) for one in found]
 
         # Not only the replayed rows: after a restore, unsent and delayed rows may have been sent before, too
