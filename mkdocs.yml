@@ -81,6 +81,7 @@ nav:
   - Background:
       - Promises: promises.md
       - Prove it: proving.md
+      - Fault injection: chaos.md
       - Beside others: comparison.md
       - Performance: performance.md
       - Reasons: reasons.md

@@ -95,7 +95,9 @@ class Experiment:
 
     def _hold(self, expected, started_at):
         time.sleep(expected.seconds)
-        while time.monotonic() < started_at + LONGEST_HOLD_SECONDS and not self._is_as_expected(expected):
+        while time.monotonic() < started_at + LONGEST_HOLD_SECONDS:
+            if self._is_as_expected(expected):
+                return
             time.sleep(1)
 
         if expected.progress and (idle := self._idle(expected)):

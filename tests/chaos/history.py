@@ -1,6 +1,7 @@
 """What was produced and what took effect, read from the application's own tables and files."""
 
 import json
+import time
 from collections import defaultdict
 from dataclasses import dataclass
 from itertools import pairwise
@@ -98,10 +99,14 @@ def read_history(deployment):
 
 
 def _scheduled_runs(effects):
-    """With missed="all", every run between the first and the last must happen."""
-    due = [effect.number for effect in effects]
-    numbers = range(min(due), max(due) + 1, SCHEDULE_SECONDS) if due else []
-    return [Entry(str(number), "", number) for number in numbers]
+    """With missed="all", every run from the first until now must happen. A run's number is its Unix time."""
+    if not effects:
+        return []
+
+    now = time.time()
+    clock_difference = now - time.monotonic()
+    numbers = range(min(effect.number for effect in effects), int(now) + 1, SCHEDULE_SECONDS)
+    return [Entry(str(number), "", number, at=number - clock_difference) for number in numbers]
 
 
 def _read_file(path):

@@ -23,7 +23,7 @@ def report_data_loss(logger: logging.Logger, subject: str, evidence: str, *, sin
     """
     if since is None:
         start = "an unknown time"
-        command = "'reliamq outbox replay --since TIME', where TIME is earlier than the loss"
+        command = "'reliamq outbox replay --since TIME', where TIME precedes the oldest unhandled message"
     else:
         start = _with_margin(since)
         command = f"'reliamq outbox replay --since {start}'"

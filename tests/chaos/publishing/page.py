@@ -1,5 +1,6 @@
 """Fills template.md with the published results."""
 
+import re
 import textwrap
 from collections import defaultdict
 from pathlib import Path
@@ -42,9 +43,10 @@ def _totals(results):
     def out_of_order(*, replayed):
         return sum(result.out_of_order for result in results if result.replayed == replayed)
 
+    applicable = sum(name not in broker_class(broker).not_applicable for broker in BROKERS for name in CATALOG)
     unready = [result.unready_seconds for result in results if result.unready_seconds is not None]
     rows = {
-        "Cells run": len(results),
+        "Cells run": f"{len(results)} of {applicable}",
         "Cells failed": sum(bool(result.failures) for result in results),
         "Effects expected": total("produced"),
         "Lost silently, or not recovered": total("lost"),
@@ -81,7 +83,9 @@ def _recovery(result):
 def _pause(result):
     if result is None or result.pause_seconds is None:
         return None
-    return f"**> {result.pause_seconds:.0f}**" if result.paused_until_healed else _seconds(result.pause_seconds)
+    if result.paused_until_healed and result.pause_seconds > TARGET_SECONDS:
+        return f"**> {result.pause_seconds:.0f}**"
+    return _seconds(result.pause_seconds)
 
 
 def _seconds(seconds):
@@ -91,13 +95,19 @@ def _seconds(seconds):
 def _describe(broker, results):
     cluster = broker_class(broker)
     minutes = sum(result.seconds for result in results.values()) / 60
-    paragraph = f"**{cluster.title}** (`{broker}`, {minutes:.0f} minutes). {cluster.description}"
+    paragraph = f"**{cluster.title}** (`{broker}`, {minutes:.0f} min for the cells that ran). {cluster.description}"
 
     notes = _reasons("Not applicable", cluster.not_applicable) + _reasons("May lose messages", cluster.may_lose)
+    notes += [f"Failed: `{result.fault}`. {_first_failure(result)}" for result in results.values() if result.failures]
     notes += [
         f"`{result.fault}`, seed {result.seed}: {result.details}." for result in results.values() if result.details
     ]
     return "\n".join([_wrap(paragraph), "", *(_wrap(f"- {note}", "  ") for note in notes)]).rstrip()
+
+
+def _first_failure(result):
+    reason = re.split(r"[:,]", result.failures[0])[0]
+    return f"{reason.capitalize()}."
 
 
 def _reasons(label, by_fault):

@@ -23,6 +23,7 @@ def update(broker, run_folder):
     results = load(broker)
     for path in run_folder.glob("*/result.json"):
         result = Result(**json.loads(path.read_text()))
+        result.failures = [failure.partition("\n")[0] for failure in result.failures]  # tracebacks have local paths
         results[result.fault] = result
 
     FOLDER.mkdir(exist_ok=True)
