@@ -310,10 +310,13 @@ async def test_a_claim_goes_by_its_index_also_when_one_bucket_holds_everything(
             if "reliamq_outbox.bucket" not in statement:  # how the others are planned, who writes
                 await connection.exec_driver_sql(statement, parameters)
                 continue
-            planned += 1
             plan = str((await connection.exec_driver_sql(f"{explain} {statement}", parameters)).all())
-            assert "reliamq_outbox_waiting" in plan, plan
             assert "Bitmap" not in plan, plan
+            if "reliamq_outbox.attempts >" in statement:  # the first claim looks for retries that a clock step extended
+                assert "reliamq_outbox_retrying" in plan, plan
+            else:
+                planned += 1
+                assert "reliamq_outbox_waiting" in plan, plan
     assert planned >= 3  # is there anything, which buckets, which rows
 
 
@@ -596,6 +599,10 @@ async def test_what_is_purged_is_never_sent_and_what_waits_is_left_alone(
     assert [message.id for message in recorder.stored] == [waiting]
 
 
+STARTUP_SELECTS = 3
+"""A relay's first claim reads the database's clock, and looks for claims and retries that a clock step extended."""
+
+
 @pytest.mark.parametrize("outage", ["unavailable", "transient", "doubt"])
 async def test_an_outage_burns_no_attempt_and_does_not_spin(
     engine: AsyncEngine, store: SqlOutboxStore, outage: str, caplog: pytest.LogCaptureFixture
@@ -625,8 +632,9 @@ async def test_an_outage_burns_no_attempt_and_does_not_spin(
         # Pauses of 0.1, 0.2, 0.4, 0.8 … s: a handful of rounds, each of a few statements, and one line of the log.
         rounds = recorder.calls
         assert rounds <= 10
-        assert statements["SELECT"] <= 12 * rounds
-        assert statements["UPDATE"] <= 6 * rounds
+        begun = rounds + 1  # the next round may have claimed its rows without having sent them yet
+        assert statements["SELECT"] <= STARTUP_SELECTS + 12 * begun
+        assert statements["UPDATE"] <= 6 * begun
         assert 0 < len(caplog.records) <= rounds
         async with engine.connect() as connection:
             assert await connection.scalar(select(func.max(OutboxMessage.attempts))) == 0
