@@ -185,6 +185,10 @@ class CheckpointMonitor:
             value = max(highest + 1, int(self._local_time() * 1000))
             value += value % 2
 
+        if database is not None:
+            # The reservation takes time. A restore meanwhile must be seen before the write destroys its evidence
+            await self._compare_broker(broker, groups)
+
         await broker.write(groups, value)
         for group in groups:
             self._note_stored(group, value)
@@ -199,6 +203,12 @@ class CheckpointMonitor:
                 self._failing.discard("database")
 
         return True
+
+    async def _compare_broker(self, broker: Checkpoints, groups: Sequence[GroupKey]) -> None:
+        expected = dict(self._expected)
+        for group, value in zip(groups, await broker.read(groups), strict=True):
+            if value < expected[group]:
+                self._report(group, value, expected[group])
 
     async def _load(self) -> bool:
         """Read the checkpoints that all workers have left in the database.
