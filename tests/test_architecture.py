@@ -32,7 +32,7 @@ def test_imports_only_go_down(copy: Path) -> None:
 
 BREACHES = [
     ("reliamq.app.application", "aiokafka"),
-    ("reliamq.consuming.member", "redis"),
+    ("reliamq.consuming.consumer", "redis"),
     ("reliamq.publishing.publisher", "reliamq.outbox"),  # capability to capability
     ("reliamq.idempotency.lease", "reliamq.consuming"),  # capability to its user
     ("reliamq.spi.messages", "pydantic"),
@@ -51,12 +51,14 @@ BREACHES = [
 def test_every_planted_breach_is_caught(copy: Path) -> None:
     for module, imported in BREACHES:
         plant(copy, module, f"import {imported}")
-    plant(copy, "reliamq.handlers.plan", "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    import reliamq.app")
+    plant(
+        copy, "reliamq.handlers.handler", "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    import reliamq.app"
+    )
 
     done = lint_imports(copy)
 
     assert done.returncode == 1
-    for module, imported in [*BREACHES, ("reliamq.handlers.plan", "reliamq.app")]:
+    for module, imported in [*BREACHES, ("reliamq.handlers.handler", "reliamq.app")]:
         assert f"{module} -> {imported} (l." in done.stdout
 
 

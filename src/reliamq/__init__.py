@@ -1,6 +1,6 @@
 """reliamq brings every message from a committed transaction to a finished effect: none lost, none applied twice.
 
-Each public name is loaded at its first use (PEP 562), so that a backend loads only what it imports: ``reliamq.spi``.
+Each public name is loaded at its first use (PEP 562), so that a backend loads only what it imports: `reliamq.spi`.
 """
 
 from importlib import import_module
@@ -11,7 +11,6 @@ if TYPE_CHECKING:
 
     from reliamq import outbox as outbox
     from reliamq.app import Reliamq as Reliamq
-    from reliamq.app.metadata import metadata_for as metadata_for
     from reliamq.handlers import (
         Backoff as Backoff,
         Batch as Batch,
@@ -41,6 +40,7 @@ if TYPE_CHECKING:
         Unconfirmed as Unconfirmed,
         Unroutable as Unroutable,
     )
+    from reliamq.stores.metadata import metadata_for as metadata_for
     from reliamq.topics import (
         CloudEvents as CloudEvents,
         InBody as InBody,
@@ -51,7 +51,7 @@ if TYPE_CHECKING:
     )
 
     metadata: MetaData
-    """All tables of reliamq with their default names, for ``target_metadata`` of Alembic."""
+    """All tables of reliamq with their default names, for `target_metadata` of Alembic."""
 
 _HOME = {
     "Backoff": "reliamq.handlers",
@@ -88,7 +88,7 @@ _HOME = {
     "Unroutable": "reliamq.spi",
     "message": "reliamq.topics",
     "metadata": "reliamq",
-    "metadata_for": "reliamq.app.metadata",
+    "metadata_for": "reliamq.stores.metadata",
     "outbox": "reliamq",
 }
 

@@ -14,11 +14,11 @@ Event = MutableMapping[str, Any]
 
 
 class Monitor:
-    """Serves the pages ``livez``, ``readyz`` and ``metrics`` as an ASGI application.  Mount it under any path.
+    """Serves the pages `livez`, `readyz` and `metrics` as an ASGI application.  Mount it under any path.
 
-    The pages describe the worker and the relay that run in this process.  Create the monitor before ``app`` is opened.
-    metrics: whether to serve the page ``metrics``.
-    Raises ConfigurationError if the extra ``prometheus`` is not installed, unless ``metrics`` is False.
+    The pages describe the worker and the relay that run in this process.  Create the monitor before `app` is opened.
+    metrics: whether to serve the page `metrics`.
+    Raises ConfigurationError if the extra `prometheus` is not installed, unless `metrics` is False.
     """
 
     def __init__(self, app: Reliamq, *, metrics: bool = True) -> None:

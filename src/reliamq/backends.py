@@ -1,4 +1,4 @@
-"""Finds the installed backend for a URL by the URL's scheme, such as ``kafka://``.
+"""Finds the installed backend for a URL by the URL's scheme, such as `kafka://`.
 
 Each backend is a plugin.  Usually only the plugin that is needed is loaded, so that a broken one does no harm to the
 others.  An unknown scheme, missing packages and a broken plugin are different errors, and each says what to do.
@@ -72,7 +72,7 @@ def open_leases(
 
     sections: the settings of each backend, by the backend's name; None: all backends have their defaults.
     durability: which failures leases and processed ids must survive.
-    Raises what :func:`open_backend` raises, and ConfigurationError if the backend keeps no leases.
+    Raises what `open_backend` raises, and ConfigurationError if the backend keeps no leases.
     """
     point, plugins, section = _found("leases", url, sections or {}, "redis://host")
     if not plugins.hook.reliamq_leases.get_hookimpls():
@@ -89,7 +89,7 @@ def open_leases(
 def _found(
     what: str, url: str, sections: Mapping[str, Mapping[str, object]], example: str
 ) -> tuple[EntryPoint, pluggy.PluginManager, dict[str, object]]:
-    """Return the entry point of the backend for a URL, the backend's loaded plugin, and its settings in ``sections``.
+    """Return the entry point of the backend for a URL, the backend's loaded plugin, and its settings in `sections`.
 
     what: the setting that has the URL.  example: a correct URL.  Errors show both.
     """
@@ -123,7 +123,7 @@ def installed_backends() -> Sequence[InstalledBackend]:
 
 
 def _check_sections(sections: Mapping[str, object]) -> None:
-    """Raise ConfigurationError if the setting ``backends`` has a section for a backend that is not installed."""
+    """Raise ConfigurationError if the setting `backends` has a section for a backend that is not installed."""
     installed = sorted(point.name for point in _entry_points())
     for name in sections:
         if name not in installed:
@@ -157,7 +157,7 @@ def _entry_points() -> Sequence[EntryPoint]:
 
 @lru_cache(maxsize=1)  # they are read again only if the search path has changed
 def _entry_points_along(_path: tuple[str, ...]) -> Sequence[EntryPoint]:
-    """Return the entry points of all installed backends.  _path: ``sys.path``, which only the cache needs."""
+    """Return the entry points of all installed backends.  _path: `sys.path`, which only the cache needs."""
     return tuple(entry_points(group=ENTRY_POINT_GROUP))
 
 

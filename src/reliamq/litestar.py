@@ -30,12 +30,12 @@ STACKS = "reliamq.stacks"  # a key in the scope of a request
 
 
 class ReliamqPlugin(InitPlugin):
-    """Opens ``app`` around the lifespan of a Litestar application, and gives dependencies to its route handlers.
+    """Opens `app` around the lifespan of a Litestar application, and gives dependencies to its route handlers.
 
-    They are ``session``, ``outbox`` and ``publisher``, and for a plain ``def`` ``sync_session`` and ``sync_outbox``.
-    The session commits before the response is sent.  Any exception rolls back, also an ``HTTPException``.  A response
+    They are `session`, `outbox` and `publisher`, and for a plain `def` `sync_session` and `sync_outbox`.
+    The session commits before the response is sent.  Any exception rolls back, also an `HTTPException`.  A response
     that is returned commits, whatever its status is.  A commit that fails is a 500.
-    worker, relay, tenant: see :func:`reliamq.starlette.attach`.
+    worker, relay, tenant: see `reliamq.starlette.attach`.
     Raises ConfigurationError that names the wrong argument.
     """
 
@@ -58,9 +58,9 @@ class ReliamqPlugin(InitPlugin):
         return app_config
 
     def share_state(self, api: Litestar) -> None:
-        """Let handlers that are registered from now on take ``api.state``, as a ``litestar.datastructures.State``.
+        """Let handlers that are registered from now on take `api.state`, as a `litestar.datastructures.State`.
 
-        A worker in another process runs the lifespan of ``api`` itself.
+        A worker in another process runs the lifespan of `api` itself.
         """
 
         @asynccontextmanager

@@ -35,9 +35,9 @@ ATTACHED = "_starlette_lifespans"
 def attach(
     api: Starlette, app: Reliamq, *, worker: Where | None = None, relay: Where = "here", tenant: TenantOf | None = None
 ) -> None:
-    """Open ``app`` in the lifespan of ``api``, around the lifespan that ``api`` has now.
+    """Open `app` in the lifespan of `api`, around the lifespan that `api` has now.
 
-    Handlers that are registered after this call may take a ``starlette.datastructures.State``, which has what the
+    Handlers that are registered after this call may take a `starlette.datastructures.State`, which has what the
     lifespan yields.  A worker in another process runs that lifespan itself.
     worker: whether the handlers run in this process.  None: they do not, and the start logs a warning about it.
     relay: whether the relay does.  Without a database there is none.
@@ -53,10 +53,10 @@ def attach(
 
 
 def transactional(endpoint: Endpoint) -> Callable[[Request], Awaitable[Response]]:
-    """Call ``endpoint(request, session)`` in a transaction that commits before the response is sent.
+    """Call `endpoint(request, session)` in a transaction that commits before the response is sent.
 
-    An ``async def`` gets an ``AsyncSession``, and a plain ``def`` a ``Session``.  Any exception rolls back, also an
-    ``HTTPException``.  A response that is returned commits, whatever its status is.  A commit that fails is a 500.
+    An `async def` gets an `AsyncSession`, and a plain `def` a `Session`.  Any exception rolls back, also an
+    `HTTPException`.  A response that is returned commits, whatever its status is.  A commit that fails is a 500.
     """
     call: Callable[[Request, Any], Any] = endpoint
 
@@ -72,7 +72,7 @@ def transactional(endpoint: Endpoint) -> Callable[[Request], Awaitable[Response]
 
 
 def requests_of(request: HTTPConnection) -> Requests:
-    """Return what :func:`attach` has left in the web application that serves a request."""
+    """Return what `attach` has left in the web application that serves a request."""
     requests: Requests | None = getattr(request.app.state, "reliamq", None)
     if requests is None:
         raise ConfigurationError("reliamq is not attached; call attach(api, app), for each mounted application too")
@@ -116,7 +116,7 @@ class _Lifespan:
 
 
 def _mounts(routes: Sequence[object], api: Starlette) -> bool:
-    """Return whether ``api`` is mounted in these routes, at any depth."""
+    """Return whether `api` is mounted in these routes, at any depth."""
     nested = [getattr(route, "routes", ()) for route in routes]
     return any(below is api.routes or _mounts(below, api) for below in nested)
 

@@ -136,7 +136,7 @@ def check_file(audit: Audit, connection: sqlite3.Connection, path: str) -> None:
 
 
 def check_file_system(audit: Audit, path: str, mounts: Path = Path("/proc/mounts")) -> None:
-    """Add a finding if the file is not on a local disk, or if the kernel's table of ``mounts`` cannot be read."""
+    """Add a finding if the file is not on a local disk, or if the kernel's table of `mounts` cannot be read."""
     try:
         kind = _kind_of_mount(path, mounts.read_text(encoding="utf-8", errors="surrogateescape"))
     except OSError as error:
@@ -146,7 +146,7 @@ def check_file_system(audit: Audit, path: str, mounts: Path = Path("/proc/mounts
 
 
 def _kind_of_mount(path: str, table: str) -> str:
-    """Return the type of the file system at a path.  table: the text of ``/proc/mounts``."""
+    """Return the type of the file system at a path.  table: the text of `/proc/mounts`."""
     best, kind = "", "unknown"
     for line in table.splitlines():
         fields = line.split(" ")

@@ -1,4 +1,4 @@
-"""The embedded broker as a :class:`~reliamq.spi.Backend`.
+"""The embedded broker as a `reliamq.spi.Backend`.
 
 In one process, publishers and subscriptions with the same file and settings share one connection and its transactions.
 """
@@ -48,7 +48,7 @@ MEMORY = Capabilities(
 
 
 class EmbeddedBackend:
-    """Opens publishers and subscriptions of a broker in a file or in memory; see :class:`~reliamq.spi.Backend`.
+    """Opens publishers and subscriptions of a broker in a file or in memory; see `reliamq.spi.Backend`.
 
     clock: returns the time in seconds since 1970; tests pass their own.
     """
@@ -68,7 +68,7 @@ class EmbeddedBackend:
 
     @asynccontextmanager
     async def storage(self) -> AsyncIterator[Storage]:
-        """Open the storage, which declares and audits topics; see :meth:`reliamq.spi.Backend.storage`."""
+        """Open the storage, which declares and audits topics; see `reliamq.spi.Backend.storage`."""
         async with AsyncExitStack() as stack:
             if not self._database.location.is_missing():  # else declaring topics creates it, and an audit does not
                 await stack.enter_async_context(self._database.opened())
@@ -76,13 +76,13 @@ class EmbeddedBackend:
 
     @asynccontextmanager
     async def publisher(self) -> AsyncIterator[Publisher]:
-        """Open a publisher; see :meth:`reliamq.spi.Backend.publisher`."""
+        """Open a publisher; see `reliamq.spi.Backend.publisher`."""
         async with self._database.opened():
             yield EmbeddedPublisher(self._database)
 
     @asynccontextmanager
     async def subscription(self, topic: str, group: str, *, lease: timedelta) -> AsyncIterator[Subscription]:
-        """Join a declared group as a new member; see :meth:`reliamq.spi.Backend.subscription`.
+        """Join a declared group as a new member; see `reliamq.spi.Backend.subscription`.
 
         Raises BrokerUnavailable if the group is not declared, ConfigurationError if the lease is not above zero, and
         one of the two if the file cannot be opened.
@@ -100,13 +100,13 @@ class EmbeddedBackend:
 
     @asynccontextmanager
     async def dead_letters(self) -> AsyncIterator[DeadLetters]:
-        """Open the dead letters of all topics; see :meth:`reliamq.spi.Backend.dead_letters`."""
+        """Open the dead letters of all topics; see `reliamq.spi.Backend.dead_letters`."""
         async with self._database.opened():
             yield EmbeddedDeadLetters(self._database)
 
     @asynccontextmanager
     async def status(self) -> AsyncIterator[StatusReader]:
-        """Open a reader that tells how far groups are behind; see :meth:`reliamq.spi.TellsStatus.status`."""
+        """Open a reader that tells how far groups are behind; see `reliamq.spi.TellsStatus.status`."""
         yield EmbeddedStatus(self._database)
 
     @asynccontextmanager

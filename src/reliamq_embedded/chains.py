@@ -1,8 +1,8 @@
 """Keeps the messages of each key in order (C3).
 
 A chain is all messages of one key that a group has read from its topic's log and has not finished.  One member gets the
-first ones, and no other member gets any of the chain meanwhile.  The others wait.  ``schema.sql`` explains the states.
-Callers write the keys that they change into the temporary table ``touched``, and then call :func:`put_in_order`.
+first ones, and no other member gets any of the chain meanwhile.  The others wait.  `schema.sql` explains the states.
+Callers write the keys that they change into the temporary table `touched`, and then call `put_in_order`.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ UPDATE delivery SET state = 1 WHERE group_id = :group AND position IN (
 
 
 def put_in_order(connection: sqlite3.Connection, group: int) -> None:
-    """Make the first message of each key in ``touched`` ready, unless a member has one of the key.  Empty the table."""
+    """Make the first message of each key in `touched` ready, unless a member has one of the key.  Empty the table."""
     values = {"group": group}
     connection.execute(NO_LONGER_FIRST, values)
     connection.execute(FIRST_IS_READY, values)

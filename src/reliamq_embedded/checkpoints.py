@@ -22,7 +22,7 @@ ON CONFLICT (topic, group_name) DO UPDATE SET value = max(value, excluded.value)
 
 
 class EmbeddedCheckpoints:
-    """See ``reliamq.checkpoints.protocols.Checkpoints``."""
+    """See `reliamq.checkpoints.protocols.Checkpoints`."""
 
     def __init__(self, database: Database) -> None:
         self._database = database

@@ -90,7 +90,7 @@ class Member:
 
 @dataclass(slots=True)
 class Wanted:
-    """Counts how many messages and bytes :func:`claim` may still take."""
+    """Counts how many messages and bytes `claim` may still take."""
 
     messages: int
     bytes: int
@@ -102,7 +102,7 @@ class Wanted:
         return self.messages > 0 and (self.bytes > 0 or self.empty)
 
     def fits(self, size: int) -> bool:
-        """Return whether a message of ``size`` bytes may still be taken, and if so, subtract it from what is left."""
+        """Return whether a message of `size` bytes may still be taken, and if so, subtract it from what is left."""
         if self.messages <= 0 or (size > self.bytes and not self.empty):
             return False
         self.messages -= 1
@@ -130,7 +130,7 @@ def look(connection: sqlite3.Connection, member: Member, now: float) -> float | 
 def claim(
     connection: sqlite3.Connection, member: Member, wanted: Wanted, *, now: float, until: float, read_on: bool = True
 ) -> Taken | None:
-    """Lease the next messages to a member until the time ``until``, and return them; None: the group no longer exists.
+    """Lease the next messages to a member until the time `until`, and return them; None: the group no longer exists.
 
     now, until: in seconds since 1970.
     wanted: how many messages and bytes may be taken; what is taken is subtracted from it.
@@ -173,7 +173,7 @@ def _read_group(connection: sqlite3.Connection, member: Member) -> Sequence[Any]
 
 
 def _take_ready(connection: sqlite3.Connection, values: dict[str, Any], wanted: Wanted) -> list[int]:
-    """Lease messages that are ready, and later ones of the same keys.  Return the ``position`` of each.
+    """Lease messages that are ready, and later ones of the same keys.  Return the `position` of each.
 
     values: parameters of the SQL, which also say who gets the messages and until when.
     """

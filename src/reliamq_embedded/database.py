@@ -34,13 +34,13 @@ class Database:
     def __init__(self, location: Location, clock: Callable[[], float]) -> None:
         self.location, self.clock = location, clock
         self._worker: Worker | None = None
-        self._users = 0  # running ``opened`` blocks
+        self._users = 0  # running `opened` blocks
         self._process = os.getpid()
         self.declared: dict[str, TopicSpec] = {}  # by this process, to declare them again after a restore
 
     @asynccontextmanager
     async def opened(self) -> AsyncIterator[None]:
-        """Keep the broker open inside the ``with`` block.  Raises ConfigurationError or BrokerUnavailable."""
+        """Keep the broker open inside the `with` block.  Raises ConfigurationError or BrokerUnavailable."""
         self._enter()
         try:
             await self.read(lambda connection: None)
@@ -80,7 +80,7 @@ class Database:
         await asyncio.wait((closed.future,), timeout=self.location.settings.patience_seconds)
 
     async def read(self, function: Callable[[sqlite3.Connection], T]) -> T:
-        """Run a function that only reads, without a transaction, and return its result.  Raises like :meth:`write`."""
+        """Run a function that only reads, without a transaction, and return its result.  Raises like `write`."""
         return await self._done(Job(function), None)
 
     async def write(
@@ -96,16 +96,16 @@ class Database:
         function: may be called again after a rollback; only the last call counts.
         wakes: names of topics in which it makes messages available, so that waiting members look for them.  The
             function may still add names.
-        deadline: monotonic seconds; None: the setting ``patience_seconds`` limits the wait.
+        deadline: monotonic seconds; None: the setting `patience_seconds` limits the wait.
         must_last: whether the changes must survive a power cut.
-        Raises StoreFailure if the file cannot be written or the deadline passes, the errors of :meth:`opened` if the
-        file had to be opened again, and what ``function`` raises.
+        Raises StoreFailure if the file cannot be written or the deadline passes, the errors of `opened` if the
+        file had to be opened again, and what `function` raises.
         Cancelled: the function may still run and be committed.
         """
         return await self._done(Job(function, writes=True, wakes=wakes, must_last=must_last), deadline)
 
     def write_later(self, function: Callable[[sqlite3.Connection], object], *, wakes: frozenset[str]) -> None:
-        """Queue a function that writes, and return at once.  wakes: as in :meth:`write`."""
+        """Queue a function that writes, and return at once.  wakes: as in `write`."""
         if self._worker is not None:
             self._worker.submit(Job(function, writes=True, wakes=wakes))
 
@@ -124,7 +124,7 @@ class Database:
         raise StoreFailure(url, None, f"{url}: the commit was not finished by the deadline.")
 
     def news(self, topic: str) -> AbstractContextManager[asyncio.Future[None]]:
-        """Give the ``with`` block a future that is done when a write may have made messages of the topic available."""
+        """Give the `with` block a future that is done when a write may have made messages of the topic available."""
         return self._opened_worker().news(topic)
 
     def _opened_worker(self) -> Worker:

@@ -46,13 +46,13 @@ DELETE FROM dead_letter WHERE (topic, group_name, id, died_at) IN (
 
 
 class EmbeddedDeadLetters:
-    """Stores, finds and removes the dead letters of all topics; see :class:`~reliamq.spi.DeadLetters`."""
+    """Stores, finds and removes the dead letters of all topics; see `reliamq.spi.DeadLetters`."""
 
     def __init__(self, database: Database) -> None:
         self._database = database
 
     async def add(self, records: Sequence[DeadLetterRecord], *, deadline: float) -> Sequence[Outcome]:
-        """Store dead letters; see :meth:`reliamq.spi.DeadLetters.add`."""
+        """Store dead letters; see `reliamq.spi.DeadLetters.add`."""
         rows: list[tuple[Any, ...]] = []
         outcomes: list[Outcome] = []
         for record in records:
@@ -72,13 +72,13 @@ class EmbeddedDeadLetters:
     async def find(
         self, *, topic: str | None = None, group: str | None = None, message_id: str | None = None, limit: int = 100
     ) -> Sequence[DeadLetterRecord]:
-        """Return the dead letters that match, oldest first; see :meth:`reliamq.spi.DeadLetters.find`."""
+        """Return the dead letters that match, oldest first; see `reliamq.spi.DeadLetters.find`."""
         return list((await self._read(topic=topic, group=group, id=message_id, after=0, limit=max(0, limit))).values())
 
     async def scan(
         self, *, topic: str | None = None, group: str | None = None
     ) -> AsyncGenerator[Sequence[DeadLetterRecord], None]:
-        """Yield the dead letters that match; see :meth:`reliamq.spi.PagedDeadLetters.scan`."""
+        """Yield the dead letters that match; see `reliamq.spi.PagedDeadLetters.scan`."""
         after = 0  # a dead letter that is replaced keeps its number
         while page := await self._read(topic=topic, group=group, id=None, after=after, limit=PAGE):
             yield list(page.values())
@@ -87,12 +87,12 @@ class EmbeddedDeadLetters:
             after = max(page)
 
     async def _read(self, **values: object) -> dict[int, DeadLetterRecord]:
-        """Return dead letters by their numbers.  values: for the SQL ``FIND``."""
+        """Return dead letters by their numbers.  values: for the SQL `FIND`."""
         found = await self._database.read(lambda connection: connection.execute(FIND, values).fetchall())
         return {number: _record(*json.loads(row)) for number, row in found}
 
     async def remove(self, records: Sequence[DeadLetterRecord], *, progress: Callable[[int], None] = unheard) -> int:
-        """Remove these dead letters; see :meth:`reliamq.spi.PagedDeadLetters.remove`."""
+        """Remove these dead letters; see `reliamq.spi.PagedDeadLetters.remove`."""
         return await remove_pages(records, self._remove, progress, PAGE)
 
     async def _remove(self, records: Sequence[DeadLetterRecord]) -> int:
@@ -105,6 +105,6 @@ def _record(topic: str, group: str, facts: dict[str, str], *columns: Any) -> Dea
 
 
 def _columns(record: DeadLetterRecord) -> tuple[Any, ...]:
-    """Return the values of a dead letter for the SQL ``ADD``.  Raises ValueError if SQLite cannot store one of them."""
+    """Return the values of a dead letter for the SQL `ADD`.  Raises ValueError if SQLite cannot store one of them."""
     facts = facts_of(record, longest=LONGEST).values()
     return (*columns_of(record.message)[3:], record.message.topic, record.group, *facts)

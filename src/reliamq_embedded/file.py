@@ -52,7 +52,7 @@ class BrokerFile:
 
         must_last: whether the changes must survive a power cut.
         Raises ConfigurationError, BrokerUnavailable or OSError if the file cannot be opened; StoreFailure if the
-        transaction cannot begin or commit, which says whether the changes are perhaps stored (P2); and what ``run``
+        transaction cannot begin or commit, which says whether the changes are perhaps stored (P2); and what `run`
         raises, after a rollback.
         """
         connection = self.connection()

@@ -47,7 +47,7 @@ def refuse_others(location: Location) -> None:
 def connect(location: Location) -> sqlite3.Connection:
     """Open the broker's file, and create its tables if it is new.
 
-    Call this in the thread that will use the connection, while you hold the file's ``WriteLock``.
+    Call this in the thread that will use the connection, while you hold the file's `WriteLock`.
     Raises ConfigurationError if another program or a newer reliamq made the file, or if SQLite is too old.  Raises
     BrokerUnavailable if the file cannot be opened or written.
     """
@@ -145,7 +145,7 @@ def _limit_pages(connection: sqlite3.Connection, limit: int) -> None:
 
 @contextmanager
 def publishing_limit(connection: sqlite3.Connection, max_bytes: int | None) -> Iterator[None]:
-    """Let the file grow to ``max_bytes`` and no further inside the ``with`` block.  None: there is no limit."""
+    """Let the file grow to `max_bytes` and no further inside the `with` block.  None: there is no limit."""
     if max_bytes is None:
         yield
         return
@@ -158,7 +158,7 @@ def publishing_limit(connection: sqlite3.Connection, max_bytes: int | None) -> I
 
 def _create(connection: sqlite3.Connection) -> None:
     schema = resources.files(__package__).joinpath("schema.sql").read_text(encoding="utf-8")
-    connection.executescript(  # if it fails, ``connect`` closes the connection, which rolls back
+    connection.executescript(  # if it fails, `connect` closes the connection, which rolls back
         f"BEGIN IMMEDIATE;\n{schema}\n"
         f"PRAGMA application_id = {APPLICATION_ID};\nPRAGMA user_version = {SCHEMA_VERSION};\nCOMMIT;"
     )

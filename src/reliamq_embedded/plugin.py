@@ -1,4 +1,4 @@
-"""The entry point ``embedded`` of the group ``reliamq.backends``, by which reliamq finds this backend."""
+"""The entry point `embedded` of the group `reliamq.backends`, by which reliamq finds this backend."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from reliamq_embedded.backend import FILE, MEMORY, EmbeddedBackend
 
 @hookimpl
 def reliamq_schemes() -> Mapping[str, Capabilities]:
-    """Return what the broker can do for each URL scheme: ``embedded://`` is a file, ``memory://`` is for tests."""
+    """Return what the broker can do for each URL scheme: `embedded://` is a file, `memory://` is for tests."""
     return {"embedded": FILE, "memory": MEMORY}
 
 

@@ -57,7 +57,7 @@ DELIVER_AGAIN = "INSERT INTO delivery (group_id, position, seq, state, due_at) V
 
 
 class EmbeddedPublisher:
-    """Publishes messages to the embedded broker; see :class:`~reliamq.spi.Publisher`."""
+    """Publishes messages to the embedded broker; see `reliamq.spi.Publisher`."""
 
     gathering_rounds = 1
 
@@ -68,7 +68,7 @@ class EmbeddedPublisher:
         """Return None for every message, because all are stored in one place."""
 
     async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
-        """Store a batch of messages in one transaction; see :meth:`reliamq.spi.Publisher.send`."""
+        """Store a batch of messages in one transaction; see `reliamq.spi.Publisher.send`."""
         if not batch:
             return ()
         max_bytes = self._database.location.settings.max_bytes

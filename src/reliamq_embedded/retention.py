@@ -50,7 +50,7 @@ class Sweeper:
         self._again_at = 0.0
 
     def has_work(self, connection: sqlite3.Connection, now: float) -> bool:
-        """Return whether :meth:`sweep` would do anything."""
+        """Return whether `sweep` would do anything."""
         if self._passed_over and time.monotonic() >= self._again_at:
             self._swept.clear()
             self._passed_over = 0

@@ -1,4 +1,4 @@
-"""Turns messages into rows of the database and back, and names the states of deliveries that ``schema.sql`` explains.
+"""Turns messages into rows of the database and back, and names the states of deliveries that `schema.sql` explains.
 
 Python's sqlite3 releases the interpreter lock for each row, and waits milliseconds in a busy program to get it back.
 So one statement writes a whole batch, and a query returns all its results in one row, as a JSON array.
@@ -47,7 +47,7 @@ MESSAGE_JSON = """m.id, iif(m.key IS NULL, NULL, hex(m.key)), m.only_group, m.ty
 
 
 def columns_of(message: Message) -> tuple[Any, ...]:
-    """Return the values of a message for the columns of the table ``message``.
+    """Return the values of a message for the columns of the table `message`.
 
     Raises ValueError if SQLite cannot store one of them.
     """
@@ -83,7 +83,7 @@ def number_in_topic(seq: int) -> int:
 def insert_messages(connection: sqlite3.Connection, topic_id: int, numbered: Mapping[int, Any]) -> int:
     """Store the messages whose ids the topic does not have yet, and return how many these are.
 
-    numbered: what :func:`columns_of` returns for each message, by its number among those of all topics.
+    numbered: what `columns_of` returns for each message, by its number among those of all topics.
     """
     stored, numbers, rows = 0, list(numbered), list(numbered.values())
     for start in range(0, len(rows), LARGEST_BATCH):
@@ -99,7 +99,7 @@ def insert_messages(connection: sqlite3.Connection, topic_id: int, numbered: Map
 
 @cache
 def _insert(rows: int) -> str:
-    """Return SQL that stores up to ``rows`` messages; if there are fewer, the remaining values are NULL."""
+    """Return SQL that stores up to `rows` messages; if there are fewer, the remaining values are NULL."""
     row = f"({','.join('?' * WIDTH)})"
     return (
         f"INSERT INTO message SELECT * FROM (VALUES {','.join([row] * rows)}) WHERE column1 IS NOT NULL "
@@ -108,7 +108,7 @@ def _insert(rows: int) -> str:
 
 
 def message_of(topic: str, columns: Sequence[Any]) -> Message:
-    """Make a message of the values that were read from its row with the SQL ``MESSAGE_JSON``."""
+    """Make a message of the values that were read from its row with the SQL `MESSAGE_JSON`."""
     id_, key, only_group, type_, source, time, content_type, sequence, headers, body = columns
     return Message(
         topic,

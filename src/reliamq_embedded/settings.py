@@ -32,7 +32,7 @@ class Location:
 
     url: the URL without its query.
     path: the absolute path of the file; None: the broker is in memory.
-    name: tells apart several brokers in memory; it is the last part of ``memory://name``.
+    name: tells apart several brokers in memory; it is the last part of `memory://name`.
     """
 
     url: str

@@ -79,7 +79,7 @@ def keep(
 ) -> set[Receipt]:
     """Record that handlers started (C4), or renew leases (C7), and return the receipts that are still valid.
 
-    change: the SQL for starts (``BEGIN``) or renewals (``EXTEND``).  until: when the leases end, in seconds since 1970.
+    change: the SQL for starts (`BEGIN`) or renewals (`EXTEND`).  until: when the leases end, in seconds since 1970.
     """
     owned, _ = _owned(connection, group, receipts)
     connection.execute(change, {"group": group, "until": until, "positions": _json(position for position, _ in owned)})

@@ -36,13 +36,13 @@ FROM group_ g JOIN topic t ON t.id = g.topic_id WHERE t.name = :topic AND g.name
 
 
 class EmbeddedStatus:
-    """Reports how far behind groups are; see :class:`reliamq.spi.StatusReader`."""
+    """Reports how far behind groups are; see `reliamq.spi.StatusReader`."""
 
     def __init__(self, database: Database) -> None:
         self._database = database
 
     async def read(self, topics: Sequence[TopicSpec]) -> Sequence[GroupStatus]:
-        """See :meth:`reliamq.spi.StatusReader.read`."""
+        """See `reliamq.spi.StatusReader.read`."""
 
         def job(connection: sqlite3.Connection) -> list[GroupStatus]:
             now = self._database.clock()

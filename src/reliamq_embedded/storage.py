@@ -33,13 +33,13 @@ ON CONFLICT (topic_id, name) DO NOTHING"""
 
 
 class EmbeddedStorage:
-    """Declares and audits the topics of the embedded broker; see :class:`~reliamq.spi.Storage`."""
+    """Declares and audits the topics of the embedded broker; see `reliamq.spi.Storage`."""
 
     def __init__(self, database: Database, durability: Durability) -> None:
         self._database, self._durability = database, durability
 
     async def declare(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
-        """Create what is missing, and raise limits that are too low; see :meth:`reliamq.spi.Storage.declare`."""
+        """Create what is missing, and raise limits that are too low; see `reliamq.spi.Storage.declare`."""
 
         def job(connection: sqlite3.Connection) -> list[Finding]:
             audit = audit_of(topics, self._durability)
@@ -56,7 +56,7 @@ class EmbeddedStorage:
         return findings
 
     async def audit(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
-        """Return a finding for each thing that is unsafe; see :meth:`reliamq.spi.Storage.audit`."""
+        """Return a finding for each thing that is unsafe; see `reliamq.spi.Storage.audit`."""
         location, audit = self._database.location, audit_of(topics, self._durability)
 
         def job(connection: sqlite3.Connection) -> None:

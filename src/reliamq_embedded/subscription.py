@@ -1,6 +1,6 @@
 """Receives messages as one member of a group.
 
-The module ``claiming`` chooses the messages that the member gets, and ``settling`` ends their deliveries.
+The module `claiming` chooses the messages that the member gets, and `settling` ends their deliveries.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ async def join(database: Database, topic: str, group: str) -> Member:
 
 
 class EmbeddedSubscription:
-    """Receives messages as one member; see :class:`~reliamq.spi.Subscription`.  Call :meth:`leave` at the end."""
+    """Receives messages as one member; see `reliamq.spi.Subscription`.  Call `leave` at the end."""
 
     def __init__(self, database: Database, topic: str, group: str, member: Member, lease: timedelta) -> None:
         self.lease_seconds = lease.total_seconds()
@@ -66,7 +66,7 @@ class EmbeddedSubscription:
         self._settled_before: set[Receipt] = set()
 
     async def receive(self, limit: int, *, max_bytes: int, wait: timedelta) -> Sequence[Delivery]:
-        """Take deliveries, and wait for the first one; see :meth:`reliamq.spi.Subscription.receive`."""
+        """Take deliveries, and wait for the first one; see `reliamq.spi.Subscription.receive`."""
         deadline = time.monotonic() + wait.total_seconds()
         if limit <= 0:
             return ()
@@ -121,7 +121,7 @@ class EmbeddedSubscription:
         return [self._delivery(number, row) for row in taken[1]]
 
     async def _run_claim(self, job: Callable[..., Taken | None]) -> Taken | None:
-        """Run ``job``, which leases messages; if the file is full, let it lease only those that need no more space."""
+        """Run `job`, which leases messages; if the file is full, let it lease only those that need no more space."""
         try:
             return await self._database.write(job, must_last=False)  # after a power cut nobody has the deliveries
         except StoreFailure as failure:
@@ -149,14 +149,14 @@ class EmbeddedSubscription:
 
     def may_start(self, delivery: Delivery) -> bool:
         """Return True, because a delivery belongs to this member until its lease ends."""
-        return True  # ``extend`` notices the end of a lease
+        return True  # `extend` notices the end of a lease
 
     async def begin(self, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
-        """Store that the handlers of these deliveries start; see :meth:`reliamq.spi.Subscription.begin`."""
+        """Store that the handlers of these deliveries start; see `reliamq.spi.Subscription.begin`."""
         return await self._keep(BEGIN, deliveries)
 
     async def extend(self, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
-        """Renew the leases of deliveries; see :meth:`reliamq.spi.Subscription.extend`."""
+        """Renew the leases of deliveries; see `reliamq.spi.Subscription.extend`."""
         return await self._keep(EXTEND, deliveries)
 
     async def _keep(self, change: str, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
@@ -171,7 +171,7 @@ class EmbeddedSubscription:
         return [delivery for delivery in deliveries if receipt_of(delivery) in owned]
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Settlement]:
-        """End deliveries in one transaction; see :meth:`reliamq.spi.Subscription.settle`."""
+        """End deliveries in one transaction; see `reliamq.spi.Subscription.settle`."""
         if not settlements:
             return ()
         pairs = [(receipt_of(settlement.delivery), settlement) for settlement in settlements]

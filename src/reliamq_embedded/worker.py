@@ -39,7 +39,7 @@ class Job(Generic[T]):
     function: may be called again after a rollback; only the last call counts.
     wakes: names of topics in which the function makes messages available.
     must_last: whether the changes must survive a power cut.
-    future: is done, in the caller's event loop, when ``value`` or ``error`` has the result.
+    future: is done, in the caller's event loop, when `value` or `error` has the result.
     """
 
     function: Callable[[sqlite3.Connection], T]
@@ -84,7 +84,7 @@ class Worker:
 
     @contextmanager
     def news(self, topic: str) -> Iterator[asyncio.Future[None]]:
-        """Give the ``with`` block a future that is done when a write may have made messages of the topic available."""
+        """Give the `with` block a future that is done when a write may have made messages of the topic available."""
         news = asyncio.get_running_loop().create_future()
         with self._mutex:
             self._waiting[news] = topic

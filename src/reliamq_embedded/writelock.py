@@ -2,7 +2,7 @@
 
 SQLite lets one connection write at a time.  The others sleep and try again, so a connection that writes often can
 starve them.  Processes that wait for this lock sleep in the kernel, which wakes them when the lock is free.  Only
-reliamq's processes use the lock, on the file ``<path>-lock``; SQLite's own lock keeps other programs off.
+reliamq's processes use the lock, on the file `<path>-lock`; SQLite's own lock keeps other programs off.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class WriteLock:
 
     @contextmanager
     def held(self) -> Iterator[None]:
-        """Wait for the lock without a time limit, and hold it inside the ``with`` block.
+        """Wait for the lock without a time limit, and hold it inside the `with` block.
 
         Raises OSError if the lock's file cannot be made.
         """

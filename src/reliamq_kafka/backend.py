@@ -1,4 +1,4 @@
-"""Kafka as a :class:`~reliamq.spi.Backend`."""
+"""Kafka as a `reliamq.spi.Backend`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ CAPABILITIES = Capabilities(durability=Durability.REPLICATED, networked=True)
 
 
 class KafkaBackend(NetworkBackend[KafkaSettings]):
-    """Opens publishers, subscriptions and so on for one Kafka cluster; see :class:`~reliamq.spi.Backend`."""
+    """Opens publishers, subscriptions and so on for one Kafka cluster; see `reliamq.spi.Backend`."""
 
     name = "kafka"
     capabilities = CAPABILITIES
@@ -50,11 +50,11 @@ class KafkaBackend(NetworkBackend[KafkaSettings]):
         )
 
     def publisher(self) -> AbstractAsyncContextManager[Publisher]:
-        """Open a publisher; see :meth:`reliamq.spi.Backend.publisher`."""
+        """Open a publisher; see `reliamq.spi.Backend.publisher`."""
         return self._with_recovery(super().publisher())
 
     def subscription(self, topic: str, group: str, *, lease: timedelta) -> AbstractAsyncContextManager[Subscription]:
-        """Join a declared group as a new member; see :meth:`reliamq.spi.Backend.subscription`."""
+        """Join a declared group as a new member; see `reliamq.spi.Backend.subscription`."""
         return self._with_recovery(super().subscription(topic, group, lease=lease))
 
     def checkpoints(self) -> AbstractAsyncContextManager[KafkaCheckpoints]:

@@ -1,4 +1,4 @@
-"""The entry point ``kafka`` of the group ``reliamq.backends``, by which reliamq finds this backend."""
+"""The entry point `kafka` of the group `reliamq.backends`, by which reliamq finds this backend."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from reliamq_kafka.backend import CAPABILITIES, KafkaBackend
 
 @hookimpl
 def reliamq_schemes() -> Mapping[str, Capabilities]:
-    """Return what Kafka can do for each URL scheme: ``kafka://`` is not encrypted, ``kafkas://`` uses TLS."""
+    """Return what Kafka can do for each URL scheme: `kafka://` is not encrypted, `kafkas://` uses TLS."""
     return {"kafka": CAPABILITIES, "kafkas": CAPABILITIES}
 
 

@@ -1,4 +1,4 @@
-"""Publishes messages to Kafka (``acks=all``, idempotent), with an outcome for each message by the caller's deadline.
+"""Publishes messages to Kafka (`acks=all`, idempotent), with an outcome for each message by the caller's deadline.
 
 The client has no deadline of its own and retries for ever.  So at the deadline the caller stops waiting, but the client
 goes on sending.  If the caller repeats the message meanwhile, it waits for the first sending, and the message is not
@@ -42,7 +42,7 @@ Later the message is sent anew: the cluster may have lost it, which is why someb
 
 
 class KafkaPublisher:
-    """Publishes messages to Kafka; see :class:`~reliamq.spi.Publisher`.
+    """Publishes messages to Kafka; see `reliamq.spi.Publisher`.
 
     partitions: how many partitions each topic had when the publisher was opened.
     foreign: how the topics of other programs are written, by their names.
@@ -72,7 +72,7 @@ class KafkaPublisher:
         return message.topic, -1 if count is None else self._partition_of(message, count)
 
     async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
-        """Store a batch of messages; see :meth:`reliamq.spi.Publisher.send`."""
+        """Store a batch of messages; see `reliamq.spi.Publisher.send`."""
         began, chains = time.monotonic(), Chains() if chained else None
         if self._foreign:
             batch = redirected(batch, self._foreign)
@@ -199,7 +199,7 @@ def _is_replay(message: Message) -> bool:
 async def open_publisher(
     settings: KafkaSettings, *, foreign: Mapping[str, Foreign] = NO_FOREIGN, declarations: Declarations | None = None
 ) -> AsyncIterator[KafkaPublisher]:
-    """Open a publisher, and close it at the end of the ``with`` block.  Raises BrokerUnavailable, NotPermitted."""
+    """Open a publisher, and close it at the end of the `with` block.  Raises BrokerUnavailable, NotPermitted."""
     declarations = declarations or Declarations()
     async with (
         open_admin(settings) as admin,

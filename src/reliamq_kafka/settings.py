@@ -30,9 +30,9 @@ DEFAULT_PORT = 9092
 class KafkaSettings(NetworkSettings):
     """Settings of Kafka, from its section of the configuration or the URL's query.
 
-    servers: ``host:port`` of some brokers.
+    servers: `host:port` of some brokers.
     partitions: how many a new topic gets.  At most so many workers of a group can share the topic.
-    partitioner: how a key's partition is computed: ``murmur2`` like Java's client and most others, or ``crc32`` like
+    partitioner: how a key's partition is computed: `murmur2` like Java's client and most others, or `crc32` like
         librdkafka.  All programs that write to a topic must use the same, or two workers handle one key at once.
     replication_factor: the replicas of a new topic.  min_insync_replicas: how many of them must be in sync to publish.
     request_timeout_seconds: how long one request may take before it is sent again, perhaps to another broker.
@@ -42,10 +42,10 @@ class KafkaSettings(NetworkSettings):
         higher value, because reliamq goes on fetching while they run.
     trim_interval_seconds: how often old messages that every group has finished are removed.
     instance_id: a name that only this process has, also after a restart.  It then gets its partitions back without a
-        rebalance (KIP-345).  For `reliamq run`, write ``{worker}`` in the name: each worker puts its number there.
+        rebalance (KIP-345).  For `reliamq run`, write `{worker}` in the name: each worker puts its number there.
     username, password, mechanism: for signing in with SASL.
-    tls: whether to encrypt, and to check the servers by ``ca_file`` or the system's authorities.  ``cert_file`` and
-        ``key_file`` are the client's own certificate.
+    tls: whether to encrypt, and to check the servers by `ca_file` or the system's authorities.  `cert_file` and
+        `key_file` are the client's own certificate.
     """
 
     partitions: int = Field(default=12, ge=1, le=10_000)
@@ -62,7 +62,7 @@ class KafkaSettings(NetworkSettings):
 
     @property
     def member_name(self) -> str | None:
-        """The ``instance_id`` with this worker's number in place of ``{worker}``; None if it is not set."""
+        """The `instance_id` with this worker's number in place of `{worker}`; None if it is not set."""
         return self.instance_id and self.instance_id.replace("{worker}", os.environ.get(WORKER_NUMBER, "0"))
 
     @property
@@ -99,7 +99,7 @@ class KafkaSettings(NetworkSettings):
 
 
 def read_settings(url: str, section: Mapping[str, object]) -> KafkaSettings:
-    """Return the settings for ``kafka://[user:password@]host[:port],host[:port]…[?setting=value]`` or ``kafkas://…``.
+    """Return the settings for `kafka://[user:password@]host[:port],host[:port]…[?setting=value]` or `kafkas://…`.
 
     section: the backend's section of the configuration; settings in the URL override it.
     Raises ConfigurationError that says what is wrong, and never shows a password.

@@ -53,13 +53,13 @@ class _Counts:
 
 
 class KafkaStatus:
-    """Reports how far behind groups are; see :class:`reliamq.spi.StatusReader`."""
+    """Reports how far behind groups are; see `reliamq.spi.StatusReader`."""
 
     def __init__(self, admin: Admin, settings: KafkaSettings) -> None:
         self._admin, self._settings, self._dead_letters = admin, settings, _DeadLetterCount(admin)
 
     async def read(self, topics: Sequence[TopicSpec]) -> Sequence[GroupStatus]:
-        """See :meth:`reliamq.spi.StatusReader.read`."""
+        """See `reliamq.spi.StatusReader.read`."""
         try:
             await self._wait_for_topics([spec.name for spec in topics if spec.groups])
             late, dead = await self._late_retries(), await self._dead_letters.count()
@@ -127,7 +127,7 @@ class KafkaStatus:
         }
 
     async def _time_of(self, log: Log, offset: int) -> float | None:
-        """Return the Unix time of the first record at or after ``offset``, or None if the time is unknown."""
+        """Return the Unix time of the first record at or after `offset`, or None if the time is unknown."""
         for _ in range(MOST_EMPTY_BATCHES):
             if offset >= log.end:  # there were only transaction markers, or the records were finished just now
                 return time.time()
@@ -157,7 +157,7 @@ class KafkaStatus:
         return counts
 
     async def _count_delayed(self, log: Log, offset: int, counts: _Counts) -> None:
-        """Count the log's records at or after ``offset`` by topic and group, and add the result to ``counts``."""
+        """Count the log's records at or after `offset` by topic and group, and add the result to `counts`."""
         records = (await _peek(self._admin, log, offset, PAGE_BYTES))[0] if offset < log.end else ()
         counts.is_exact &= len(records) >= log.end - offset
         sample = Counter[tuple[str, str]]()
@@ -215,7 +215,7 @@ def _progress(commit: tuple[int, str] | None, log: Log) -> Progress:
 
 
 async def _peek(admin: Admin, log: Log, offset: int, most_bytes: int) -> Page:
-    """Return some records from ``offset`` up to ``log.end``, and the offset at which to continue reading."""
+    """Return some records from `offset` up to `log.end`, and the offset at which to continue reading."""
     try:
         records, following = await admin.peek(log, offset, most_bytes)
     except OffsetOutOfRangeError:  # the records were finished and removed just now
@@ -225,6 +225,6 @@ async def _peek(admin: Admin, log: Log, offset: int, most_bytes: int) -> Page:
 
 @asynccontextmanager
 async def open_status(settings: KafkaSettings) -> AsyncIterator[KafkaStatus]:
-    """Open a status reader for the ``with`` block.  Raises BrokerUnavailable, NotPermitted."""
+    """Open a status reader for the `with` block.  Raises BrokerUnavailable, NotPermitted."""
     async with open_admin(settings) as admin:
         yield KafkaStatus(admin, settings)

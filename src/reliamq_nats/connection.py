@@ -193,7 +193,7 @@ class Connection:
         raise BrokerUnavailable(self.url, f"JetStream says: {error.get('description')}")
 
     async def call(self, api: str, *expected: int, **request: object) -> dict[str, Any]:
-        """Call JetStream's API; see :meth:`reply_in`."""
+        """Call JetStream's API; see `reply_in`."""
         (answer,) = await self.ask_all([(f"{self.api}.{api}", json.dumps(request).encode(), None)])
         return self.reply_in(answer, *expected)
 
@@ -238,7 +238,7 @@ def _is_served(answer: Msg | Exception) -> bool:
 def _is_from_leader(info: Mapping[str, Any]) -> bool:
     """Return whether a stream's state comes from a leader that cannot have been replaced yet.
 
-    While a stream has no leader, every replica answers ``STREAM.INFO`` with its own state.
+    While a stream has no leader, every replica answers `STREAM.INFO` with its own state.
     """
     cluster = info.get("cluster")
     if cluster is None:

@@ -40,7 +40,7 @@ class Span:
 
 
 class NatsStream:
-    """See :class:`reliamq.logkit.ForeignStream`."""
+    """See `reliamq.logkit.ForeignStream`."""
 
     def __init__(self, connection: Connection, settings: NatsSettings, name: str, foreign: Foreign) -> None:
         self._nats, self._settings, self._name, self._reader = connection, settings, name, Reader(connection)
@@ -101,7 +101,7 @@ class NatsStream:
         return [encode(message, self._config) for message in messages]
 
     def _sequence_in(self, answer: Msg | Exception) -> int | Exception:
-        """Return what ``position_in`` does, unless another subscriber of the subject answered before the stream."""
+        """Return what `position_in` does, unless another subscriber of the subject answered before the stream."""
         if isinstance(answer, Exception) or (answer.headers or {}).get("Status") == "503":
             return position_in(answer)
         try:

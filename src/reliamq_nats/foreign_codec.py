@@ -23,7 +23,7 @@ _is_value = re.compile(r"(?!\s)[^\r\n]*(?<!\s)").fullmatch  # the client would c
 
 
 def message_of(topic: str, stored: Msg, *, plain: bool) -> Message:
-    """Return a stored message as :attr:`reliamq.spi.Foreign.read` takes it."""
+    """Return a stored message as `reliamq.spi.Foreign.read` takes it."""
     sequence, _, nanoseconds = numbers_of(stored)
     place, time = f"{sequence}-{nanoseconds}", datetime.fromtimestamp(int(nanoseconds) / NANOSECONDS, UTC)
     key, headers = stored.subject.encode(), stored.headers or {}

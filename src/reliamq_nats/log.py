@@ -1,4 +1,4 @@
-"""JetStream as a :class:`reliamq.logkit.Log`: a stream for each topic, a subject for each share, a stream of notes."""
+"""JetStream as a `reliamq.logkit.Log`: a stream for each topic, a subject for each share, a stream of notes."""
 
 import json
 import time
@@ -24,7 +24,7 @@ MAX_BYTES_REQUIRED = 10113
 
 
 class NatsLog:
-    """See :class:`reliamq.logkit.Log`."""
+    """See `reliamq.logkit.Log`."""
 
     atomic = False
 

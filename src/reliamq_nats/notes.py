@@ -17,7 +17,7 @@ ROUNDS = 4
 
 
 def note_in(reply: Mapping[str, Any]) -> Note:
-    """Return the note in an answer to ``STREAM.MSG.GET``."""
+    """Return the note in an answer to `STREAM.MSG.GET`."""
     message = reply["message"]
     return Note(message["subject"].removeprefix(NOTE), b64decode(message["data"]), message["seq"])
 

@@ -45,6 +45,6 @@ async def _stored_after(nats: Connection, stream: str, subject: str, after: int)
 
 
 def nanoseconds_of(timestamp: str) -> int:
-    """Convert an RFC 3339 timestamp in UTC without losing the digits that ``datetime`` cannot hold."""
+    """Convert an RFC 3339 timestamp in UTC without losing the digits that `datetime` cannot hold."""
     seconds, _, fraction = timestamp.removesuffix("Z").partition(".")
     return int(datetime.fromisoformat(f"{seconds}Z").timestamp()) * 10**9 + int(fraction.ljust(9, "0"))

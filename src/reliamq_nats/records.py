@@ -134,7 +134,7 @@ class Reader:
         return await self._nats.call(f"CONSUMER.CREATE.{stream}", *expected, stream_name=stream, config=config)
 
     async def _pull(self, stream: str, name: str) -> list[Msg]:
-        """Return what a consumer sends for one request.  With ``no_wait`` it waits only for the first message."""
+        """Return what a consumer sends for one request.  With `no_wait` it waits only for the first message."""
         client, messages, complete = await self._nats.connected(), list[Msg](), asyncio.Event()
         batch = self._batch
         subject = f"{self._nats.api}.CONSUMER.MSG.NEXT.{stream}.{name}"

@@ -18,7 +18,7 @@ class NatsSettings(NetworkSettings, LogSettings):
     """The settings of NATS, besides those of every networked broker and of every broker that keeps logs.
 
     token, creds_file, nkey_file: other ways to sign in.  replicas: how many servers keep each new stream.
-    max_bytes: the size at which a new topic rejects messages.  monitoring_port: where the audit reads ``/varz``.
+    max_bytes: the size at which a new topic rejects messages.  monitoring_port: where the audit reads `/varz`.
     domain: the JetStream domain, if it differs from that of the servers in the URL, as behind a leaf node.
     """
 
@@ -46,7 +46,7 @@ def read_settings(url: str, section: Mapping[str, object]) -> NatsSettings:
 
 
 def _read_server_list(url: str) -> BrokerUrl:
-    """Parse ``nats://a,b``, or ``nats://a,nats://b`` as other NATS clients write it."""
+    """Parse `nats://a,b`, or `nats://a,nats://b` as other NATS clients write it."""
     first, *others = [read_url(part, default_port=4222) for part in NEXT_URL.split(url)]
     if not others:
         return first

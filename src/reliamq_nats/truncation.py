@@ -44,7 +44,7 @@ async def find_truncation(
 
 
 async def _last_until(nats: Connection, stream: str, subject: str, time_ns: int, end: int) -> int:
-    """Return the sequence number before a subject's first record after a time, or ``end`` if there is none."""
+    """Return the sequence number before a subject's first record after a time, or `end` if there is none."""
     seconds, nanoseconds = divmod(time_ns + 1, 10**9)
     start_time = f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{nanoseconds:09}Z"
 

@@ -1,1 +1,1 @@
-"""The backend for PostgreSQL as the broker.  :mod:`reliamq_postgresql.tables` has its tables."""
+"""The backend for PostgreSQL as the broker.  `reliamq_postgresql.tables` has its tables."""

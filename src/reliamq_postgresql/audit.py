@@ -55,7 +55,7 @@ SELECT current_setting('fsync') AS fsync, current_setting('full_page_writes') AS
 
 
 def values_of(row: Mapping[str, object]) -> Mapping[str, object]:
-    """Return the values that the rules check, from the result of ``VALUES``."""
+    """Return the values that the rules check, from the result of `VALUES`."""
     values = dict(row)
 
     if values.pop("is_neon"):

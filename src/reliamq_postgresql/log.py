@@ -1,4 +1,4 @@
-"""Three tables of PostgreSQL as a :class:`reliamq.logkit.Log`."""
+"""Three tables of PostgreSQL as a `reliamq.logkit.Log`."""
 
 import json
 import time
@@ -19,7 +19,7 @@ TRIM_AT_ONCE = 5_000  # so that no transaction is long
 
 
 class PostgresqlLog:
-    """See :class:`reliamq.logkit.Log`.  url: for errors.  dsns: for the client.  connections: how many to share."""
+    """See `reliamq.logkit.Log`.  url: for errors.  dsns: for the client.  connections: how many to share."""
 
     atomic, largest = True, 64 * 2**20
 
@@ -109,6 +109,6 @@ class PostgresqlLog:
 
 
 def _matching(pattern: str) -> tuple[str, str, str]:
-    """Return the first and the last place that can match a pattern, for the index, and the pattern for ``LIKE``."""
+    """Return the first and the last place that can match a pattern, for the index, and the pattern for `LIKE`."""
     first, star, _ = pattern.partition("*")
     return first, first + ("\x7f" if star else ""), pattern.replace("_", r"\_").replace("*", "%")

@@ -9,8 +9,8 @@ import logging
 import time
 from math import inf
 
-from reliamq.parts.closing import end_tasks
 from reliamq.parts.pause import wait_for_event
+from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import BrokerUnavailable, ConfigurationError
 from reliamq_postgresql import statements
 from reliamq_postgresql.pool import Line, Pool

@@ -57,7 +57,7 @@ class ReplicationState:
     """What a session reports about replication.
 
     Attributes:
-        is_synchronous: Whether ``synchronous_standby_names`` is set.
+        is_synchronous: Whether `synchronous_standby_names` is set.
         loaded_at: When the session last loaded the server's configuration.
         read_at: The server's time.
     """
@@ -131,9 +131,9 @@ class Line:
         return ReplicationState(*row)
 
     async def verify_synchronous_since(self, before: ReplicationState) -> None:
-        """Raise ConnectionError unless synchronous replication was on all the time since ``before`` was read.
+        """Raise ConnectionError unless synchronous replication was on all the time since `before` was read.
 
-        Emptying ``synchronous_standby_names`` releases waiting commits without a warning. The setting may have been
+        Emptying `synchronous_standby_names` releases waiting commits without a warning. The setting may have been
         restored since, so any reload of the configuration leaves the commit in doubt.
         """
         try:
@@ -149,7 +149,7 @@ class Line:
 
 
 class Pool:
-    """Opens up to ``size`` connections as they are needed.  url: for errors.  dsns: for the client, with secrets."""
+    """Opens up to `size` connections as they are needed.  url: for errors.  dsns: for the client, with secrets."""
 
     def __init__(self, url: str, dsns: Sequence[str], size: int, replication: Replication) -> None:
         self.url, self._dsns, self._turns = url, list(dsns), asyncio.Semaphore(size)
@@ -181,7 +181,7 @@ class Pool:
             raise kind(self.url, str(error) or "no answer in time") from error
 
     async def connect(self, hear: Callable[..., None] | None = None) -> Line:
-        """Open a connection to the primary.  hear: is called with each notification.  Raises as :meth:`run` does."""
+        """Open a connection to the primary.  hear: is called with each notification.  Raises as `run` does."""
         dsns = list(self._dsns)
         while True:
             line, dsn = Line(self._log_warning), dsns.pop(0)

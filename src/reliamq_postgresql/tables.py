@@ -1,4 +1,4 @@
-"""The tables of the broker.  An application creates them when it starts.  For Alembic, use :data:`metadata`."""
+"""The tables of the broker.  An application creates them when it starts.  For Alembic, use `metadata`."""
 
 from sqlalchemy import BigInteger, Column, Engine, LargeBinary, MetaData, SmallInteger, Table, Text, make_url
 from sqlalchemy.schema import CreateTable

@@ -1,4 +1,4 @@
-"""Defines the :class:`~reliamq.spi.Backend` for RabbitMQ, from which reliamq gets everything else in this package."""
+"""Defines the `reliamq.spi.Backend` for RabbitMQ, from which reliamq gets everything else in this package."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class RabbitmqBackend(NetworkBackend[RabbitmqSettings]):
         )
 
     def check_limits(self, message: Message, *, max_message_bytes: int, foreign: Foreign | None) -> Rejection | None:
-        """Check a message against the default frame size; see :class:`reliamq.parts.limits.KnowsLimits`."""
+        """Check a message against the default frame size; see `reliamq.parts.limits.KnowsLimits`."""
         encoded = encode_or_reject(message, FRAME_MAX - HEADER_OVERHEAD, foreign)
         return encoded if isinstance(encoded, Rejection) else None
 

@@ -1,4 +1,4 @@
-"""Tells reliamq that this backend exists, through the entry point ``rabbitmq`` in the group ``reliamq.backends``."""
+"""Tells reliamq that this backend exists, through the entry point `rabbitmq` in the group `reliamq.backends`."""
 
 from __future__ import annotations
 

@@ -54,12 +54,12 @@ KEPT_FREE = 32 * 1024
 NOT_FOUND = 404
 JUDGED = {403: RejectionReason.REFUSED, NOT_FOUND: RejectionReason.UNROUTABLE, 406: RejectionReason.TOO_LARGE}
 """What the reply code of a closed channel says about the only message that was ever sent on it: no permission, no
-exchange, over ``max_message_size`` (AMQP 0-9-1, section 1.5; RabbitMQ's documentation, "Channels").
+exchange, over `max_message_size` (AMQP 0-9-1, section 1.5; RabbitMQ's documentation, "Channels").
 """
 
 
 class RabbitmqPublisher:
-    """Publishes messages to one cluster; see :class:`reliamq.spi.Publisher`."""
+    """Publishes messages to one cluster; see `reliamq.spi.Publisher`."""
 
     gathering_rounds = 1
 
@@ -70,11 +70,11 @@ class RabbitmqPublisher:
         self._topics = KnownTopics(settings, foreign, declarations)
 
     def route(self, message: Message) -> Hashable:
-        """Return the topic and the channel of a message; see :meth:`reliamq.spi.Publisher.route`."""
+        """Return the topic and the channel of a message; see `reliamq.spi.Publisher.route`."""
         return message.topic, _channel_of(message)
 
     async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
-        """Store a batch; see :meth:`reliamq.spi.Publisher.send`."""
+        """Store a batch; see `reliamq.spi.Publisher.send`."""
         if chained:  # each message of a key waits for the confirm of the one before, as confirms come in any order
             return await send_in_waves(lambda wave: self.send(wave, deadline=deadline), batch, deadline)
         parts: dict[int, dict[int, Message]] = {}
@@ -96,7 +96,7 @@ class RabbitmqPublisher:
         return [outcomes[index] for index in range(len(batch))]
 
     async def _send_part(self, number: int, messages: Mapping[int, Message], deadline: float) -> Mapping[int, Outcome]:
-        """Send messages on channel ``number``, and return their outcomes, both by index in the batch."""
+        """Send messages on channel `number`, and return their outcomes, both by index in the batch."""
         channel = await self._link.get(deadline, number)
         outcomes, fates = await self._send(channel, messages, deadline)
         if Fate.REFUSED in fates:
@@ -240,6 +240,6 @@ def _unroutable(message: Message, foreign: Foreign | None) -> Rejection:
 async def open_publisher(
     settings: RabbitmqSettings, *, foreign: Mapping[str, Foreign] = NO_FOREIGN, declarations: Declarations | None = None
 ) -> AsyncIterator[RabbitmqPublisher]:
-    """Open a publisher for the ``with`` block.  Raises BrokerUnavailable."""
+    """Open a publisher for the `with` block.  Raises BrokerUnavailable."""
     async with open_link(settings, "publisher", channels=len(CHANNELS)) as link:
         yield RabbitmqPublisher(settings, link, foreign, declarations)

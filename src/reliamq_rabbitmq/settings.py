@@ -41,18 +41,18 @@ DEFAULT_PORT, DEFAULT_TLS_PORT = 5672, 5671
 class RabbitmqSettings(NetworkSettings):
     """Settings for a RabbitMQ cluster, from its section of the configuration or from the query of its URL.
 
-    servers: ``host:port`` of the cluster's nodes; reliamq uses any node that answers.
+    servers: `host:port` of the cluster's nodes; reliamq uses any node that answers.
     virtual_host: the virtual host of RabbitMQ, which is the path of the URL.
     lanes: how many shares a new group gets.  Each share has its own queue, and one worker at a time.
     replicas: on how many nodes each new queue is stored.
     prefetch: how many unacknowledged messages of one queue a worker has at most (C10).
     heartbeat_seconds: a connection that is silent for three times as long is taken for dead.
     request_timeout_seconds: how long the broker may take for one answer.
-    ack_timeout_seconds: the ``consumer_timeout`` of the broker.  If a message is not acknowledged for so long, the
+    ack_timeout_seconds: the `consumer_timeout` of the broker.  If a message is not acknowledged for so long, the
         broker takes it back and closes the channel.  Before that, reliamq has it delivered again.
-    management_url: ``http(s)://host:port`` of the management plugin, which an audit reads.  None: port 15672 of each
+    management_url: `http(s)://host:port` of the management plugin, which an audit reads.  None: port 15672 of each
         server, or 15671 with TLS.
-    username, password: for signing in.  Without a username both are ``guest``, as in a new RabbitMQ.
+    username, password: for signing in.  Without a username both are `guest`, as in a new RabbitMQ.
     """
 
     virtual_host: str = "/"
@@ -103,7 +103,7 @@ class RabbitmqSettings(NetworkSettings):
 
 
 def read_settings(url: str, section: Mapping[str, object]) -> RabbitmqSettings:
-    """Read the settings in ``rabbitmq://[user:password@]host[:port],host[:port]…[/virtual-host][?setting=value]``.
+    """Read the settings in `rabbitmq://[user:password@]host[:port],host[:port]…[/virtual-host][?setting=value]`.
 
     section: the section of the configuration for RabbitMQ.  A setting in the URL overrides the same setting there.
     Raises ConfigurationError if a part is wrong; the error names this part, and shows no password.

@@ -41,7 +41,7 @@ MOST_DEAD_LETTERS = 1_000
 it has more than this many messages.
 """
 DEAD_LETTERS_SECONDS, RESTING_SECONDS = 3.0, 300.0
-"""Reading the dead letters times out after ``DEAD_LETTERS_SECONDS``, and is then not tried for ``RESTING_SECONDS``."""
+"""Reading the dead letters times out after `DEAD_LETTERS_SECONDS`, and is then not tried for `RESTING_SECONDS`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +97,7 @@ class _Group:
 
 
 class RabbitmqStatus:
-    """Reports how far behind groups are; see :class:`reliamq.spi.StatusReader`."""
+    """Reports how far behind groups are; see `reliamq.spi.StatusReader`."""
 
     def __init__(self, settings: RabbitmqSettings, connection: Connection, link: Link) -> None:
         self._settings, self._connection, self._link = settings, connection, link
@@ -110,7 +110,7 @@ class RabbitmqStatus:
         self._dead_letters = _DeadLetterCount(connection, settings)
 
     async def read(self, topics: Sequence[TopicSpec]) -> Sequence[GroupStatus]:
-        """See :meth:`reliamq.spi.StatusReader.read`."""
+        """See `reliamq.spi.StatusReader.read`."""
         names.check_specs(topics)
         with reaching(self._settings, "reading the status", starts=True):
             found = [await self._group(spec, group.name) for spec in topics for group in spec.groups]
@@ -230,7 +230,7 @@ class _DeadLetterCount:
         self.by_group: Counter[tuple[str, str]] | None = None
 
     async def update(self, queue: _Queue) -> None:
-        """Take the total from ``queue``.  If it is small, and has changed or ``by_group`` is None, count by group."""
+        """Take the total from `queue`.  If it is small, and has changed or `by_group` is None, count by group."""
         if queue.consumers:  # somebody is reading the dead letters, so the broker's number is too low
             return
         if queue.ready != self.in_all or self.by_group is None:
@@ -252,7 +252,7 @@ def _shares_of(answer: Answer) -> tuple[int, ...]:
 
 @asynccontextmanager
 async def open_status(settings: RabbitmqSettings) -> AsyncIterator[RabbitmqStatus]:
-    """Connect for the ``with`` block, to read the status of groups.  Raises BrokerUnavailable, NotPermitted."""
+    """Connect for the `with` block, to read the status of groups.  Raises BrokerUnavailable, NotPermitted."""
     async with (
         open_connection(settings, "status") as connection,
         open_link(settings, "questions to members", near=connection) as link,

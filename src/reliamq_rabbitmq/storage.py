@@ -36,14 +36,14 @@ SLOW_BINDINGS, SPREAD_SECONDS = (4, 2), 2.0
 
 
 class RabbitmqStorage:
-    """Declares and audits topics on one cluster; see :class:`reliamq.spi.Storage`."""
+    """Declares and audits topics on one cluster; see `reliamq.spi.Storage`."""
 
     def __init__(self, connection: Connection, settings: RabbitmqSettings, declarations: Declarations | None) -> None:
         self._connection, self._settings = connection, settings
         self._declarations = declarations
 
     async def declare(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
-        """Create the topics and groups that are missing; see :meth:`reliamq.spi.Storage.declare`.
+        """Create the topics and groups that are missing; see `reliamq.spi.Storage.declare`.
 
         Raises ConfigurationError for a name that RabbitMQ does not accept and for a foreign topic that is missing or
         cannot be used, and NotPermitted if this user lacks a right.
@@ -63,7 +63,7 @@ class RabbitmqStorage:
         return findings
 
     async def audit(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
-        """Compare the live settings of the broker with what is safe; see :meth:`reliamq.spi.Storage.audit`."""
+        """Compare the live settings of the broker with what is safe; see `reliamq.spi.Storage.audit`."""
         with reaching(self._settings, "auditing", starts=True):
             return await audit(self._connection, self._settings, topics)
 
@@ -187,7 +187,7 @@ def _refused(spec: TopicSpec, error: AMQPError) -> Finding:
 async def open_storage(
     settings: RabbitmqSettings, *, declarations: Declarations | None = None
 ) -> AsyncIterator[RabbitmqStorage]:
-    """Connect for the ``with`` block, to declare and audit topics.  Raises BrokerUnavailable, NotPermitted."""
+    """Connect for the `with` block, to declare and audit topics.  Raises BrokerUnavailable, NotPermitted."""
     async with AsyncExitStack() as stack:
         with reaching(settings, "connecting", starts=True):
             connection = await stack.enter_async_context(open_connection(settings, "storage"))

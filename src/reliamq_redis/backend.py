@@ -1,4 +1,4 @@
-"""The :class:`~reliamq.spi.Backend` for Redis and Valkey, which opens publishers, subscriptions and the other parts."""
+"""The `reliamq.spi.Backend` for Redis and Valkey, which opens publishers, subscriptions and the other parts."""
 
 from __future__ import annotations
 
@@ -33,13 +33,13 @@ class RedisBackend(NetworkBackend[RedisSettings]):
         self.external_topics: frozenset[str] = frozenset()
 
     def with_foreign(self, topics: Mapping[str, Foreign]) -> Any:
-        """Return a backend that knows these external topics; see :meth:`reliamq.spi.JoinsForeign.with_foreign`."""
+        """Return a backend that knows these external topics; see `reliamq.spi.JoinsForeign.with_foreign`."""
         backend = super().with_foreign(topics)
         backend.external_topics = frozenset(topics)
         return backend
 
     def check_limits(self, message: Message, *, max_message_bytes: int, foreign: Foreign | None) -> Rejection | None:
-        """Check that a stream entry can hold a message; see :class:`reliamq.parts.limits.KnowsLimits`."""
+        """Check that a stream entry can hold a message; see `reliamq.parts.limits.KnowsLimits`."""
         return rejection_of(message, foreign)
 
     def checkpoints(self) -> AbstractAsyncContextManager[RedisCheckpoints]:

@@ -1,4 +1,4 @@
-"""The hooks of the Redis backend, which reliamq finds by the entry point ``redis``, group ``reliamq.backends``."""
+"""The hooks of the Redis backend, which reliamq finds by the entry point `redis`, group `reliamq.backends`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from reliamq_redis.settings import SCHEMES
 
 @hookimpl
 def reliamq_schemes() -> Mapping[str, Capabilities]:
-    """Return what the backend can do, by URL scheme: ``redis[s][+sentinel|+cluster]``, and the same with ``valkey``."""
+    """Return what the backend can do, by URL scheme: `redis[s][+sentinel|+cluster]`, and the same with `valkey`."""
     return dict.fromkeys(SCHEMES, CAPABILITIES)
 
 

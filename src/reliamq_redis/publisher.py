@@ -1,6 +1,6 @@
 """The publisher for Redis: it stores batches of messages, and waits until enough replicas have them.
 
-For each batch it runs one script per stream, and then one ``WAITAOF`` (or ``WAIT``) on the same connection.  The
+For each batch it runs one script per stream, and then one `WAITAOF` (or `WAIT`) on the same connection.  The
 messages are in doubt if too few replicas have them by the deadline, or if the connection ends.
 """
 
@@ -16,7 +16,7 @@ from typing import Any
 from redis.exceptions import ResponseError
 
 from reliamq.parts.chains import Chains, Place, fail, held_back, is_behind, too_large, unroutable
-from reliamq.parts.closing import running_beside
+from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import (
     NO_FOREIGN,
     BrokerUnavailable,
@@ -67,7 +67,7 @@ class _NotSentError(Exception):
 
 
 class RedisPublisher:
-    """The :class:`~reliamq.spi.Publisher` that stores messages in Redis Streams."""
+    """The `reliamq.spi.Publisher` that stores messages in Redis Streams."""
 
     gathering_rounds = 1
 
@@ -81,7 +81,7 @@ class RedisPublisher:
 
     def route(self, message: Message) -> Hashable:
         """Return 0 or 1, by the message's key.  A batch of messages with 0 and one with 1 are sent at the same time.
-        See :meth:`reliamq.spi.Publisher.route`.
+        See `reliamq.spi.Publisher.route`.
         """
         return self._slot(message) % ROUTES
 
@@ -91,7 +91,7 @@ class RedisPublisher:
         return known_slot(message.key) if len(message.key) <= LONGEST_REMEMBERED else slot_of(message.key)
 
     async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
-        """Store a batch; see :meth:`reliamq.spi.Publisher.send`."""
+        """Store a batch; see `reliamq.spi.Publisher.send`."""
         outcomes: dict[int, Outcome] = {}
         chains = Chains() if chained else None
         parts = _Parts()
@@ -159,7 +159,7 @@ class RedisPublisher:
     async def _send_parts(
         self, route: int, address: Address, parts: Sequence[_Part], deadline: float
     ) -> Mapping[int, Outcome]:
-        """Send messages of one :meth:`route` to one server, and return the outcomes by index in the batch."""
+        """Send messages of one `route` to one server, and return the outcomes by index in the batch."""
         written = False
         try:
             async with (
@@ -235,7 +235,7 @@ class RedisPublisher:
         return self._settings.waits_for(max((part.durability for part in parts), default=Durability.DEVELOPMENT))
 
     async def _is_replaced(self, address: Address, stream: str) -> bool:
-        """Return whether another server than ``address`` has the stream by now; False if no server can tell."""
+        """Return whether another server than `address` has the stream by now; False if no server can tell."""
         try:
             return await self._servers.holder(stream) != address
         except BrokerUnavailable:
@@ -349,8 +349,8 @@ def _arguments(message: Message, place: Place | None, foreign: Foreign | None) -
 async def open_publisher(
     settings: RedisSettings, foreign: Mapping[str, Foreign] = NO_FOREIGN
 ) -> AsyncIterator[RedisPublisher]:
-    """Open a publisher for a ``with`` block.  Raises BrokerUnavailable, or ConfigurationError if waiting is useless."""
+    """Open a publisher for a `with` block.  Raises BrokerUnavailable, or ConfigurationError if waiting is useless."""
     async with open_pipes(settings, RIGHTS) as pipes:
         topics = KnownTopics(pipes.servers)
-        async with running_beside(topics.keep_up(), name="looking how topics are declared"):
+        async with background_tasks(topics.keep_up(), name="looking how topics are declared"):
             yield RedisPublisher(settings, pipes, topics, foreign)

@@ -48,12 +48,12 @@ DEFAULT_PORT, DEFAULT_SENTINEL_PORT = 6379, 26379
 class RedisSettings(NetworkSettings):
     """The settings of the Redis backend, from its section of the configuration or the query of the broker's URL.
 
-    servers: ``host:port`` of the primary, of the Sentinels, or of some nodes of the Cluster.
+    servers: `host:port` of the primary, of the Sentinels, or of some nodes of the Cluster.
     primary: the name by which the Sentinels know the primary, from the URL's path; None without Sentinels.
     database: the number of the database; always 0 in a Cluster.  Without Sentinels it is the URL's path.
     lanes: how many streams a new topic gets, and so how many workers of a group can share its messages.
-    replicas: how many replicas must have a message before it is confirmed, if its topic is ``replicated``.  They must
-        have it on their disks if the server has the command ``WAITAOF`` (Redis 7.2, Valkey).
+    replicas: how many replicas must have a message before it is confirmed, if its topic is `replicated`.  They must
+        have it on their disks if the server has the command `WAITAOF` (Redis 7.2, Valkey).
     prefetch: how many unfinished messages of a stream a worker has in memory at most (C10).
     member_timeout_seconds: a silent worker loses its streams to other workers after this time at the latest.
     request_timeout_seconds: how long a server may take for one answer.
@@ -118,15 +118,15 @@ class RedisSettings(NetworkSettings):
 
 
 def address_of(name: str) -> tuple[str, int]:
-    """Return the host and the port of a server from a text such as ``host:port``."""
+    """Return the host and the port of a server from a text such as `host:port`."""
     host, _, port = name.rpartition(":")
     return host.strip("[]"), int(port)
 
 
 def read_settings(url: str, section: Mapping[str, object]) -> RedisSettings:
-    """Read the settings from the broker's URL, and those that it lacks from ``section``, this backend's configuration.
+    """Read the settings from the broker's URL, and those that it lacks from `section`, this backend's configuration.
 
-    url: ``redis[s][+sentinel|+cluster]://[user:password@]host[:port],…[/PATH][?setting=value]``.
+    url: `redis[s][+sentinel|+cluster]://[user:password@]host[:port],…[/PATH][?setting=value]`.
     PATH: the name by which the Sentinels know the primary, or the number of the database if there are no Sentinels.
     Raises ConfigurationError, which names what is wrong and never shows a password.
     """

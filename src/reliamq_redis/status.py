@@ -32,7 +32,7 @@ class _Share:
     """Holds the status of one share.
 
     age: the age of the share's oldest unfinished entry, in seconds.  member: the name of the member that has the share.
-    is_exact: False if ``unfinished`` is an estimate.
+    is_exact: False if `unfinished` is an estimate.
     """
 
     unfinished: int
@@ -43,13 +43,13 @@ class _Share:
 
 
 class RedisStatus:
-    """Reports how far behind groups are; see :class:`reliamq.spi.StatusReader`."""
+    """Reports how far behind groups are; see `reliamq.spi.StatusReader`."""
 
     def __init__(self, settings: RedisSettings, servers: Servers) -> None:
         self._settings, self._servers = settings, servers
 
     async def read(self, topics: Sequence[TopicSpec]) -> Sequence[GroupStatus]:
-        """See :meth:`reliamq.spi.StatusReader.read`."""
+        """See `reliamq.spi.StatusReader.read`."""
         if self._settings.deployment is Deployment.SENTINEL:
             self._servers.forget()  # find the primary anew, because a former primary would still answer reads
         try:
@@ -152,7 +152,7 @@ class RedisStatus:
         return [name for name, _ in await self._ask("XRANGE", stream, f"{time}-{number + 1}", "+", "COUNT", most)]
 
     async def _count_after(self, stream: str, last: str) -> tuple[int, bool]:
-        """Return how many entries come after the id ``last``, and whether that number is exact."""
+        """Return how many entries come after the id `last`, and whether that number is exact."""
         ids = await self._ids_after(stream, last, MOST_ENTRIES)
         if len(ids) < MOST_ENTRIES:
             return len(ids), True
@@ -173,6 +173,6 @@ class RedisStatus:
 
 @asynccontextmanager
 async def open_status(settings: RedisSettings) -> AsyncIterator[RedisStatus]:
-    """Open a status reader for the ``with`` block.  Raises the errors of :func:`open_servers`."""
+    """Open a status reader for the `with` block.  Raises the errors of `open_servers`."""
     async with open_servers(settings) as servers:
         yield RedisStatus(settings, servers)

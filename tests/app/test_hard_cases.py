@@ -20,7 +20,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import Backoff, Confirmation, DeadLetter, Delivery, FencingToken, Message, Reliamq, RetryAfter, Topic
 from reliamq.consuming import DeadLetterDesk, pipeline, time_limit
-from reliamq.handlers.plan import Effects
+from reliamq.handlers.handler import Effects
 from reliamq.idempotency import MemoryLeaseStore, SqlLeaseStore
 from reliamq.settings import WorkerSettings
 from reliamq.spi import (

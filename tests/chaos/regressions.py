@@ -53,7 +53,7 @@ OVERWRITE_OLDER_PROGRESS = [
 ]
 IGNORE_TRUNCATION = Patch("reliamq_nats/truncation.py", "if sequence <= 0:", "if True:")
 TRUST_VISIBLE_COMMITS = Patch(
-    "reliamq/idempotency/transaction.py", 'if dialect == "sqlite":\n        return\n', "if True:\n        return\n"
+    "reliamq/idempotency/inbox.py", 'if dialect == "sqlite":\n        return\n', "if True:\n        return\n"
 )
 
 REGRESSIONS = {

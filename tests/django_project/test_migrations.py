@@ -10,9 +10,9 @@ from sqlalchemy import Connection, inspect, select
 from sqlalchemy.schema import CreateIndex, CreateTable
 
 from reliamq import idempotency, outbox
-from reliamq.app.metadata import metadata_for
 from reliamq.database import open_sync_engine
 from reliamq.settings import TableSettings
+from reliamq.stores.metadata import metadata_for
 from tests.django_project.conftest import matrix
 from tests.django_project.project import Project
 

@@ -13,7 +13,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 
 from reliamq import outbox
 from reliamq.database import open_engine
-from reliamq.outbox import SqlOutboxStore, later
+from reliamq.outbox import SqlOutboxStore, delayed
 from reliamq.topics import Topic
 from tests.outbox.conftest import Order, database as database, engine as engine, orders
 
@@ -31,7 +31,7 @@ only_postgresql = pytest.mark.parametrize("database", ["psycopg"], indirect=True
 @pytest.fixture(autouse=True)
 def _relays_look_often(monkeypatch: pytest.MonkeyPatch) -> None:
     """Relays pause by the machine's clock, which does not jump when a test sets the database's."""
-    monkeypatch.setattr(later, "LOOK_SECONDS", 0.0)
+    monkeypatch.setattr(delayed, "LOOK_SECONDS", 0.0)
 
 
 class DatabaseClock:

@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session
 from reliamq import ConfigurationError, outbox
 from reliamq.database import open_sync_engine
 from reliamq.outbox import SqlOutboxStore
-from reliamq.outbox.later import LaterRows
+from reliamq.outbox.delayed import LaterRows
 from reliamq.settings import DEFAULT_TABLES
 from reliamq.spi import TransactionRequired
 from tests.databases import MARIADB

@@ -17,7 +17,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 
 from reliamq import outbox
 from reliamq.outbox import SqlOutboxStore
-from reliamq.outbox.later import BATCH
+from reliamq.outbox.delayed import BATCH
 from reliamq.outbox.table import columns_of, outbox_tables
 from reliamq.settings import DEFAULT_TABLES
 from reliamq.spi import Message

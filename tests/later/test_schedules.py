@@ -21,11 +21,11 @@ from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
 from reliamq import ConfigurationError, Reliamq
-from reliamq.app.scheduling import add_due_runs
 from reliamq.asyncapi import document_of
 from reliamq.outbox import SqlOutboxStore
-from reliamq.parts.clock import Clock
+from reliamq.runtime.clock import Clock
 from reliamq.schedules import ScheduledRun, Times
+from reliamq.schedules.runner import add_due_runs
 from reliamq.settings import Settings
 from reliamq.spi import HandlerSignatureError
 from tests.app.conftest import QUICK, eventually, settings

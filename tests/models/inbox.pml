@@ -6,7 +6,7 @@
  * primary can restart, and the standby can be promoted. README.md in this folder explains the notation.
  *
  * Sources:
- *   src/reliamq/idempotency/transaction.py  TransactionGuard._begin, _commit, _confirm_replication
+ *   src/reliamq/idempotency/inbox.py  TransactionGuard._begin, _commit, _confirm_replication
  *   src/reliamq/database/replication.py     replicated_commit, touched
  *   src/reliamq/django/guard.py             _Transaction.run, _note_commit, _confirm_replication
  *

@@ -16,8 +16,8 @@ from nats.aio.client import Client
 from nats.aio.msg import Msg
 
 from reliamq import CloudEvents, Delivery, Plain, Reliamq, Settings
-from reliamq.app.foreign import joining
 from reliamq.backends import open_backend
+from reliamq.brokers.external import joining
 from reliamq.spi import (
     BrokerUnavailable,
     ConfigurationError,

@@ -8,7 +8,7 @@ from datetime import timedelta
 import pytest
 
 from reliamq import Backoff, Outage
-from reliamq.consuming.breaker import Breaker
+from reliamq.consuming.circuit_breaker import Breaker
 from reliamq.consuming.postponed import Postponed
 from reliamq.testing.staging.clock import StageClock
 
@@ -48,7 +48,7 @@ class Consumer:
 @pytest.fixture
 def consumer(monkeypatch: pytest.MonkeyPatch) -> Consumer:
     """A consumer whose breaker is open, and remembers ``first`` and ``second`` but not ``third``."""
-    monkeypatch.setattr("reliamq.consuming.breaker.MOST_REMEMBERED", 2)
+    monkeypatch.setattr("reliamq.consuming.circuit_breaker.MOST_REMEMBERED", 2)
     consumer = Consumer()
     consumer.deliver(["first", "second", "third"])
     return consumer

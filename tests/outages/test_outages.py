@@ -136,7 +136,7 @@ async def test_known_poison_messages_do_not_delay_new_messages(
 async def test_more_poison_messages_than_the_breaker_remembers_all_become_dead_letters(
     monkeypatch: pytest.MonkeyPatch, after: int
 ) -> None:
-    monkeypatch.setattr("reliamq.consuming.breaker.MOST_REMEMBERED", 2)
+    monkeypatch.setattr("reliamq.consuming.circuit_breaker.MOST_REMEMBERED", 2)
     app = Reliamq()
     outage = Outage(on=ConnectionError, after=after, longest_pause=timedelta(seconds=10), patience=timedelta(minutes=1))
 

@@ -17,7 +17,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from reliamq import outbox
 from reliamq.database import open_engine
 from reliamq.outbox import OutboxMessage, SqlOutboxStore
-from reliamq.outbox.claims import floors
+from reliamq.outbox.claims import watermarks
 from reliamq.outbox.claims.postgresql import PostgresqlClaims
 from reliamq.outbox.claims.rows import Rows
 from reliamq.spi import OutboxRow
@@ -37,8 +37,8 @@ LEASE, ACCOUNTS = timedelta(seconds=30), 300
 @pytest.fixture(autouse=True)
 def _eager(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each claim looks where rows begin, and none from the beginning."""
-    monkeypatch.setattr(floors, "LOOK_SECONDS", 0.0)
-    monkeypatch.setattr(floors, "WHOLE_SECONDS", 1e9)
+    monkeypatch.setattr(watermarks, "LOOK_SECONDS", 0.0)
+    monkeypatch.setattr(watermarks, "WHOLE_SECONDS", 1e9)
 
 
 async def send_all(store: SqlOutboxStore, name: str = "one") -> list[OutboxRow]:
@@ -93,7 +93,7 @@ async def test_a_slow_look_learns_nothing_from_another_one_of_the_same_relay(
     await store.claim("first", limit=10, lease=timedelta(0))
     await store.claim("first", limit=10, lease=timedelta(0))  # now a position is noted, and who was at work
     answered, may_go_on, sent = anyio.Event(), anyio.Event(), list[OutboxRow]()
-    writers = floors._writers
+    writers = watermarks._writers
 
     async def send_slowly() -> None:
         sent.extend(await send_all(store, "slow"))
@@ -105,17 +105,17 @@ async def test_a_slow_look_learns_nothing_from_another_one_of_the_same_relay(
             await may_go_on.wait()
         return found
 
-    monkeypatch.setattr(floors, "_writers", slowly)
+    monkeypatch.setattr(watermarks, "_writers", slowly)
     async with AsyncSession(engine) as late, late.begin(), anyio.create_task_group() as tasks:
         tasks.start_soon(send_slowly)
         with anyio.fail_after(10):
             await answered.wait()
-        monkeypatch.setattr(floors, "LOOK_SECONDS", 1e9)
+        monkeypatch.setattr(watermarks, "LOOK_SECONDS", 1e9)
         outbox.add(late, orders, Order(account="late", number=1))
         await late.flush()
         await add_everywhere(engine, 1)
         assert await store.claim("one", limit=1_000, lease=LEASE)
-        monkeypatch.setattr(floors, "LOOK_SECONDS", 0.0)
+        monkeypatch.setattr(watermarks, "LOOK_SECONDS", 0.0)
         await send_all(store)  # would note a position behind the late one, and who is at work
         may_go_on.set()
     await add(engine, ("late", 2))
@@ -128,13 +128,13 @@ async def test_a_slow_look_learns_nothing_from_another_one_of_the_same_relay(
 async def test_floors_may_be_forgotten_in_the_middle_of_a_look(
     engine: AsyncEngine, store: SqlOutboxStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    writers = floors._writers
+    writers = watermarks._writers
 
     async def and_requeue(connection: AsyncConnection, rows: Rows) -> frozenset[str]:
         await store.requeue(None)
         return await writers(connection, rows)
 
-    monkeypatch.setattr(floors, "_writers", and_requeue)
+    monkeypatch.setattr(watermarks, "_writers", and_requeue)
     for number in range(3):
         await add_everywhere(engine, number)
         assert len(await send_all(store)) == ACCOUNTS
@@ -198,7 +198,7 @@ async def test_rows_that_are_put_back_by_somebody_else_are_found_again(
     assert await SqlOutboxStore(engine).requeue(None) == 1
     assert await send_all(store) == []
 
-    monkeypatch.setattr(floors, "WHOLE_SECONDS", 0.0)
+    monkeypatch.setattr(watermarks, "WHOLE_SECONDS", 0.0)
     assert numbers_of("a", await send_all(store)) == [1]
 
 
@@ -219,7 +219,7 @@ async def test_a_prepared_transaction_is_still_at_work_also_after_a_restart(
                 await session.flush()
                 await add_everywhere(engine, 1)
                 with monkeypatch.context() as seldom:
-                    seldom.setattr(floors, "LOOK_SECONDS", 1e9)
+                    seldom.setattr(watermarks, "LOOK_SECONDS", 1e9)
                     await send_all(store)
                 await add_everywhere(engine, 2)  # it looks, and knows of a later position by now
                 await send_all(store)
@@ -248,7 +248,7 @@ async def test_rows_that_are_put_back_are_found_also_while_a_writer_stays(
         outbox.add(late, orders, Order(account="late", number=1))
         await late.flush()
         assert await SqlOutboxStore(engine).requeue(None) == 1
-        monkeypatch.setattr(floors, "WHOLE_SECONDS", 0.0)
+        monkeypatch.setattr(watermarks, "WHOLE_SECONDS", 0.0)
         assert numbers_of("a", await send_all(store)) == [1]
 
 
@@ -261,10 +261,10 @@ async def test_positions_that_begin_anew_are_found(
         await send_all(store)
     async with engine.begin() as connection:
         await connection.execute(text("TRUNCATE reliamq_outbox RESTART IDENTITY"))
-    monkeypatch.setattr(floors, "WHOLE_SECONDS", 0.0)
+    monkeypatch.setattr(watermarks, "WHOLE_SECONDS", 0.0)
     await add(engine, ("a", 1))
     assert numbers_of("a", await send_all(store)) == [1]
-    monkeypatch.setattr(floors, "WHOLE_SECONDS", 1e9)
+    monkeypatch.setattr(watermarks, "WHOLE_SECONDS", 1e9)
     for number in range(3):
         await add_everywhere(engine, number)
         assert len(await send_all(store)) == ACCOUNTS

@@ -17,9 +17,9 @@ from reliamq import ConfigurationError
 from reliamq.backends import open_backend
 from reliamq.database import now_seconds, open_engine
 from reliamq.outbox import OutboxMessage, Relay, SqlOutboxStore
-from reliamq.outbox.resting import Resting
 from reliamq.outbox.table import OutboxLease, columns_of
-from reliamq.outbox.waking import was_woken
+from reliamq.outbox.topic_backoff import Resting
+from reliamq.outbox.wakeup import was_woken
 from reliamq.settings import DEFAULT_TABLES
 from reliamq.spi import (
     BrokerUnavailable,

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.outbox import SqlOutboxStore, resting
+from reliamq.outbox import SqlOutboxStore, topic_backoff
 from reliamq.spi import Message, Outcome, RejectionReason
 
 from .conftest import Recorder, add, relaying, until
@@ -18,7 +18,7 @@ async def test_a_backlog_beside_a_topic_that_rests_is_sent_without_pauses(
     engine: AsyncEngine, store: SqlOutboxStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("FIRST_REST_SECONDS", "LONGEST_REST_SECONDS", "IDLE_AFTER_ROWS"):
-        monkeypatch.setattr(resting, name, 1e9)  # a pause after a claim that found rows would never end
+        monkeypatch.setattr(topic_backoff, name, 1e9)  # a pause after a claim that found rows would never end
 
     def judge(message: Message) -> Outcome | None:
         return rejection(message, RejectionReason.UNAVAILABLE) if message.topic == "stuck" else None

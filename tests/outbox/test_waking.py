@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 
 from reliamq import outbox
 from reliamq.outbox import Relay, SqlOutboxStore
-from reliamq.outbox.waking import Bell, ringing
+from reliamq.outbox.wakeup import Wakeup, ringing
 
 from .conftest import Order, Recorder, orders, until
 
@@ -77,7 +77,7 @@ async def test_what_is_committed_by_a_plain_connection_is_sent_at_once_when_it_s
 
 async def test_a_session_that_adds_nothing_wakes_nobody(engine: AsyncEngine, monkeypatch: pytest.MonkeyPatch) -> None:
     rung = []
-    monkeypatch.setattr(Bell, "ring", lambda bell: rung.append(bell))
+    monkeypatch.setattr(Wakeup, "ring", lambda bell: rung.append(bell))
     with ringing():
         async with AsyncSession(engine) as session:
             outbox.add(session, orders, Order(account="a", number=1))
@@ -92,7 +92,7 @@ async def test_a_savepoint_wakes_nobody_and_its_transaction_does(
     engine: AsyncEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rung = []
-    monkeypatch.setattr(Bell, "ring", lambda bell: rung.append(bell))
+    monkeypatch.setattr(Wakeup, "ring", lambda bell: rung.append(bell))
     with ringing():
         async with AsyncSession(engine) as session:
             async with session.begin_nested():

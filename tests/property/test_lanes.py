@@ -13,25 +13,25 @@ from datetime import UTC, datetime
 
 from hypothesis import given, settings, strategies as st
 
-from reliamq.consuming.backlog import Backlog
-from reliamq.consuming.held import Held
+from reliamq.consuming.in_flight import InFlight
+from reliamq.consuming.keyed_queue import KeyedQueue
 from reliamq.spi import Delivery, Message
 from tests.effort import examples
 
 keys = st.one_of(st.none(), st.binary(max_size=3))
 
 
-def held(key: bytes | None, number: int, receipt: int = 0) -> Held:
+def held(key: bytes | None, number: int, receipt: int = 0) -> InFlight:
     message = Message("t", b"", f"id-{number}", "T", "tests", datetime.now(UTC), key=key)
-    return Held(Delivery(message, "g", str(number), receipt))
+    return InFlight(Delivery(message, "g", str(number), receipt))
 
 
-def number_of(one: Held) -> int:
+def number_of(one: InFlight) -> int:
     return int(one.delivery.position)
 
 
-def backlog_of(chosen: Sequence[bytes | None]) -> Backlog:
-    backlog = Backlog()
+def backlog_of(chosen: Sequence[bytes | None]) -> KeyedQueue:
+    backlog = KeyedQueue()
     for number, key in enumerate(chosen):
         backlog.add(held(key, number))
     return backlog
@@ -41,7 +41,7 @@ def backlog_of(chosen: Sequence[bytes | None]) -> Backlog:
 def test_a_key_is_in_one_lane_at_a_time_and_no_lane_idles_while_a_key_is_ready(
     chosen: Sequence[bytes | None], lanes: int, lots: random.Random
 ) -> None:
-    backlog, running, ran = backlog_of(chosen), list[Held](), list[int]()
+    backlog, running, ran = backlog_of(chosen), list[InFlight](), list[int]()
     while len(ran) < len(chosen):
         while len(running) < lanes and (taken := backlog.take(0.0)) is not None:
             running.append(taken)
@@ -115,8 +115,8 @@ class Worker:
     """A worker with two lanes.  Its settlements reach the broker later."""
 
     def __init__(self, broker: Broker, failing: set[tuple[bytes, int]]) -> None:
-        self.broker, self.failing, self.backlog = broker, failing, Backlog()
-        self.running: list[Held] = []
+        self.broker, self.failing, self.backlog = broker, failing, KeyedQueue()
+        self.running: list[InFlight] = []
         self.settlements: list[tuple[str, Receipt]] = []
         self.arriving: list[Receipt] | None = None
         self.done: dict[bytes, list[int]] = {key: [] for key in broker.queues}

@@ -5,13 +5,13 @@ from __future__ import annotations
 import anyio
 import pytest
 
-from reliamq.consuming.suspects import Suspects
+from reliamq.consuming.crash_isolation import CrashIsolation
 
 pytestmark = pytest.mark.anyio
 
 
 async def test_a_suspect_waits_for_those_that_run_and_keeps_new_ones_out() -> None:
-    suspects, log, finish = Suspects(), list[str](), anyio.Event()
+    suspects, log, finish = CrashIsolation(), list[str](), anyio.Event()
 
     async def other(name: str) -> None:
         while suspects.gate is not None:
@@ -46,7 +46,7 @@ async def test_a_suspect_waits_for_those_that_run_and_keeps_new_ones_out() -> No
 
 
 async def test_a_suspect_that_is_cancelled_while_it_waits_lets_the_others_go_on() -> None:
-    suspects = Suspects()
+    suspects = CrashIsolation()
     suspects.enter()
     with anyio.move_on_after(0.01):
         async with suspects.alone():

@@ -11,7 +11,7 @@ from pydantic import BaseModel
 
 from reliamq import Backoff, Rejected, Reliamq, Settings
 from reliamq.telemetry import names
-from reliamq.telemetry.tally import tally
+from reliamq.telemetry.registry import tally
 from tests.brokers.application import eventually, working
 
 pytestmark = pytest.mark.anyio

@@ -163,7 +163,7 @@ def test_a_handler_of_ten_minutes_is_live_and_ready_all_the_time(service: Servic
 async def test_a_worker_whose_messages_all_fail_is_not_ready_until_one_succeeds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: type[Exception]
 ) -> None:
-    monkeypatch.setattr("reliamq.app.working.STUCK_SECONDS", 0.0)
+    monkeypatch.setattr("reliamq.app.worker.STUCK_SECONDS", 0.0)
     app, failing = Reliamq(Settings(broker=f"embedded:///{tmp_path}/broker.db")), [True]
     jobs, pause = app.topic("jobs", Job), timedelta(milliseconds=50)
     again = Backoff(attempts=10_000, first=pause, ceiling=pause)

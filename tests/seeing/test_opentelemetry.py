@@ -130,7 +130,7 @@ async def main():
         await orders.publish(Order())
         await app.run_worker(stop)
 anyio.run(main)
-from reliamq.telemetry.tally import tally
+from reliamq.telemetry.registry import tally
 print(tally.read(), "opentelemetry" in sys.modules, "prometheus_client" in sys.modules)
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)

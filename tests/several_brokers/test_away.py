@@ -11,7 +11,7 @@ import pytest
 from reliamq import DeadLetter, Plain, Rejected, Unconfirmed
 from reliamq.parts.closing import running_beside
 from reliamq.spi import Severity
-from reliamq.telemetry.tally import tally
+from reliamq.telemetry.registry import tally
 from tests.brokers.application import Order, eventually
 from tests.servers.nowhere import NOWHERE
 from tests.several_brokers.conftest import Far, Shop, order, serving

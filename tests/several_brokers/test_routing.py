@@ -12,7 +12,7 @@ from reliamq.backends import open_backend
 from reliamq.settings import Settings, load_settings
 from reliamq.spi import Durability
 from reliamq.telemetry import names
-from reliamq.telemetry.tally import tally
+from reliamq.telemetry.registry import tally
 from tests.brokers.application import Order, eventually
 from tests.several_brokers.conftest import Far, Shop, order, serving
 

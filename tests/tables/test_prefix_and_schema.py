@@ -21,7 +21,7 @@ from reliamq.audit.database import TABLES
 from reliamq.database import open_engine, open_sync_engine
 from reliamq.outbox.listening import listening
 from reliamq.outbox.target import configured_tables
-from reliamq.outbox.waking import Bell, ringing
+from reliamq.outbox.wakeup import Wakeup, ringing
 from reliamq.settings import OutboxSettings, TableSettings
 from tests.databases import DRIVERS, database_url
 from tests.outbox.conftest import running
@@ -119,9 +119,9 @@ async def test_a_locked_key_holds_up_its_own_outbox_and_no_other(postgresql_url:
 
 
 async def test_a_commit_wakes_the_relays_of_its_own_outbox(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    url, rung = f"sqlite:///{tmp_path}/app.db", list[Bell]()
+    url, rung = f"sqlite:///{tmp_path}/app.db", list[Wakeup]()
     shop = Shop(url, TableSettings(prefix="shop_"))
-    monkeypatch.setattr(Bell, "ring", lambda bell: rung.append(bell))
+    monkeypatch.setattr(Wakeup, "ring", lambda bell: rung.append(bell))
     async with shop.app, open_engine(url) as engine, AsyncSession(engine) as session:
         with ringing(TableSettings(prefix="shop_")) as own, ringing(TableSettings()):
             outbox.add(session, shop.orders, Order(number=1))

@@ -13,8 +13,8 @@ from sqlalchemy import text
 
 import reliamq.fastapi
 from reliamq import Reliamq, Settings, Tenant, sync
-from reliamq.app.tenants.sites import open_sites
 from reliamq.spi import TransactionRequired
+from reliamq.tenancy.directory import open_directory
 from tests.databases import database_url
 from tests.tables.conftest import sql
 from tests.tables.test_tenants import BOOK, BOOKINGS, in_schemas
@@ -117,7 +117,7 @@ async def test_the_search_path_of_the_connection_follows_the_schema(postgresql_u
 
 async def test_work_for_a_removed_tenant_leaves_no_connection_open(postgresql_url: str) -> None:
     settings = Settings(database=postgresql_url)
-    async with open_sites(lambda: [Tenant("acme")], settings) as sites:
+    async with open_directory(lambda: [Tenant("acme")], settings) as sites:
         await sites.refresh()
         site = sites.named("acme")
 

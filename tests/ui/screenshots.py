@@ -17,7 +17,7 @@ from playwright.async_api import Browser, async_playwright
 from pydantic import BaseModel
 
 from reliamq import Backoff, DeadLetter, Reliamq, Settings
-from reliamq.app import lookout
+from reliamq.monitoring import gauges
 from reliamq.ui import Page, overview
 from tests.brokers.application import working
 from tests.servers.cluster import free_ports
@@ -84,7 +84,7 @@ async def photograph(browser: Browser, url: str, folder: Path, scheme: str, size
 
 
 async def main(pictures: Path) -> None:
-    overview.SAMPLE_SECONDS = lookout.EVERY_SECONDS = 0.5  # so that the curves have a shape soon
+    overview.SAMPLE_SECONDS = gauges.EVERY_SECONDS = 0.5  # so that the curves have a shape soon
     (port,) = free_ports(1, range(12_000, 13_000))
     with TemporaryDirectory() as folder:
         async with (app := make_app(folder)), working(app), anyio.create_task_group() as tasks:

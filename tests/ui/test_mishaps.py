@@ -16,7 +16,7 @@ from sqlalchemy import Engine, event
 
 from reliamq import Reliamq, Settings, Tenant
 from reliamq.spi import GroupStatus
-from reliamq.ui import Page, background, jobs, readings, shelves
+from reliamq.ui import Page, background, failed_messages, jobs, readings
 from reliamq.ui.overview import GroupRow, Sample
 from tests.servers.nowhere import NOWHERE
 from tests.test_docs import python, titled
@@ -63,7 +63,7 @@ async def test_a_message_that_failed_after_the_list_was_read_can_be_dropped_from
 async def test_parked_rows_beyond_those_that_are_read_are_mentioned_and_never_dropped(
     shop: Shop, ada: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shelves, "MOST_PARKED", 3)
+    monkeypatch.setattr(failed_messages, "MOST_PARKED", 3)
     monkeypatch.setattr(jobs, "ROUND_BYTES", 1)
     async with shop.app:
         await park(shop.app, shop.orders, *range(5))

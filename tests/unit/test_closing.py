@@ -11,6 +11,7 @@ import pytest
 from reliamq.parts import closing
 from reliamq.parts.presence import Presence
 from reliamq.parts.shares import present
+from reliamq.runtime import tasks
 from reliamq.spi import BrokerUnavailable
 
 
@@ -73,7 +74,7 @@ async def forgets_a_cancellation() -> None:
 
 
 def test_a_task_whose_client_forgets_a_cancellation_is_ended(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(closing, "INSIST_SECONDS", 0.05)
+    monkeypatch.setattr(tasks, "INSIST_SECONDS", 0.05)
 
     async def main() -> None:
         task = asyncio.create_task(forgets_a_cancellation())

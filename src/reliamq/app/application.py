@@ -1,6 +1,6 @@
 """The application object: users declare topics and handlers on it, and open it to publish and to handle messages.
 
-``async with app`` connects to the broker, declares the topics, audits the broker and opens the publisher.  A broker
+`async with app` connects to the broker, declares the topics, audits the broker and opens the publisher.  A broker
 without the required durability is refused before it gets a message (S3).  Leaving the block closes everything again.
 """
 
@@ -23,28 +23,23 @@ from typing import TYPE_CHECKING, Any, Self
 
 import anyio
 
-from reliamq.app.brokers import Brokers, backend_of
-from reliamq.app.brokers.publishing import Publishers, open_publishers
-from reliamq.app.databases import create_tables, open_outbox
 from reliamq.app.declarations import Declarations
 from reliamq.app.deferred import DeferredLocks, DeferredPublisher
-from reliamq.app.departure import Relaying, open_publisher
-from reliamq.app.foreign import joining, specs_on
+from reliamq.app.environment import Environment
 from reliamq.app.guards import OwnStores, check_effects
-from reliamq.app.leases import check_place, open_locks
 from reliamq.app.lifespan import check_lifespan, lifespan_of
-from reliamq.app.locks import DEFAULT_LEASE, check_lock
-from reliamq.app.lookout import look_out
-from reliamq.app.pausing import Paused, Pauses
-from reliamq.app.sessions import Sessions, sessions_of
-from reliamq.app.shelter import check_shelter, required_on
-from reliamq.app.status import Status, asking_all
-from reliamq.app.surroundings import Surroundings
-from reliamq.app.tenants.listing import Tenants, check_tenants
-from reliamq.app.vitals import Vitals
-from reliamq.app.waiting import once_there
-from reliamq.app.working import Worker
+from reliamq.app.relay import Relaying, open_publisher
+from reliamq.app.transactions import Sessions, sessions_of
+from reliamq.app.worker import Worker
+from reliamq.brokers import Brokers, backend_of
+from reliamq.brokers.availability import retry_until_available
+from reliamq.brokers.durability import required_on, verify_durability
+from reliamq.brokers.external import joining, specs_on
+from reliamq.brokers.publishing import Publishers, open_publishers
 from reliamq.consuming import DeadLetterDesk
+from reliamq.monitoring.gauges import poll_gauges
+from reliamq.monitoring.health import HealthMonitor
+from reliamq.monitoring.status import Status, asking_all
 from reliamq.publishing import ConfirmingPublisher
 from reliamq.settings import Settings
 from reliamq.spi import (
@@ -63,11 +58,16 @@ from reliamq.spi import (
     TopicSpec,
 )
 from reliamq.spi.arguments import check_time, need
+from reliamq.stores.database import create_tables, open_outbox
+from reliamq.stores.leases import check_place, open_locks
+from reliamq.stores.locks import DEFAULT_LEASE, check_lock
+from reliamq.stores.pauses import Paused, Pauses
 from reliamq.telemetry import otel
 from reliamq.telemetry.health import Health, Pulse
 from reliamq.telemetry.logs import enable_loggers
+from reliamq.tenancy.listing import Tenants, check_tenants
 from reliamq.topics import DEFAULT_DEADLINE, Topic
-from reliamq.topics.home import Home
+from reliamq.topics.binding import TopicBinding
 
 if TYPE_CHECKING:  # an application without a database starts faster without SQLAlchemy
     from sqlalchemy.ext.asyncio import AsyncSession
@@ -82,12 +82,12 @@ class Reliamq(Declarations):
 
     settings: if None, they are read from the environment and from files when the application starts.
     backend: used for every topic instead of the brokers in the settings, for example in a test.
-    lease_store: keeps the leases of ``effects="lease"``; None: the server in ``settings.leases``, or the database does.
-    transactions: opens the guard for ``effects="transaction"``, for a library other than SQLAlchemy, such as Django.
+    lease_store: keeps the leases of `effects="lease"`; None: the server in `settings.leases`, or the database does.
+    transactions: opens the guard for `effects="transaction"`, for a library other than SQLAlchemy, such as Django.
         Handlers then get no session, and the guard removes old processed ids itself.
     lifespan: a function that takes the application and returns an async context manager.  It is entered before
         everything else opens, and left after everything else is closed.
-    tenants: a function, async or not, that returns each :class:`Tenant`.  It is called every few seconds, and when a
+    tenants: a function, async or not, that returns each `Tenant`.  It is called every few seconds, and when a
         message names an unknown tenant.  Commands call it without the lifespan.
     Raises ConfigurationError that names the wrong argument or setting.
     """
@@ -107,8 +107,10 @@ class Reliamq(Declarations):
         check_lifespan(lifespan)
         check_tenants(tenants, has_own_transactions=transactions is not None)
         super().__init__(OwnStores(lease_store, transactions, tenants))
-        self._surroundings, self._lifespan, self.tenants = Surroundings(settings, backend), lifespan, tenants
-        self._vitals = Vitals(lambda pulse: look_out(self.backend, self.specs(), self.settings, tenants, pulse))
+        self._surroundings, self._lifespan, self.tenants = Environment(settings, backend), lifespan, tenants
+        self._vitals = HealthMonitor(
+            lambda pulse: poll_gauges(self.backend, self.specs(), self.settings, tenants, pulse)
+        )
         self._publisher: AnyPublisher | None = None
         self._is_broker_optional = False
         self._locks: DistributedLock | None = None
@@ -132,13 +134,13 @@ class Reliamq(Declarations):
     def backend(self) -> Backend:
         """The backend for the configured broker.  It is made at the first use, and does not connect to the broker yet.
 
-        Raises ConfigurationError if no broker is configured, and what :func:`reliamq.backends.open_backend` raises.
+        Raises ConfigurationError if no broker is configured, and what `reliamq.backends.open_backend` raises.
         """
         return self._surroundings.backend_for(self.settings, self._registry.topics, self.specs)
 
     @contextmanager
-    def running_in(self, surroundings: Surroundings) -> Iterator[None]:
-        """Use other settings, another broker and another clock in the block, as :func:`reliamq.testing.run` does.
+    def running_in(self, surroundings: Environment) -> Iterator[None]:
+        """Use other settings, another broker and another clock in the block, as `reliamq.testing.run` does.
 
         Raises ConfigurationError if the application is open.
         """
@@ -152,14 +154,14 @@ class Reliamq(Declarations):
             if assigned is not None:
                 self.settings = assigned
 
-    def _move_to(self, surroundings: Surroundings) -> None:
+    def _move_to(self, surroundings: Environment) -> None:
         self._surroundings = surroundings
         vars(self).pop("settings", None)
         for topic in self.topics.values():
             self._bind(topic)
 
     def _bind(self, topic: Topic[Any]) -> None:
-        home = Home(
+        home = TopicBinding(
             lambda: self.settings,
             self._surroundings.clock,
             has_tenants=self.tenants is not None,
@@ -171,7 +173,7 @@ class Reliamq(Declarations):
 
     @property
     def is_open(self) -> bool:
-        """True if the application is inside ``async with app``, and can publish."""
+        """True if the application is inside `async with app`, and can publish."""
         return self._publisher is not None
 
     def _need_closed(self) -> None:
@@ -181,8 +183,8 @@ class Reliamq(Declarations):
     async def __aenter__(self) -> Self:
         """Connect, declare the topics, audit the broker, create missing tables in the database and open the publisher.
 
-        Wait up to ``start_deadline`` for a networked broker that is away, or that catches up after a restart.
-        With the setting ``brokers``, the application opens without a broker that is away, and uses it when it comes.
+        Wait up to `start_deadline` for a networked broker that is away, or that catches up after a restart.
+        With the setting `brokers`, the application opens without a broker that is away, and uses it when it comes.
         Raises DurabilityError if the broker is less durable than required (S3), BrokerUnavailable if it stays away,
         OSError or an error of SQLAlchemy, without waiting, if the database is away, and ConfigurationError if a setting
         is wrong or the application is open.  Cancelled: everything is closed again.
@@ -204,12 +206,12 @@ class Reliamq(Declarations):
                 await stack.enter_async_context(lifespan_of(self._lifespan, self))
             enable_loggers()  # only now, because the lifespan may configure logging
             self._sessions = await stack.enter_async_context(aclosing(Sessions(self.settings, self.tenants)))
-            wait = partial(once_there, self.backend, patience=self.settings.start_deadline.total_seconds())
+            wait = partial(retry_until_available, self.backend, patience=self.settings.start_deadline.total_seconds())
             otel.find_metrics()  # only now, because the lifespan may set up the SDK
             specs, backend = self.specs(), joining(self.backend, self.topics.values())
 
             async def audit() -> None:
-                await check_shelter(self.backend, specs, self.required_durability)
+                await verify_durability(self.backend, specs, self.required_durability)
 
             opening: Callable[[], AbstractAsyncContextManager[AnyPublisher]]
             with otel.quiet():
@@ -233,7 +235,7 @@ class Reliamq(Declarations):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> bool | None:
-        """Wait for missing confirmations, at most for ``publisher.close_deadline`` (P7), and close everything."""
+        """Wait for missing confirmations, at most for `publisher.close_deadline` (P7), and close everything."""
         if self._stack is None:
             return None
         stack, self._stack = self._stack, AsyncExitStack()  # nobody can open it again before it is closed
@@ -248,7 +250,7 @@ class Reliamq(Declarations):
 
     async def _prepare_tables(self) -> None:
         if self.tenants is not None:
-            from reliamq.app.tenants.tables import prepare_tenants
+            from reliamq.tenancy.tables import prepare_tenants
 
             await prepare_tenants(self.tenants, self.settings)
         elif self.settings.database is not None:
@@ -258,7 +260,7 @@ class Reliamq(Declarations):
 
     @property
     def required_durability(self) -> Durability:
-        """The setting ``durability``.  If it is None: the broker's default, as a rule replicated or its best (S3)."""
+        """The setting `durability`.  If it is None: the broker's default, as a rule replicated or its best (S3)."""
         return required_on(self.backend, self.settings)
 
     def specs(self) -> Sequence[TopicSpec]:
@@ -291,7 +293,7 @@ class Reliamq(Declarations):
     # --- publishing ------------------------------------------------------------------------------------------------
 
     async def publish(self, message: Message, *, deadline: timedelta = DEFAULT_DEADLINE) -> Confirmation:
-        """Publish a message that :meth:`Topic.message` made.  :meth:`Topic.publish` explains deadline and errors."""
+        """Publish a message that `Topic.message` made.  `Topic.publish` explains deadline and errors."""
         # A copy gets the trace, because the caller may publish the message again
         return await self._hand_over(message if otel.spans is None else replace(message), deadline=deadline)
 
@@ -312,7 +314,7 @@ class Reliamq(Declarations):
     def transaction(self, *, tenant: str | None = None) -> AbstractAsyncContextManager[AsyncSession]:
         """Open a session on the application's database, and commit it when the block ends without an exception.
 
-        Messages that ``outbox.add`` puts into the session are part of the commit (O1).  tenant: whose database it is.
+        Messages that `outbox.add` puts into the session are part of the commit (O1).  tenant: whose database it is.
         Raises ConfigurationError without a database or when the application is closed, TransactionRequired if a
         statement has failed and the block went on, and the errors of SQLAlchemy.
         Cancelled: the transaction is rolled back, unless its commit has begun.
@@ -324,7 +326,7 @@ class Reliamq(Declarations):
         return open_outbox(self.settings, self.tenants, tenant)
 
     async def run_relay(self, stop: anyio.Event, *, store: OutboxClaims | None = None) -> None:
-        """Send the messages in the outbox, or in those of all tenants, until ``stop`` is set (O1–O8).
+        """Send the messages in the outbox, or in those of all tenants, until `stop` is set (O1–O8).
 
         store: replaces the configured outbox.  It is refused with tenants, whose names its messages would lack.
         """
@@ -345,13 +347,13 @@ class Reliamq(Declarations):
     def lock(
         self, name: str, *, lease: timedelta = DEFAULT_LEASE, wait: timedelta = DEFAULT_LEASE
     ) -> AbstractAsyncContextManager[FencingToken]:
-        """Let one process at a time run the block: ``async with app.lock("nightly") as token`` (I4).
+        """Let one process at a time run the block: `async with app.lock("nightly") as token` (I4).
 
         Give the token to the system that the lock protects, so that it can refuse a process with an older token.
         lease: how long the lock stays held after its process crashed.  It is renewed while the block runs.  If it
             cannot be renewed in time, the block is cancelled and raises LeaseLost.
         wait: how long to wait while another process has the lock; then TimeoutError is raised.
-        Raises ConfigurationError without ``leases`` or a database in the settings, or when the application is closed.
+        Raises ConfigurationError without `leases` or a database in the settings, or when the application is closed.
         """
         check_lock(name, lease, wait)
         check_place(self.settings, "a lock")
@@ -362,9 +364,9 @@ class Reliamq(Declarations):
     # --- handling --------------------------------------------------------------------------------------------------
 
     async def run_worker(self, stop: anyio.Event) -> None:
-        """Handle messages until ``stop`` is set.  Then running handlers have ``worker.stop_deadline`` to finish (C8).
+        """Handle messages until `stop` is set.  Then running handlers have `worker.stop_deadline` to finish (C8).
 
-        Cancelled: handlers are cancelled, but threads of plain ``def`` run on.  Their messages go to other workers.
+        Cancelled: handlers are cancelled, but threads of plain `def` run on.  Their messages go to other workers.
         """
         if not self._registry.handlers:
             raise ConfigurationError("there is nothing to run: the application has no handlers")
@@ -384,17 +386,17 @@ class Reliamq(Declarations):
     # --- pausing ---------------------------------------------------------------------------------------------------
 
     async def pause(self, group: str, *, by: str) -> None:
-        """Pause a group on all its topics, until :meth:`resume`.  The application need not be open.
+        """Pause a group on all its topics, until `resume`.  The application need not be open.
 
         Its workers hear of it within about a second.  Running handlers finish; other messages wait, without an attempt.
-        by: who does it, for the log and for :meth:`paused`.  If the group is paused already, nothing changes.
+        by: who does it, for the log and for `paused`.  If the group is paused already, nothing changes.
         Raises ConfigurationError for an unknown group, and without a database or its tables; NotPermitted; and
         StoreUnavailable.  After StoreUnavailable or a cancellation, the group may be paused or not.
         """
         await self._pauses().pause(group, by)
 
     async def resume(self, group: str, *, by: str) -> None:
-        """Let a group go on, if it is paused.  Arguments, errors and cancellation are those of :meth:`pause`."""
+        """Let a group go on, if it is paused.  Arguments, errors and cancellation are those of `pause`."""
         await self._pauses().resume(group, by)
 
     async def paused(self) -> Mapping[str, Paused]:
@@ -413,7 +415,7 @@ class Reliamq(Declarations):
         """Ask the broker and the outbox what waits (S4).  The application need not be open, and nothing is changed.
 
         Raises BrokerUnavailable, NotPermitted, and OSError or an error of SQLAlchemy if the database does not answer.
-        With the setting ``brokers``, the error of a broker is not raised, but is in ``Status.away``.
+        With the setting `brokers`, the error of a broker is not raised, but is in `Status.away`.
         """
         async with asking_all(self.backend, self.specs(), self.settings, self.tenants) as ask:
             return await ask()
@@ -421,12 +423,12 @@ class Reliamq(Declarations):
     def health(self) -> Health:
         """Return whether the worker and the relay in this process live and are ready.  Any thread may call this.
 
-        It asks nobody and returns at once.  From its first call on, worker and relay also do what :meth:`watch` does.
+        It asks nobody and returns at once.  From its first call on, worker and relay also do what `watch` does.
         """
         return self._vitals.health()
 
     async def watch(self) -> None:
-        """Ask the broker and the outbox every ten seconds, for the gauges and for :meth:`health`, until cancelled.
+        """Ask the broker and the outbox every ten seconds, for the gauges and for `health`, until cancelled.
 
         Worker and relay do this by themselves when it is needed.  Call it in an open application that runs neither.
         """

@@ -9,10 +9,10 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
-from reliamq.app.brokers import backend_of, each_backend
 from reliamq.app.registry import GroupKey
+from reliamq.brokers import backend_of, each_backend
 from reliamq.checkpoints import CheckpointMonitor, DatabaseLossReporter, KeepsCheckpoints
-from reliamq.parts.closing import running_beside
+from reliamq.runtime.tasks import background_tasks
 from reliamq.settings import Settings
 from reliamq.spi import Backend, EffectGuard
 from reliamq.telemetry.health import Pulse
@@ -78,15 +78,15 @@ async def monitoring_checkpoints(
 
         if durable_brokers and transactions is not None:
             verifying = _verify_commits(partial(_recent_commits, transactions), reporter_of)
-            await stack.enter_async_context(running_beside(verifying, name="reliamq commits"))
+            await stack.enter_async_context(background_tasks(verifying, name="reliamq commits"))
 
         yield
 
 
 def _recent_commits(guard: EffectGuard) -> Mapping[str | None, RecentCommits]:
     """Return the recent commits of a guard by tenant. A guard that the user has written has none."""
-    from reliamq.app.tenants.guards import TenantTransactions
     from reliamq.idempotency import TransactionGuard
+    from reliamq.tenancy.guards import TenantTransactions
 
     guards: dict[str | None, TransactionGuard] = {}
     if isinstance(guard, TenantTransactions):

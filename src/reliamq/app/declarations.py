@@ -14,13 +14,13 @@ from pydantic import BaseModel
 
 from reliamq.app.guards import OwnStores
 from reliamq.app.registry import Registry
-from reliamq.app.tenants.current import TenantHandler
 from reliamq.consuming import Middleware
 from reliamq.handlers import Backoff, Batch, Effects, Handler, Outage, Rate
 from reliamq.handlers.functions import label_of
 from reliamq.schedules import Missed, Schedule, Times, effects_for, taking_the_run
 from reliamq.settings import Tenant
 from reliamq.spi import ConfigurationError, Durability, GroupSpec
+from reliamq.tenancy.context import TenantHandler
 from reliamq.topics import DEFAULT_MAX_MESSAGE_BYTES, DEFAULT_RETENTION, CloudEvents, Plain, Topic, Unknown
 from reliamq.topics.typed import A, B, C, D, E, Key, TopicOptions
 
@@ -37,7 +37,7 @@ DEFAULT_TIMEOUT = timedelta(seconds=60)
 
 
 def _explaining_missing_effects(method: Callable[P, R]) -> Callable[P, R]:
-    """Raise a TypeError that lists the choices if ``effects`` is missing. Type checkers still require it."""
+    """Raise a TypeError that lists the choices if `effects` is missing. Type checkers still require it."""
 
     @wraps(method)
     def checked(*arguments: P.args, **options: P.kwargs) -> R:
@@ -52,7 +52,7 @@ def _explaining_missing_effects(method: Callable[P, R]) -> Callable[P, R]:
 
 
 class Declarations(ABC):
-    """Takes the topics, handlers, schedules, provided values and middleware of a :class:`reliamq.Reliamq`."""
+    """Takes the topics, handlers, schedules, provided values and middleware of a `reliamq.Reliamq`."""
 
     def __init__(self, stores: OwnStores) -> None:
         self._stores, self._registry = stores, Registry()
@@ -82,7 +82,7 @@ class Declarations(ABC):
 
     @property
     def provided(self) -> Sequence[type]:
-        """The types for which :meth:`provide` has given a value."""
+        """The types for which `provide` has given a value."""
         return list(self._registry.providers)
 
     # The overloads are for type checkers; see reliamq.topics.typed
@@ -118,7 +118,7 @@ class Declarations(ABC):
         broker: str | None = None,
         sensitive: bool = False,
     ) -> Topic[Any]:
-        """Make a topic of this application.  The parameters are those of :class:`reliamq.topics.Topic`."""
+        """Make a topic of this application.  The parameters are those of `reliamq.topics.Topic`."""
         topic = Topic(
             name,
             *models,
@@ -137,7 +137,7 @@ class Declarations(ABC):
         return topic
 
     def include(self, *topics: Topic[Any]) -> None:
-        """Add topics that were made with ``Topic(...)``, in modules that do not import the application."""
+        """Add topics that were made with `Topic(...)`, in modules that do not import the application."""
         self._registry.include(*topics)
         for topic in topics:
             self._bind(topic)
@@ -160,17 +160,17 @@ class Declarations(ABC):
 
         group: the named subscriber.  Each group gets every message, and its workers share them.
         effects: where the handler's effects are, which decides how reliamq keeps them from happening twice (I1–I3):
-            ``"transaction"``: in the database; they commit together with the processed id.
-            ``"lease"``: outside the database; a lease keeps other workers away, a fencing token shows which is newest.
-            ``"repeatable"``: anywhere; running the handler twice is harmless.
+            `"transaction"`: in the database; they commit together with the processed id.
+            `"lease"`: outside the database; a lease keeps other workers away, a fencing token shows which is newest.
+            `"repeatable"`: anywhere; running the handler twice is harmless.
         concurrency: how many messages one process handles at once.  Messages of one key are handled one by one (C3).
             If the group has several handlers for the topic, the largest number counts for all of them together.
             Fewer run while all 15 connections to the database (SQLite: 1) or all 64 threads are in use.
-        timeout: how long the function may take (C7).  A plain ``def`` runs in a thread, which cannot be stopped: it
-            may run on beside the next message of its key, and with ``"repeatable"`` beside the next attempt too.
-        retry: when a failed message is tried again, and when it is given up (C6); None means ``Backoff()``.
-        batch: how many messages a function gets that takes a list of models; None means ``Batch()``.  A function
-            that takes one model, with ``"transaction"``, is called for so many messages before one commit.
+        timeout: how long the function may take (C7).  A plain `def` runs in a thread, which cannot be stopped: it
+            may run on beside the next message of its key, and with `"repeatable"` beside the next attempt too.
+        retry: when a failed message is tried again, and when it is given up (C6); None means `Backoff()`.
+        batch: how many messages a function gets that takes a list of models; None means `Batch()`.  A function
+            that takes one model, with `"transaction"`, is called for so many messages before one commit.
         outage: which errors mean that another system is down, so that the handler pauses; None: no error does.
         rate: how often the function may be called, by all workers together; None: as often as messages come.
         Raises HandlerSignatureError if the function cannot be a handler, for example because a parameter cannot be
@@ -211,14 +211,14 @@ class Declarations(ABC):
         """Run the decorated function, unchanged, at the times of a cron expression, in one of the workers.
 
         Each run is a message that goes through the outbox, so a relay must run.  The function may take the
-        :class:`reliamq.ScheduledRun`, and whatever else a handler may take.
-        expression: minute, hour, day, month and weekday, such as ``"0 3 * * *"``; a sixth field in front is the second.
-        zone: the time zone of the expression, such as ``"Europe/Berlin"``.  The clock is the database's (O8).
+        `reliamq.ScheduledRun`, and whatever else a handler may take.
+        expression: minute, hour, day, month and weekday, such as `"0 3 * * *"`; a sixth field in front is the second.
+        zone: the time zone of the expression, such as `"Europe/Berlin"`.  The clock is the database's (O8).
         missed: which of the runs are made up for that were due during a slow run, or while no worker ran:
-            the ``"latest"``, ``"all"``, or with ``"skip"`` none that is more than a minute late.
-        name: the topic and the group are called ``schedule.NAME``; None: the function's name.
-        effects: None means ``"transaction"`` if the function takes a session, and otherwise ``"lease"``.
-        timeout, retry: as in :meth:`handler`.  broker: as in :meth:`topic`.
+            the `"latest"`, `"all"`, or with `"skip"` none that is more than a minute late.
+        name: the topic and the group are called `schedule.NAME`; None: the function's name.
+        effects: None means `"transaction"` if the function takes a session, and otherwise `"lease"`.
+        timeout, retry: as in `handler`.  broker: as in `topic`.
         Raises ConfigurationError if an option is wrong or the name is taken, and HandlerSignatureError.
         """
         times = Times(expression, zone)
@@ -242,25 +242,25 @@ class Declarations(ABC):
         return register
 
     def _read(self, function: Callable[..., Any], **options: Any) -> Handler:
-        """Make a handler of this application.  options: those of :meth:`reliamq.handlers.Handler.read`."""
+        """Make a handler of this application.  options: those of `reliamq.handlers.Handler.read`."""
         kind, of_message = (Handler, ()) if self._stores.tenants is None else (TenantHandler, (Tenant,))
         provided, has_session = (*self._registry.providers, *of_message), self._stores.transactions is None
         return kind.read(function, provided=provided, has_session=has_session, **options)
 
     def provide(self, kind: type[T], value: Provided[T], *, replace: bool = False) -> None:
-        """Give ``value`` to each handler parameter of type ``kind``.  Call this before you register such handlers.
+        """Give `value` to each handler parameter of type `kind`.  Call this before you register such handlers.
 
         value: an object of that type, or a function, async or not, that makes one when a worker starts.  It may also be
             an (async) context manager: a worker enters it at its start, to get the object, and leaves it at its end.
         replace: whether the value takes the place of an earlier one, for workers that start from now on.
-        Raises ConfigurationError if the type is provided twice without ``replace``.
+        Raises ConfigurationError if the type is provided twice without `replace`.
         """
         self._registry.provide(kind, value, replace=replace)
 
     def middleware(self, middleware: Middleware) -> Middleware:
-        """Run ``async def middleware(delivery, call_next)`` around every attempt to handle a message.
+        """Run `async def middleware(delivery, call_next)` around every attempt to handle a message.
 
-        It must await ``call_next()`` once, to run the next middleware or the handler.  The first one is the outermost.
+        It must await `call_next()` once, to run the next middleware or the handler.  The first one is the outermost.
         """
         self._registry.add_middleware(middleware)
         return middleware

@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Any
 
 import anyio
 
-from reliamq.app.brokers.late import Late, closing_all, try_all
-from reliamq.app.brokers.publishing import LEAST_START_SECONDS
-from reliamq.app.departure import open_publisher
-from reliamq.app.leases import open_locks
+from reliamq.app.relay import open_publisher
+from reliamq.brokers.connection import BackgroundConnection, closing_all, try_all
+from reliamq.brokers.publishing import LEAST_START_SECONDS
 from reliamq.publishing import ConfirmingPublisher
 from reliamq.settings import Settings, masked
 from reliamq.spi import Backend, BrokerUnavailable, Confirmation, FencingToken, Message, Rejected, StoreUnavailable
+from reliamq.stores.leases import open_locks
 
 if TYPE_CHECKING:
     from reliamq.app.application import Reliamq
@@ -34,7 +34,7 @@ POLL_SECONDS = 0.1
 
 @contextmanager
 def broker_optional(app: Reliamq) -> Iterator[None]:
-    """Let ``async with app`` succeed in the block while the broker is down, if the application has an outbox."""
+    """Let `async with app` succeed in the block while the broker is down, if the application has an outbox."""
     app._is_broker_optional = app.settings.database is not None or app.tenants is not None
     try:
         yield
@@ -43,7 +43,7 @@ def broker_optional(app: Reliamq) -> Iterator[None]:
 
 
 @asynccontextmanager
-async def _connecting(connection: Late[Any], settings: Settings) -> AsyncIterator[None]:
+async def _connecting(connection: BackgroundConnection[Any], settings: Settings) -> AsyncIterator[None]:
     """Wait for the first attempt to connect, raise its error if it is permanent, and keep trying during the block."""
     async with closing_all([connection]):
         await try_all([connection], max(settings.start_deadline.total_seconds(), LEAST_START_SECONDS))
@@ -65,7 +65,7 @@ class DeferredPublisher:
         self._backend = backend
         self._settings = settings
         self._audit = audit
-        self._connection = Late("the broker", backend, self._connect)
+        self._connection = BackgroundConnection("the broker", backend, self._connect)
         self._waiters: dict[Future[None], None] = {}  # in call order; any thread may publish
         self._must_wait = True
 
@@ -84,14 +84,14 @@ class DeferredPublisher:
             self._wake_waiters()
 
     async def wait_until_connected(self, stop: anyio.Event) -> bool:
-        """Return True once the broker has passed its audit, or False if ``stop`` is set first."""
+        """Return True once the broker has passed its audit, or False if `stop` is set first."""
         while not self.is_connected and not stop.is_set():
             with anyio.move_on_after(POLL_SECONDS):
                 await stop.wait()
         return self.is_connected
 
     def publish(self, message: Message, *, deadline: timedelta) -> Awaitable[Confirmation]:
-        """Publish as :meth:`ConfirmingPublisher.publish` does.  Waiting for the broker counts towards the deadline."""
+        """Publish as `ConfirmingPublisher.publish` does.  Waiting for the broker counts towards the deadline."""
         if self._waiters or not self.is_connected:
             return self._publish_when_connected(message, deadline)
         return self._connection.now().publish(message, deadline=deadline)
@@ -117,7 +117,9 @@ class DeferredPublisher:
     async def _connect(self) -> AsyncIterator[ConfirmingPublisher]:
         await self._audit()
         async with open_publisher(self._backend, self._settings.publisher) as publisher:
-            asyncio.get_running_loop().call_soon(self._wake_waiters)  # after ``Late`` has stored the publisher
+            asyncio.get_running_loop().call_soon(
+                self._wake_waiters
+            )  # after `BackgroundConnection` has stored the publisher
             yield publisher
 
     def _wake_waiters(self) -> None:
@@ -128,11 +130,11 @@ class DeferredPublisher:
 
 
 class DeferredLocks:
-    """The locks on the server in the setting ``leases``, which is often the same server as the broker."""
+    """The locks on the server in the setting `leases`, which is often the same server as the broker."""
 
     def __init__(self, backend: Backend, settings: Settings) -> None:
         self._settings = settings
-        self._connection = Late("the lease store", backend, lambda: open_locks(settings))
+        self._connection = BackgroundConnection("the lease store", backend, lambda: open_locks(settings))
 
     @asynccontextmanager
     async def open(self) -> AsyncIterator[DeferredLocks]:
@@ -141,7 +143,7 @@ class DeferredLocks:
             yield self
 
     def hold(self, name: str, *, lease: timedelta, wait: timedelta) -> AbstractAsyncContextManager[FencingToken]:
-        """See :meth:`reliamq.spi.DistributedLock.hold`."""
+        """See `reliamq.spi.DistributedLock.hold`."""
         locks = self._connection.part
         if locks is None:
             fault = self._connection.fault

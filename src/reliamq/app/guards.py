@@ -11,20 +11,20 @@ from typing import TYPE_CHECKING
 
 import anyio
 
-from reliamq.app.leases import check_place, database_of, open_lease_store
-from reliamq.app.rates import check_rates
-from reliamq.app.tenants.listing import Tenants
 from reliamq.handlers import Handler
 from reliamq.handlers.repeatable import RepeatableGuard
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, EffectGuard, IdempotencyStore
+from reliamq.stores.leases import check_place, database_of, open_lease_store
+from reliamq.stores.rate_limits import check_rates
 from reliamq.telemetry import otel
+from reliamq.tenancy.listing import Tenants
 
 if TYPE_CHECKING:  # reliamq.idempotency loads SQLAlchemy, which an application without a store does not need
-    from reliamq.app.tenants.guards import TenantTransactions
-    from reliamq.app.tenants.sites import Sites
     from reliamq.idempotency import TransactionGuard
     from reliamq.idempotency.cleaning import Cleanable
+    from reliamq.tenancy.directory import TenantDirectory
+    from reliamq.tenancy.guards import TenantTransactions
 
 __all__ = ["OwnStores", "check_effects", "open_guards"]
 
@@ -37,7 +37,7 @@ CLEAN_EVERY = timedelta(minutes=1)
 
 @dataclass(frozen=True, slots=True)
 class OwnStores:
-    """Holds the stores that the user has given in place of those that the settings name; see ``Reliamq``."""
+    """Holds the stores that the user has given in place of those that the settings name; see `Reliamq`."""
 
     leases: IdempotencyStore | None = None
     transactions: Callable[[], AbstractAsyncContextManager[EffectGuard]] | None = None
@@ -72,9 +72,9 @@ def check_effects(settings: Settings, handlers: Sequence[Handler], own: OwnStore
 
 @asynccontextmanager
 async def open_guards(
-    settings: Settings, handlers: Sequence[Handler], own: OwnStores, sites: Sites | None = None
+    settings: Settings, handlers: Sequence[Handler], own: OwnStores, sites: TenantDirectory | None = None
 ) -> AsyncIterator[Mapping[str, EffectGuard]]:
-    """Open the guards that the handlers need, and yield a mapping from their values of ``effects`` to the guards.
+    """Open the guards that the handlers need, and yield a mapping from their values of `effects` to the guards.
 
     sites: those of the tenants, if the application has tenants.
     """
@@ -85,8 +85,8 @@ async def open_guards(
         if effects == {"repeatable"}:
             yield guards
             return
-        from reliamq.app.tenants.guards import TenantLeases
         from reliamq.idempotency import LeaseGuard, run_cleaning
+        from reliamq.tenancy.guards import TenantLeases
 
         marked: list[Cleanable] = []
         if "transaction" in effects and own.transactions is not None:
@@ -109,11 +109,11 @@ async def open_guards(
 
 
 async def _transaction_guard(
-    settings: Settings, handlers: Sequence[Handler], sites: Sites | None, stack: AsyncExitStack
+    settings: Settings, handlers: Sequence[Handler], sites: TenantDirectory | None, stack: AsyncExitStack
 ) -> TransactionGuard | TenantTransactions:
-    from reliamq.app.tenants.guards import TenantTransactions
     from reliamq.database import open_engine, open_sync_engine
     from reliamq.idempotency import TransactionGuard
+    from reliamq.tenancy.guards import TenantTransactions
 
     in_threads = any(handler.effects == "transaction" and not handler.is_async for handler in handlers)
     longest = max(handler.timeout for handler in handlers if handler.effects == "transaction")

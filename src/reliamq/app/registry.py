@@ -54,14 +54,14 @@ class Registry:
         neighbours.append(handler)
 
     def concurrency(self, key: GroupKey) -> int:
-        """Return the largest ``concurrency`` of a group's handlers for a topic.  key: the names of topic and group."""
+        """Return the largest `concurrency` of a group's handlers for a topic.  key: the names of topic and group."""
         return max(handler.concurrency for handler in self.handlers[key])
 
     def all_handlers(self) -> Sequence[Handler]:
         return [handler for handlers in self.handlers.values() for handler in handlers]
 
     def add_middleware(self, middleware: Middleware) -> None:
-        """Add a middleware.  Raises ConfigurationError if it is no ``async def`` with two parameters."""
+        """Add a middleware.  Raises ConfigurationError if it is no `async def` with two parameters."""
         call = middleware if inspect.isroutine(middleware) else getattr(middleware, "__call__", None)  # noqa: B004
         is_async = inspect.iscoroutinefunction(middleware) or inspect.iscoroutinefunction(call)
         need(is_async, "middleware", "an async def with the parameters (delivery, call_next)", middleware)

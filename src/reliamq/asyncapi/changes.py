@@ -16,7 +16,7 @@ Json = Mapping[str, Any]
 def breaking_changes(old: Json, new: Json) -> list[str]:
     """Return a sentence for each change that breaks old consumers, or the application's own handlers.
 
-    old, new: what :func:`document_of` returned for two versions of an application.
+    old, new: what `document_of` returned for two versions of an application.
     Raises ValueError if one of them is no such document.
     """
     try:
@@ -44,7 +44,7 @@ class _Topic:
         return {resolved(self.document, message)["name"] for message in messages}
 
     def misfits(self, name: str, reader: _Topic) -> list[str]:
-        """Return why the reader may refuse a message of the type ``name``, as this topic has it."""
+        """Return why the reader may refuse a message of the type `name`, as this topic has it."""
         fitting = Fitting(self.document, reader.document, writes_defaults=name in self.sent)
         return fitting.misfits(self.payloads[name], reader.payloads[name])
 

@@ -26,7 +26,7 @@ def document_of(app: Reliamq, *, title: str, version: str = "1") -> Json:
     Each topic is a channel, and each group with handlers an operation that receives.  Each topic also has one that
     sends, except a foreign topic that the application handles: no declaration says who publishes.  The topics of
     schedules are left out, because no other program uses them.
-    title, version: of the application, for the document's ``info``.
+    title, version: of the application, for the document's `info`.
     """
     topics = [app.topics[name] for name in sorted(app.topics) if name not in app.schedules]
     kinds = [kind for topic in topics for _, kind in sorted(topic.reader.by_type.items())]

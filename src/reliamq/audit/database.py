@@ -33,7 +33,7 @@ TABLES = (
     "lease",
     "lock",
 )
-"""The tables of reliamq without their prefix.  Queries have their names as ``:tables``, their schema as ``:schema``."""
+"""The tables of reliamq without their prefix.  Queries have their names as `:tables`, their schema as `:schema`."""
 
 SQLITE: Rules = {
     "PRAGMA synchronous": [
@@ -58,8 +58,8 @@ SQLITE: Rules = {
 def _hosted(setting: str, found: str, why: str) -> Rule:
     """Return the rule for a value that is usually unsafe, and that a hosting service says is safe on its servers.
 
-    The rule reports the value as ``Severity.UNSEEN``, because reliamq cannot check what the service says.
-    found: the value and the service, such as ``off at Neon``.  why: what the service says.
+    The rule reports the value as `Severity.UNSEEN`, because reliamq cannot check what the service says.
+    found: the value and the service, such as `off at Neon`.  why: what the service says.
     """
     fix = "Nothing needs to change; ask the service if you have to know."
     required = f"on, or {found}"

@@ -13,7 +13,7 @@ FIX = "Use embedded:// with a file, or a networked broker."
 
 
 def audit_durability(backend: Backend, required: Durability | None) -> Sequence[Finding]:
-    """Return a finding if the best durability of the broker is ``development``, or lower than ``required``."""
+    """Return a finding if the best durability of the broker is `development`, or lower than `required`."""
     best = backend.capabilities.durability
     if best is Durability.DEVELOPMENT:
         return [_development(backend, required)]

@@ -1,4 +1,4 @@
-"""Keeps the reserved and the confirmed checkpoint of each group as the ``token`` of two rows in the lock table."""
+"""Keeps the reserved and the confirmed checkpoint of each group as the `token` of two rows in the lock table."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ TIMEOUT_SECONDS = 10.0
 class DatabaseCheckpoints:
     """Stores the checkpoints of one broker. Its methods raise the errors of the database, and TimeoutError.
 
-    The column ``until`` of a reserved checkpoint holds its lead; see :class:`DatabaseState`.
+    The column `until` of a reserved checkpoint holds its lead; see `DatabaseState`.
     """
 
     def __init__(self, engine: AsyncEngine, tables: TableSettings, broker_url: str) -> None:
@@ -63,7 +63,7 @@ class DatabaseCheckpoints:
                     return await retry_on_conflict(attempt)
 
     async def confirm(self, groups: Sequence[GroupKey], value: int) -> None:
-        """Note that the broker has stored a checkpoint that :meth:`reserve` returned."""
+        """Note that the broker has stored a checkpoint that `reserve` returned."""
         table = self._table
         names = [self._confirmed_name(group) for group in groups]
         advance = update(table).where(table.c.name.in_(names), table.c.token < value).values(token=value)

@@ -13,9 +13,9 @@ from typing import TYPE_CHECKING
 
 from reliamq.checkpoints.protocols import Checkpoints, DatabaseState, GroupKey, KeepsCheckpoints
 from reliamq.checkpoints.reporting import DatabaseLossReporter
-from reliamq.parts.closing import running_beside
 from reliamq.parts.data_loss import DatabaseLoss, report_data_loss
-from reliamq.parts.pause import Pause
+from reliamq.runtime.backoff import RetryDelay
+from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import BrokerUnavailable
 from reliamq.telemetry.health import Pulse
 
@@ -77,7 +77,7 @@ class CheckpointMonitor:
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
         """Monitor during the block. After a clean exit, write a last checkpoint for the next worker."""
-        async with running_beside(self._run(), name="reliamq checkpoints"):
+        async with background_tasks(self._run(), name="reliamq checkpoints"):
             yield
 
             if self._broker is not None and self._active_groups():
@@ -88,7 +88,7 @@ class CheckpointMonitor:
                     logger.debug("cannot write the last checkpoint: %r", error)
 
     async def _run(self) -> None:
-        backoff = Pause(first=0.5, ceiling=5.0)
+        backoff = RetryDelay(first=0.5, ceiling=5.0)
         while True:
             try:
                 async with self._backend.checkpoints() as self._broker:

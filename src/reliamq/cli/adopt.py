@@ -1,4 +1,4 @@
-"""``reliamq adopt``: lets reliamq remove finished messages from a topic that it did not create."""
+"""`reliamq adopt`: lets reliamq remove finished messages from a topic that it did not create."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Annotated, Protocol, runtime_checkable
 
 import typer
 
-from reliamq.app.brokers import backend_of
+from reliamq.brokers import backend_of
 from reliamq.cli.application import check_topic, load_shared_app
 from reliamq.cli.arguments import Target
 from reliamq.cli.serving import run_async
@@ -17,7 +17,7 @@ __all__ = ["Adopting", "adopt"]
 
 @runtime_checkable
 class Adopting(Protocol):
-    """The storage of a backend has ``adopt`` if it can remove messages from topics that reliamq did not create."""
+    """The storage of a backend has `adopt` if it can remove messages from topics that reliamq did not create."""
 
     async def adopt(self, topic: str) -> None:
         """From now on remove finished messages from a topic that reliamq did not create.

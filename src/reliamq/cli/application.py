@@ -1,7 +1,7 @@
-"""Loads the application that a user names as ``MODULE:APP``, or prints one line that says why it cannot be loaded.
+"""Loads the application that a user names as `MODULE:APP`, or prints one line that says why it cannot be loaded.
 
 The line names the module, the error, and the place in the user's own code.  If the environment variable
-``RELIAMQ_TRACEBACK`` is set, the whole traceback is printed too.
+`RELIAMQ_TRACEBACK` is set, the whole traceback is printed too.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from pathlib import Path
 from types import ModuleType
 
 from reliamq.app import Reliamq
-from reliamq.app.brokers import each_backend
+from reliamq.brokers import each_backend
 from reliamq.cli.arguments import LogFormat, LogLevel
 from reliamq.cli.terminal import TRACEBACK, refuse, say
 from reliamq.settings import masked
@@ -29,7 +29,7 @@ __all__ = ["check_topic", "load_app", "load_shared_app", "log_to_stderr"]
 
 
 def load_app(target: str) -> Reliamq:
-    """Import the application that ``target`` names, such as ``orders:app``.  Exit with 2 if that fails."""
+    """Import the application that `target` names, such as `orders:app`.  Exit with 2 if that fails."""
     module_name, _, attribute = target.partition(":")
     _check_name(target, module_name, attribute)
     if "" not in sys.path:
@@ -45,7 +45,7 @@ def load_app(target: str) -> Reliamq:
 
 
 def load_shared_app(target: str) -> Reliamq:
-    """Import an application as :func:`load_app` does.  Exit with 2 unless several processes can use its broker."""
+    """Import an application as `load_app` does.  Exit with 2 unless several processes can use its broker."""
     app = load_app(target)
     try:
         private = [one for one in each_backend(app.backend) if not one.capabilities.shared_between_processes]
@@ -69,7 +69,7 @@ def log_to_stderr(target: str, level: LogLevel | None, form: LogFormat | None) -
     """Print on stderr what reliamq and the application log, and the warnings of other packages.
 
     If the application has set up logging itself, its handlers stay.  So it must be loaded already.
-    target: the application, as ``MODULE:APP``.  level: if None, it is info, or what the application has set.
+    target: the application, as `MODULE:APP`.  level: if None, it is info, or what the application has set.
     form: if None, it is text, or what the application has set.
     """
     enable_loggers()
@@ -91,7 +91,7 @@ def log_to_stderr(target: str, level: LogLevel | None, form: LogFormat | None) -
 
 
 def _check_name(target: str, module_name: str, attribute: str) -> None:
-    """Exit with 2 if ``target`` is not ``MODULE:APP``.  module_name, attribute: its text before and after the colon."""
+    """Exit with 2 if `target` is not `MODULE:APP`.  module_name, attribute: its text before and after the colon."""
     module = module_name.removesuffix(".py").replace("\\", "/").strip("./").replace("/", ".")
     if not all(part.isidentifier() for part in f"{module}.{attribute or 'app'}".split(".")):
         refuse(f"'{target}' is not MODULE:APP; write something like orders:app")

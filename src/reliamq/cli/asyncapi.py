@@ -1,4 +1,4 @@
-"""``reliamq asyncapi``: prints the AsyncAPI document of an application, or what breaks since an older one."""
+"""`reliamq asyncapi`: prints the AsyncAPI document of an application, or what breaks since an older one."""
 
 from __future__ import annotations
 

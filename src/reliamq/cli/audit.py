@@ -1,4 +1,4 @@
-"""``reliamq audit``: checks the live settings of broker and database."""
+"""`reliamq audit`: checks the live settings of broker and database."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from typing import Annotated
 import typer
 
 from reliamq.app import Reliamq
-from reliamq.app.auditing import audit_all, audit_databases
 from reliamq.cli.application import load_app
 from reliamq.cli.serving import run_async
 from reliamq.cli.terminal import plain, refuse
+from reliamq.operations.audit import audit_all, audit_databases
 from reliamq.settings import load_settings
 from reliamq.spi import Finding, Severity
 
@@ -57,7 +57,7 @@ def _paragraph(finding: Finding) -> Iterator[str]:
 async def _findings(loaded: Reliamq | None, broker: str | None, database: str | None) -> Sequence[Finding]:
     given = {name: value for name, value in (("broker", broker), ("database", database)) if value is not None}
     app = loaded or Reliamq(load_settings(**given))
-    if broker is not None:  # this broker alone, without those in the setting ``brokers``
+    if broker is not None:  # this broker alone, without those in the setting `brokers`
         app.settings = app.settings.model_copy(update={"brokers": {}})
     database_alone = loaded is None and not app.settings.broker_urls and database is not None
     return await (audit_databases(app) if database_alone else audit_all(app))

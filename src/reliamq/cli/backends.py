@@ -1,4 +1,4 @@
-"""``reliamq backends``: lists the installed backends and what each can do."""
+"""`reliamq backends`: lists the installed backends and what each can do."""
 
 from __future__ import annotations
 

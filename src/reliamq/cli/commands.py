@@ -50,7 +50,7 @@ class _Commands(TyperGroup):
         self.commands = {name: TyperCommand(name, help=line) for name, (_, line) in COMMANDS.items()}
 
     def resolve_command(self, ctx: Any, args: list[str]) -> tuple[str | None, Any, list[str]]:
-        """Import the command that ``args`` name.  Return its name, the command, and its own arguments."""
+        """Import the command that `args` name.  Return its name, the command, and its own arguments."""
         # A shell needs the command itself to complete its options
         name, named, rest = super().resolve_command(ctx, args)
         return name, named and typer.main.get_command(command(str(name))), rest

@@ -1,4 +1,4 @@
-"""``reliamq dead-letters``: commands that list, show, replay and drop dead letters.
+"""`reliamq dead-letters`: commands that list, show, replay and drop dead letters.
 
 Other applications may use the same broker.  So the commands see only dead letters of this application's topics and
 groups, unless the user names another topic or group.
@@ -98,7 +98,7 @@ def drop(
 
 
 def _telling(total: int) -> Callable[[int], None]:
-    """Return a function that says every few seconds how many of ``total`` dead letters are done."""
+    """Return a function that says every few seconds how many of `total` dead letters are done."""
     told_at = time.monotonic()
 
     def tell(done: int) -> None:
@@ -113,7 +113,7 @@ def _telling(total: int) -> Callable[[int], None]:
 async def _find(
     app: Reliamq, topic: str | None, group: str | None, ids: Sequence[str] | None, limit: int
 ) -> Sequence[DeadLetterRecord]:
-    """Return up to ``limit`` dead letters of the application, or of the topic or group that the user named.
+    """Return up to `limit` dead letters of the application, or of the topic or group that the user named.
 
     ids: the ids of their messages; None: all messages.  Exit with 2 if an id or a name is unknown.
     """
@@ -145,7 +145,7 @@ async def _find(
 async def _list(
     desk: DeadLetterDesk, topic: str | None, group: str | None, limit: int, is_own: Callable[[DeadLetterRecord], bool]
 ) -> Sequence[DeadLetterRecord]:
-    """Return the oldest dead letters, accepted by ``is_own`` or not, until ``limit`` are accepted or none is left."""
+    """Return the oldest dead letters, accepted by `is_own` or not, until `limit` are accepted or none is left."""
     if limit == MOST:
         return await _all(desk, topic, group)
     asked = limit

@@ -1,4 +1,4 @@
-"""Defines the help and the arguments of ``reliamq health``.  ``main`` runs ordinary calls without loading Typer."""
+"""Defines the help and the arguments of `reliamq health`.  `main` runs ordinary calls without loading Typer."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Starts the program ``reliamq``, and loads only what its command needs, so that it starts quickly."""
+"""Starts the program `reliamq`, and loads only what its command needs, so that it starts quickly."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def _run(name: str = "", *rest: str) -> None:
     from reliamq.cli.commands import COMMANDS, all_commands, command
 
     if name in COMMANDS:
-        # If it were called through ``all_commands``, Typer would load pydantic to read the options of that group
+        # If it were called through `all_commands`, Typer would load pydantic to read the options of that group
         command(name)(list(rest), prog_name=f"reliamq {name}")
     else:
         all_commands()

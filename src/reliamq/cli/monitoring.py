@@ -1,4 +1,4 @@
-"""Serves the pages of ``--metrics`` and ``--health``, and writes the file of ``--health-file``.
+"""Serves the pages of `--metrics` and `--health`, and writes the file of `--health-file`.
 
 Threads do this work, so that a probe gets an answer even while an event loop is blocked.
 """
@@ -19,7 +19,7 @@ from typing import Any
 from reliamq.app import Reliamq
 from reliamq.cli import probe
 from reliamq.cli.terminal import refuse
-from reliamq.parts.closing import running_beside
+from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import ConfigurationError
 from reliamq.telemetry.health import BEAT_SECONDS, Health
 from reliamq.telemetry.pages import Pages, answer, health_pages, metrics_pages
@@ -35,7 +35,7 @@ CLOSE_SECONDS = 1.0
 def start_monitoring(health: Callable[[], Health], metrics: str | None, probes: str | None, file: str | None) -> bool:
     """Start the threads that serve the pages and write the file.  Exit with 2 if a port or the file is unusable.
 
-    metrics, probes, file: the options ``--metrics``, ``--health`` and ``--health-file``.  Returns True if any is given.
+    metrics, probes, file: the options `--metrics`, `--health` and `--health-file`.  Returns True if any is given.
     """
     sites: dict[Address, Pages] = {}
     if metrics is not None:
@@ -55,11 +55,11 @@ def start_monitoring(health: Callable[[], Health], metrics: str | None, probes: 
 
 @contextmanager
 def watching(app: Reliamq) -> Iterator[None]:
-    """Let a thread watch the broker and the outbox during the ``with`` block, for a process without an event loop."""
+    """Let a thread watch the broker and the outbox during the `with` block, for a process without an event loop."""
     ended = threading.Event()
 
     async def watch() -> None:
-        async with running_beside(app.watch()):
+        async with background_tasks(app.watch()):
             while not ended.is_set():  # noqa: ASYNC110  # another thread sets the event
                 await asyncio.sleep(CLOSE_SECONDS / 5)
 
@@ -73,7 +73,7 @@ def watching(app: Reliamq) -> Iterator[None]:
 
 
 def _address(option: str, text: str) -> Address:
-    """Read ``PORT`` or ``HOST:PORT``.  Exit with 2 if the text is neither."""
+    """Read `PORT` or `HOST:PORT`.  Exit with 2 if the text is neither."""
     host, _, port = text.strip().rpartition(":")
     if not (port.isascii() and port.isdigit() and len(port) <= 5 and int(port) < 1 << 16):
         refuse(f"{option} {text}: must be a port, such as 9100, or for other machines too 0.0.0.0:9100")

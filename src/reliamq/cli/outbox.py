@@ -1,4 +1,4 @@
-"""``reliamq outbox``: shows what waits and what is parked, and has rows sent again that a broker rejected or lost."""
+"""`reliamq outbox`: shows what waits and what is parked, and has rows sent again that a broker rejected or lost."""
 
 from __future__ import annotations
 
@@ -13,8 +13,6 @@ import typer
 from pydantic import TypeAdapter
 
 from reliamq.app import Reliamq
-from reliamq.app.databases import open_database, open_outbox, outbox_in
-from reliamq.app.tenants.listing import Tenants, in_one_line
 from reliamq.cli.application import check_topic, load_app
 from reliamq.cli.arguments import App, Ids, Json, Limit, Reveal, TenantName, Yes, command_group
 from reliamq.cli.serving import run_async
@@ -29,13 +27,16 @@ from reliamq.cli.terminal import (
     say,
     whole_message,
 )
+from reliamq.runtime.errors import summarize_error
 from reliamq.settings.durations import Duration
 from reliamq.spi import KeptWindow, OutboxStatus, OutboxStore, ParkedRow
+from reliamq.stores.database import open_database, open_outbox, outbox_in
+from reliamq.tenancy.listing import Tenants
 
 if TYPE_CHECKING:  # they load SQLAlchemy
-    from reliamq.app.tenants.site import Site
     from reliamq.outbox import SqlOutboxStore
     from reliamq.outbox.parked import ParkedRows, Selection
+    from reliamq.tenancy.database import TenantDatabase
 
 __all__ = ["commands"]
 
@@ -55,7 +56,7 @@ class _Outbox:
     tenant: str | None
 
     def ask(self, question: Callable[[OutboxStore], Awaitable[T]]) -> T:
-        """Open the outbox, call ``question`` with it, and return the answer."""
+        """Open the outbox, call `question` with it, and return the answer."""
 
         async def work() -> T:
             async with self.app.outbox_store(tenant=self.tenant) as store:
@@ -64,7 +65,7 @@ class _Outbox:
         return run_async(work)
 
     def with_parked(self, query: Callable[[ParkedRows], Awaitable[T]]) -> T:
-        """Call ``query`` with the parked rows of the outbox, and return its result."""
+        """Call `query` with the parked rows of the outbox, and return its result."""
         from reliamq.outbox.parked import ParkedRows
 
         async def work() -> T:
@@ -98,12 +99,12 @@ async def _count_one(app: Reliamq, tenant: str | None) -> Counts:
 
 
 async def _count_all(app: Reliamq, tenants: Tenants) -> Mapping[str, Counts | Exception]:
-    from reliamq.app.tenants.sites import on_each, open_sites
+    from reliamq.tenancy.directory import on_each, open_directory
 
-    async def count(site: Site) -> Counts:
+    async def count(site: TenantDatabase) -> Counts:
         return await _count(outbox_in(await site.engine(), app.settings, has_tenants=True))
 
-    async with open_sites(tenants, app.settings) as sites:
+    async with open_directory(tenants, app.settings) as sites:
         await sites.refresh()
         return await on_each(sites.current.values(), count)
 
@@ -121,14 +122,14 @@ def _show_tenants(found: Mapping[str, Counts | Exception], as_json: bool) -> Non
 
 def _for_json(counts: Counts | Exception) -> dict[str, object]:
     if isinstance(counts, Exception):
-        return {"error": in_one_line(counts)}
+        return {"error": summarize_error(counts)}
     found, later = counts
     return {**asdict(found), "kept_since": found.kept_since and _written(found.kept_since), "later": later}
 
 
 def _in_words(counts: Counts | Exception) -> str:
     if isinstance(counts, Exception):
-        return f"unknown: {in_one_line(counts)}"
+        return f"unknown: {summarize_error(counts)}"
     found, later = counts
     age = "" if found.oldest_seconds is None else f", the oldest for {found.oldest_seconds:.0f} s"
     if found.retrying:
@@ -264,7 +265,7 @@ def _show(app: Reliamq, window: KeptWindow, topic: str | None) -> None:
 
 
 def _moment(option: str, text: str) -> datetime | timedelta:
-    """Read the time in an option: a moment with its time zone, or how long ago, such as ``2h``.  Else exit with 2."""
+    """Read the time in an option: a moment with its time zone, or how long ago, such as `2h`.  Else exit with 2."""
     found: datetime | timedelta | None = None
     with suppress(ValueError):
         found = datetime.fromisoformat(text)

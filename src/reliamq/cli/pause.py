@@ -1,4 +1,4 @@
-"""Defines ``reliamq pause`` and ``reliamq resume``, which stop the work of a group and let it go on."""
+"""Defines `reliamq pause` and `reliamq resume`, which stop the work of a group and let it go on."""
 
 from __future__ import annotations
 

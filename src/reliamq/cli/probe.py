@@ -1,4 +1,4 @@
-"""Writes and reads the file from which ``reliamq health`` learns how a running command is doing.
+"""Writes and reads the file from which `reliamq health` learns how a running command is doing.
 
 A probe starts a new process every few seconds, so this file imports nothing that Python has not loaded already.
 """
@@ -43,7 +43,7 @@ def _read(path: str) -> list[str] | None:
 
 
 def probe(path: str, *, ready: bool) -> int:
-    """Print ``ok`` and return 0 if the process that writes the file is live.  Otherwise print why not, and return 1.
+    """Print `ok` and return 0 if the process that writes the file is live.  Otherwise print why not, and return 1.
 
     ready: whether to check that the process is ready instead.
     """

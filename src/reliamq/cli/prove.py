@@ -1,4 +1,4 @@
-"""``reliamq prove``: places test orders, kills the processes that it started for them, and counts every message."""
+"""`reliamq prove`: places test orders, kills the processes that it started for them, and counts every message."""
 
 from __future__ import annotations
 
@@ -147,7 +147,7 @@ def _run(plan: Plan, brokers: BrokerKiller, console: Console) -> Result:
 
 
 def exit_code(result: Result) -> int:
-    """Return the exit code for a result, as :func:`prove` explains it."""
+    """Return the exit code for a result, as `prove` explains it."""
     if not result.holds:
         return WRONG
     return INTERRUPTED if result.interrupted else 0
@@ -155,7 +155,7 @@ def exit_code(result: Result) -> int:
 
 @contextmanager
 def _clear_ends() -> Iterator[None]:
-    """If the ``with`` block fails with a known error, or is interrupted, print one line that says so, and exit."""
+    """If the `with` block fails with a known error, or is interrupted, print one line that says so, and exit."""
     before = signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that temporary files are removed
     try:
         yield

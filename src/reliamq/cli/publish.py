@@ -1,4 +1,4 @@
-"""``reliamq publish``: publishes each line of a file as a message, and names the lines that are not confirmed.
+"""`reliamq publish`: publishes each line of a file as a message, and names the lines that are not confirmed.
 
 The file is read once, from its beginning to its end, so it may be a pipe.
 """
@@ -27,16 +27,16 @@ import typer
 from pydantic import RootModel
 
 from reliamq.app import Reliamq
-from reliamq.app.brokers import Brokers
-from reliamq.app.tenants.listing import list_tenants
+from reliamq.brokers import Brokers
 from reliamq.cli.application import check_topic, load_shared_app
 from reliamq.cli.arguments import TenantName
 from reliamq.cli.line_checks import parse_line
 from reliamq.cli.serving import keep_reporting, run_async
 from reliamq.cli.terminal import REFUSED, refuse, say
-from reliamq.parts.closing import running_beside
-from reliamq.parts.text import visible
+from reliamq.runtime.tasks import background_tasks
+from reliamq.runtime.text import visible
 from reliamq.spi import ConfigurationError, PublishError, Unconfirmed
+from reliamq.tenancy.listing import list_tenants
 from reliamq.topics import Topic, type_name
 from reliamq.topics.topic import new_message_id
 
@@ -132,7 +132,7 @@ def _open(file: Path) -> AbstractContextManager[BufferedReader]:
 def _check_form(topic: Topic[Any], file: Path, lines: BufferedReader, app: str) -> None:
     """Exit with 2 if a file begins like another form, such as CSV, and show a command that converts and publishes it.
 
-    app: the application, as ``MODULE:APP``, for that command.
+    app: the application, as `MODULE:APP`, for that command.
     """
     if any(issubclass(model, RootModel) for model in topic.models):  # such a message need not be an object
         return
@@ -155,7 +155,7 @@ async def _publish(app: Reliamq, run: _Run, lines: BufferedReader, concurrency: 
             free.release()
 
     await _reach_broker(app, run.topic)
-    async with app, running_beside(keep_reporting(run.report)), anyio.create_task_group() as tasks:
+    async with app, background_tasks(keep_reporting(run.report)), anyio.create_task_group() as tasks:
         async for number, line in _numbered(lines, run.longest):
             await free.acquire()
             run.line, run.begun = number, run.begun + 1
@@ -171,7 +171,7 @@ async def _reach_broker(app: Reliamq, topic: Topic[Any]) -> None:
 
 
 async def _numbered(lines: BufferedReader, longest: int) -> AsyncIterator[tuple[int, bytes]]:
-    """Yield each line that is not empty, with its number.  Of a line over ``longest`` bytes, yield only so many."""
+    """Yield each line that is not empty, with its number.  Of a line over `longest` bytes, yield only so many."""
     is_file = stat.S_ISREG(os.fstat(lines.fileno()).st_mode)
 
     async def read() -> bytes:
@@ -193,7 +193,7 @@ async def _numbered(lines: BufferedReader, longest: int) -> AsyncIterator[tuple[
 class _Run:
     """Publishes the lines of a file, and counts what became of them.
 
-    id: names this run.  The ids of its messages are made from it if there is no ``id_field``.
+    id: names this run.  The ids of its messages are made from it if there is no `id_field`.
     line: the number of the last line that was read.  begun: how many lines were read, without empty ones.
     known: how many messages the broker had already, by their ids.
     wrong: how many of these lines are no message of the topic.
@@ -260,7 +260,7 @@ class _Run:
         say(f"line {self.line}: {self.confirmed} confirmed, {self.wrong + self.unconfirmed} not")
 
     def conclude(self) -> None:
-        """Print how many lines were confirmed, and exit with the code that :func:`publish` explains."""
+        """Print how many lines were confirmed, and exit with the code that `publish` explains."""
         doubt = self.begun - self.confirmed - self.wrong - self.unconfirmed
         interrupted = doubt > 0 or not self.is_read
         if interrupted:

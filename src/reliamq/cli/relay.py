@@ -1,4 +1,4 @@
-"""``reliamq relay``: sends the messages of the outbox, and logs how many."""
+"""`reliamq relay`: sends the messages of the outbox, and logs how many."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from reliamq.cli.failures import what_passes
 from reliamq.cli.monitoring import start_monitoring
 from reliamq.cli.serving import keep_reporting, run_async, serve
 from reliamq.cli.terminal import refuse
-from reliamq.parts.closing import running_beside
+from reliamq.runtime.tasks import background_tasks
 from reliamq.settings import masked
 from reliamq.spi import OutboxClaims, OutboxRow, Rejection
 from reliamq.telemetry.health import Health
@@ -47,7 +47,7 @@ def relay(
 
     async def serve_and_watch() -> None:
         # Broker and outbox are watched also while the relay cannot start
-        async with running_beside(app.watch()) if is_monitored else nullcontext():
+        async with background_tasks(app.watch()) if is_monitored else nullcontext():
             await serve(app, partial(_relay, app), what_passes)
 
     run_async(serve_and_watch, uvloop=app.settings.uvloop)
@@ -67,7 +67,7 @@ async def _relay(app: Reliamq, stop: anyio.Event) -> None:
         counted = _Counted(store)
         logger.info("relaying from %s to %s", masked(app.settings.database or ""), masked(app.backend.url))
         try:
-            async with running_beside(keep_reporting(counted.report)):
+            async with background_tasks(keep_reporting(counted.report)):
                 await app.run_relay(stop, store=counted)
         finally:
             counted.report()
@@ -89,7 +89,7 @@ class _Counted:
     async def settle(
         self, relay: str, *, confirmed: Sequence[OutboxRow], rejected: Sequence[tuple[OutboxRow, Rejection]]
     ) -> None:
-        """Store what the broker answered, as :meth:`reliamq.spi.OutboxClaims.settle` says, and then count the rows."""
+        """Store what the broker answered, as `reliamq.spi.OutboxClaims.settle` says, and then count the rows."""
         await self._store.settle(relay, confirmed=confirmed, rejected=rejected)
         self._confirmed += len(confirmed)
         self._rejected += len(rejected)

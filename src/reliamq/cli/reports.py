@@ -14,7 +14,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 
 from reliamq.telemetry.health import BEAT_SECONDS, SILENT_SECONDS, Health
-from reliamq.telemetry.tally import Numbers, tally
+from reliamq.telemetry.registry import Numbers, tally
 
 __all__ = ["Board", "reporting_to"]
 
@@ -81,7 +81,7 @@ class Board:
 
 @contextmanager
 def reporting_to(descriptor: int, health: Callable[[], Health]) -> Iterator[None]:
-    """Report to the supervisor every second while the ``with`` block runs, and once more at its end."""
+    """Report to the supervisor every second while the `with` block runs, and once more at its end."""
     ended = threading.Event()
 
     def report_until_the_end() -> None:

@@ -1,4 +1,4 @@
-"""``reliamq run``: runs the handlers in worker processes, and starts dead processes again."""
+"""`reliamq run`: runs the handlers in worker processes, and starts dead processes again."""
 
 from __future__ import annotations
 

@@ -23,7 +23,7 @@ from anyio.abc import TaskStatus
 
 from reliamq.app import Reliamq
 from reliamq.cli.terminal import REFUSED, TRACEBACK, refuse
-from reliamq.parts.pause import Pause
+from reliamq.runtime.backoff import RetryDelay
 
 __all__ = ["PAUSES", "STEADY_SECONDS", "TRY_AGAIN", "keep_reporting", "run_async", "serve"]
 
@@ -61,18 +61,18 @@ def run_async(function: Callable[[], Awaitable[T]], *, unavailable: int = REFUSE
 
 
 async def keep_reporting(report: Callable[[], None]) -> None:
-    """Call ``report`` every ten seconds, until cancelled."""
+    """Call `report` every ten seconds, until cancelled."""
     while True:
         await anyio.sleep(REPORT_EVERY)
         report()
 
 
 async def serve(app: Reliamq, work: Work, passes: Callable[[Exception], str | None] = lambda error: None) -> None:
-    """Open ``app`` and run ``work``, which gets an event that is set when a signal asks it to end.
+    """Open `app` and run `work`, which gets an event that is set when a signal asks it to end.
 
-    passes: returns a text about an error after which ``app`` is to be opened again, or None to raise the error.
+    passes: returns a text about an error after which `app` is to be opened again, or None to raise the error.
     """
-    pause = Pause(**PAUSES)
+    pause = RetryDelay(**PAUSES)
     async with anyio.create_task_group() as tasks:
         signals = _Signals(tasks.cancel_scope)
         await tasks.start(signals.listen)
@@ -111,7 +111,7 @@ async def _open_and_run(app: Reliamq, work: Work, signals: _Signals) -> None:
 
 
 class _Signals:
-    """Ends the work at a signal: the first SIGTERM or SIGINT sets ``stop``, and a SIGINT after it cancels ``scope``."""
+    """Ends the work at a signal: the first SIGTERM or SIGINT sets `stop`, and a SIGINT after it cancels `scope`."""
 
     def __init__(self, scope: anyio.CancelScope) -> None:
         self._scope, self.stop = scope, anyio.Event()
@@ -124,7 +124,7 @@ class _Signals:
             logger.info("stopped after %.1f s", time.monotonic() - self._stopping_since)
 
     async def let_open(self, opening: Awaitable[object]) -> bool:
-        """Await ``opening``, which opens the application, or cancel it at a signal.  Return whether it is open."""
+        """Await `opening`, which opens the application, or cancel it at a signal.  Return whether it is open."""
         try:
             # A timeout cancels only once.  A cancelled scope would also cancel the closing of what is open already
             async with asyncio.timeout(None) as self._opening:
@@ -138,7 +138,7 @@ class _Signals:
         return True
 
     async def listen(self, *, task_status: TaskStatus[None]) -> None:
-        """Set ``stop`` at the first signal, and cancel ``scope`` at a SIGINT after it, until this task is cancelled."""
+        """Set `stop` at the first signal, and cancel `scope` at a SIGINT after it, until this task is cancelled."""
         with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
             task_status.started()  # before this line a signal kills the process, and nothing may be open yet
             async for number in signals:

@@ -1,4 +1,4 @@
-"""Defines ``reliamq status``, which shows the backlog of each group and of the outbox."""
+"""Defines `reliamq status`, which shows the backlog of each group and of the outbox."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ import typer
 from pydantic import TypeAdapter
 
 from reliamq.app import Paused, Reliamq, Status
-from reliamq.app.status import asking_all
-from reliamq.app.tenants.listing import in_one_line
 from reliamq.cli.application import load_shared_app
 from reliamq.cli.arguments import Json, Target
 from reliamq.cli.serving import run_async
 from reliamq.cli.terminal import plain, refuse, say
+from reliamq.monitoring.status import asking_all
+from reliamq.runtime.errors import summarize_error
 from reliamq.settings.durations import Duration
 from reliamq.spi import GroupStatus, OutboxStatus
 
@@ -91,7 +91,7 @@ def _seconds(text: str) -> float:
 
 
 def _too_old(found: Status, limit: float) -> Iterator[str]:
-    """Yield a sentence for each group or outbox that has, or may have, a message older than ``limit`` seconds."""
+    """Yield a sentence for each group or outbox that has, or may have, a message older than `limit` seconds."""
     for one in found.groups or ():
         where = f"topic '{one.topic}', group '{one.group}'"
         if (one.oldest_seconds or 0) > limit:
@@ -119,7 +119,7 @@ def _for_json(found: Status) -> dict[str, object]:
         "undeclared": [{"topic": topic, "group": group} for topic, group in found.undeclared],
         "outbox": found.outbox and _rows_for_json(found.outbox),
         **({} if found.tenants is None else {"tenants": tenants}),
-        **({"away": {name: in_one_line(error) for name, error in found.away.items()}} if found.away else {}),
+        **({"away": {name: summarize_error(error) for name, error in found.away.items()}} if found.away else {}),
         **({} if found.paused == {} else {"paused": found.paused and _pauses_for_json(found.paused)}),
     }
 
@@ -130,7 +130,7 @@ def _pauses_for_json(paused: Mapping[str, Paused]) -> dict[str, object]:
 
 def _rows_for_json(rows: OutboxStatus | Exception) -> dict[str, object]:
     if isinstance(rows, Exception):
-        return {"error": in_one_line(rows)}
+        return {"error": summarize_error(rows)}
     return {name: getattr(rows, name) for name in ("waiting", "oldest_seconds", "retrying", "parked")}
 
 
@@ -149,7 +149,7 @@ def _lines(found: Status) -> Iterator[str]:
     elif not found.undeclared and not found.away:
         yield "groups: the application has none"
     for name, error in found.away.items():
-        yield f"broker {name}: its groups are left out: {in_one_line(error)}"
+        yield f"broker {name}: its groups are left out: {summarize_error(error)}"
     for topic, group in found.undeclared:
         yield f"{topic}/{group}: not declared on the broker; the first start of the application does that"
     yield from _pauses(found.paused)
@@ -159,7 +159,7 @@ def _lines(found: Status) -> Iterator[str]:
             yield NO_RELAY
     for name, rows in (found.tenants or {}).items():
         if isinstance(rows, Exception):
-            yield f"tenant {name}: not counted: {in_one_line(rows)}"
+            yield f"tenant {name}: not counted: {summarize_error(rows)}"
         elif rows.waiting or rows.parked:
             yield f"tenant {name}: {_outbox(rows)}"
 
@@ -205,7 +205,7 @@ def _seems_unattended(rows: OutboxStatus) -> bool:
 
 
 def _age(seconds: float) -> str:
-    """Format a duration as in the settings, using the largest unit that fits at least twice: ``90s``, but ``2m``."""
+    """Format a duration as in the settings, using the largest unit that fits at least twice: `90s`, but `2m`."""
     for unit, length in (("d", 86_400), ("h", 3_600), ("m", 60)):
         if seconds >= 2 * length:
             return f"{seconds // length:.0f}{unit}"

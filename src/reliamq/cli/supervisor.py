@@ -21,10 +21,10 @@ from reliamq.cli.arguments import LogFormat, LogLevel
 from reliamq.cli.reports import Board
 from reliamq.cli.serving import PAUSES, STEADY_SECONDS, TRY_AGAIN
 from reliamq.cli.terminal import REFUSED
-from reliamq.parts.pause import Pause
+from reliamq.runtime.backoff import RetryDelay
 from reliamq.spi import WORKER_NUMBER
 from reliamq.telemetry import names
-from reliamq.telemetry.tally import tally
+from reliamq.telemetry.registry import tally
 
 __all__ = ["Supervisor", "worker_command", "worker_program"]
 
@@ -33,13 +33,13 @@ LOOK_EVERY = 0.1
 ESCALATION = (signal.SIGTERM, signal.SIGINT, signal.SIGKILL)
 """The first signal lets handlers finish, the second cancels them.  After the third the supervisor kills the workers."""
 worker_program: ContextVar[Sequence[str]] = ContextVar("worker_program", default=("-m", "reliamq.cli.worker_process"))
-"""The arguments with which Python starts a worker.  Django replaces them, so that workers run through ``manage.py``."""
+"""The arguments with which Python starts a worker.  Django replaces them, so that workers run through `manage.py`."""
 
 
 def worker_command(target: str, level: LogLevel | None, form: LogFormat | None, *, counts: bool) -> list[str]:
     """Return the command that starts one worker process.
 
-    target: the application, as ``MODULE:APP``.  level, form: of its log.  counts: whether it keeps numbers for metrics.
+    target: the application, as `MODULE:APP`.  level, form: of its log.  counts: whether it keeps numbers for metrics.
     """
     options = [level and f"--log-level={level}", form and f"--log-format={form}", "--counts" * counts]
     command = [sys.executable, *worker_program.get(), target, f"--supervisor={os.getpid()}"]
@@ -50,7 +50,7 @@ def worker_command(target: str, level: LogLevel | None, form: LogFormat | None, 
 class _Place:
     """One of the workers that shall run.  When its process ends, a new process takes its place.
 
-    number: from 0; each of its processes finds it in the environment, as ``RELIAMQ_WORKER_NUMBER``.
+    number: from 0; each of its processes finds it in the environment, as `RELIAMQ_WORKER_NUMBER`.
     told: how many signals its process was sent.
     started_at, start_at: when its process was started, and when to start the next one, in monotonic seconds.
     """
@@ -60,7 +60,7 @@ class _Place:
     told: int = 0
     started_at: float = 0.0
     start_at: float = 0.0
-    pause: Pause = field(default_factory=lambda: Pause(**PAUSES))
+    pause: RetryDelay = field(default_factory=lambda: RetryDelay(**PAUSES))
 
     def __str__(self) -> str:
         return f"worker {self.number + 1}"
@@ -140,7 +140,7 @@ class Supervisor:
             return subprocess.Popen(command, env=environment, start_new_session=True, pass_fds=pipes)  # noqa: S603  # our own
 
     def _on_signal(self, _number: int, _frame: FrameType | None) -> None:
-        self._signals += 1  # ``run`` passes it on, so that a worker that is just starting gets it too
+        self._signals += 1  # `run` passes it on, so that a worker that is just starting gets it too
 
     def _tell(self, place: _Place) -> None:
         """If a worker has not been sent all signals that the supervisor got, send it the next one."""

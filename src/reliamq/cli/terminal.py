@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import typer
 
-from reliamq.parts.text import visible
+from reliamq.runtime.text import visible
 from reliamq.spi import Message
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ TRACEBACK = "RELIAMQ_TRACEBACK"
 
 
 def say(text: str) -> None:
-    """Print ``reliamq:`` and a text on stderr."""
+    """Print `reliamq:` and a text on stderr."""
     typer.echo(plain(f"reliamq: {text}"), err=True)
 
 
@@ -48,14 +48,14 @@ def refuse(text: str, code: int = REFUSED) -> NoReturn:
 def ask(question: str, yes: bool, *, only_people: bool = False) -> None:
     """Ask the user before messages are sent again or removed, and exit with 1 unless the answer is yes.
 
-    yes: the user gave ``--yes``, so nothing is asked.  only_people: ask only at a terminal; a script just goes on.
+    yes: the user gave `--yes`, so nothing is asked.  only_people: ask only at a terminal; a script just goes on.
     """
     if not yes and (sys.stdin.isatty() or not only_people):
         typer.confirm(question, abort=True)
 
 
 def check_choice(ids: Sequence[str] | None, everything: bool) -> None:
-    """Exit with 2 if the user gave both message ids and ``--all``, or neither."""
+    """Exit with 2 if the user gave both message ids and `--all`, or neither."""
     if bool(ids) == everything:
         refuse("name message ids, or say --all")
 
@@ -91,7 +91,7 @@ def print_records(columns: Sequence[str], records: Sequence[Mapping[str, object]
 
 
 def print_message(fields: Mapping[str, object]) -> None:
-    """Print as JSON the fields from :func:`whole_message` and any others, and explain a hidden body."""
+    """Print as JSON the fields from `whole_message` and any others, and explain a hidden body."""
     typer.echo(json.dumps(fields, indent=2))
     if fields["body"] is None:
         say("the body is hidden because its topic is sensitive or unknown to the application; --reveal shows it")

@@ -1,4 +1,4 @@
-"""``reliamq ui``: serves the operators' page."""
+"""`reliamq ui`: serves the operators' page."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Runs one worker: ``python -m reliamq.cli.worker_process MODULE:APP``, which ``reliamq run`` starts."""
+"""Runs one worker: `python -m reliamq.cli.worker_process MODULE:APP`, which `reliamq run` starts."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ from reliamq.cli.arguments import LogFormatOption, LogLevelOption
 from reliamq.cli.reports import reporting_to
 from reliamq.cli.serving import STEADY_SECONDS, TRY_AGAIN, run_async, serve
 from reliamq.cli.terminal import REFUSED
-from reliamq.parts.closing import running_beside
+from reliamq.runtime.tasks import background_tasks
 from reliamq.telemetry.health import BEAT_SECONDS, SILENT_SECONDS
-from reliamq.telemetry.tally import tally
+from reliamq.telemetry.registry import tally
 
 PR_SET_PDEATHSIG = 1
 THREAD_SECONDS = 1.0
@@ -66,7 +66,7 @@ def main(
         nonlocal began
         began = time.monotonic()
         asyncio.get_running_loop().set_default_executor(_Threads())
-        async with running_beside(stop_if_not_live(stop)) if supervisor else nullcontext():
+        async with background_tasks(stop_if_not_live(stop)) if supervisor else nullcontext():
             await app.run_worker(stop)
 
     async def stop_if_not_live(stop: anyio.Event) -> None:
@@ -102,14 +102,14 @@ async def _wait_until_not_live(app: Reliamq) -> str:
 
 
 class _Threads(ThreadPoolExecutor):
-    """The threads of ``asyncio.to_thread``.  The event loop does not wait for them when it ends."""
+    """The threads of `asyncio.to_thread`.  The event loop does not wait for them when it ends."""
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         super().shutdown(wait=False, cancel_futures=cancel_futures)
 
 
 def _leave_threads_behind(code: int) -> None:
-    """End the process with the exit code ``code`` if a thread still runs in a second, for example in a handler."""
+    """End the process with the exit code `code` if a thread still runs in a second, for example in a handler."""
 
     # Python waits for such threads before it ends, and they cannot be stopped.  The handler's delivery was released,
     # and its transaction, if it has one, ends with the process

@@ -1,4 +1,4 @@
-"""Runs a coroutine in its own ``contextvars.Context``, without creating a task for it."""
+"""Runs a coroutine in its own `contextvars.Context`, without creating a task for it."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ T = TypeVar("T")
 
 @types.coroutine
 def run_in_context(context: Context, coroutine: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
-    """Await a coroutine in the current task, with ``context`` as its current context.
+    """Await a coroutine in the current task, with `context` as its current context.
 
     A task per attempt would isolate context variables too, but costs extra iterations of the event loop for each
-    message. Results, exceptions and cancellations pass through as they do with a plain ``await``.
+    message. Results, exceptions and cancellations pass through as they do with a plain `await`.
 
     Args:
         context: Receives the changes that the coroutine makes to context variables. It must not be in use elsewhere.

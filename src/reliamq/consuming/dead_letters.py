@@ -8,8 +8,8 @@ import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Hashable, Iterator, Sequence
 from dataclasses import replace
 
-from reliamq.parts.closing import end_tasks, to_its_end
 from reliamq.parts.paging import remove_from, scan_of, unheard
+from reliamq.runtime.tasks import end_tasks, run_shielded
 from reliamq.spi import Confirmation, DeadLetterRecord, DeadLetters, Message, return_topic
 
 __all__ = ["FOREIGN", "DeadLetterDesk"]
@@ -35,7 +35,7 @@ class DeadLetterDesk:
     async def list(
         self, *, topic: str | None = None, group: str | None = None, limit: int = 100
     ) -> Sequence[DeadLetterRecord]:
-        """Return up to ``limit`` dead letters of a topic and a group, oldest first.  None: of all topics or groups."""
+        """Return up to `limit` dead letters of a topic and a group, oldest first.  None: of all topics or groups."""
         return await self._dead_letters.find(topic=topic, group=group, limit=limit)
 
     def scan(
@@ -44,8 +44,8 @@ class DeadLetterDesk:
         """Yield all dead letters of a topic and a group in pages, in any order.  None: of all topics or groups.
 
         A dead letter that exists all the time is yielded, and one that was removed before the scan is not.  An older
-        dead letter of the same message and group may come beside the newest: keep the one with the latest ``died_at``.
-        Read to the end or close the scan (``contextlib.aclosing``) before you use the desk for anything else, because
+        dead letter of the same message and group may come beside the newest: keep the one with the latest `died_at`.
+        Read to the end or close the scan (`contextlib.aclosing`) before you use the desk for anything else, because
         RabbitMQ lets one reader in at a time.  Raises BrokerUnavailable.
         """
         return scan_of(self._dead_letters, topic, group)
@@ -66,7 +66,7 @@ class DeadLetterDesk:
         together: whether many keys are sent at once, which is much faster.  Each key keeps the order given.
         A dead letter is removed after its replay is confirmed (C5).  progress: gets the number confirmed so far.
         Raises Rejected or Unconfirmed if a message is not confirmed.  No more are sent then.  Its dead letter stays,
-        and so do all later ones, or with ``together`` the later ones of its key.
+        and so do all later ones, or with `together` the later ones of its key.
         After an error or a cancellation, it takes up to a minute to remove the dead letters that are confirmed.  Some
         replayed ones may stay all the same.  Replaying them again is safe (I1).
         """
@@ -102,7 +102,7 @@ class _Replay:
                 _, senders = await asyncio.wait(senders, timeout=self._gather_seconds)
                 await self._remove_confirmed()
         except BaseException:
-            await to_its_end(self._end_early(senders))
+            await run_shielded(self._end_early(senders))
             raise
         if self._failure is not None:
             raise self._failure
@@ -153,7 +153,7 @@ def _by_key(records: Sequence[DeadLetterRecord]) -> Sequence[Sequence[DeadLetter
 
 
 def _adding_up(progress: Callable[[int], None] | None) -> Callable[[int], None]:
-    """Return a function that takes how many more are done, and tells ``progress`` how many are done in all."""
+    """Return a function that takes how many more are done, and tells `progress` how many are done in all."""
     done, tell = 0, progress or unheard
 
     def add(count: int) -> None:

@@ -7,7 +7,7 @@ import time
 from collections import Counter
 from types import TracebackType
 
-from reliamq.consuming.retry import Conclusion, GivenUp, describe
+from reliamq.consuming.retry import DeadLettered, Disposition, describe
 from reliamq.handlers import DeadLetter, RetryAfter
 from reliamq.spi import Delivery, EffectBusy, Retry, Undecodable
 
@@ -16,7 +16,7 @@ __all__ = ["FailureLog"]
 logger = logging.getLogger("reliamq.consuming")
 QUIET_SECONDS = 60.0
 """A traceback is shown again after this many seconds, so that a reader finds it nearby in any part of the log."""
-CALLERS = ("reliamq.consuming.pipeline", "reliamq.consuming.station")
+CALLERS = ("reliamq.consuming.pipeline", "reliamq.consuming.invoker")
 
 
 class FailureLog:
@@ -25,7 +25,7 @@ class FailureLog:
     def __init__(self) -> None:
         self._counts, self._quiet_until = Counter[object](), dict[object, float]()
 
-    def write(self, delivery: Delivery, error: Exception, conclusion: Conclusion) -> None:
+    def write(self, delivery: Delivery, error: Exception, conclusion: Disposition) -> None:
         """Log the error that ended an attempt, and what happens to the message next."""
         message, trace, count, shown = delivery.message, _from_handler(error), "", None
         if trace is not None:
@@ -61,9 +61,9 @@ def _from_handler(error: Exception) -> TracebackType | None:
     return trace
 
 
-def _in_words(conclusion: Conclusion) -> str:
+def _in_words(conclusion: Disposition) -> str:
     match conclusion:
-        case GivenUp():
+        case DeadLettered():
             return "dead letter"
         case Retry(delay=delay):
             return f"again in {delay.total_seconds():.1f} s"

@@ -6,8 +6,8 @@ import heapq
 from dataclasses import replace
 from datetime import timedelta
 
-from reliamq.parts.clock import Clock
 from reliamq.parts.shares import LONG
+from reliamq.runtime.clock import Clock
 from reliamq.spi import Retry
 
 __all__ = ["Overflow"]

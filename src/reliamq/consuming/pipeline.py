@@ -14,18 +14,18 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
+from reliamq.consuming.admission import Admission, Run, gate_for
 from reliamq.consuming.dead_letters import FOREIGN
 from reliamq.consuming.failure_log import FailureLog
-from reliamq.consuming.gate import Gate, Run, gate_for
+from reliamq.consuming.invoker import HandlerInvoker, Prepared
 from reliamq.consuming.overflow import Overflow
-from reliamq.consuming.pacer import Timetable
 from reliamq.consuming.postponed import Postponed
-from reliamq.consuming.retry import Conclusion, after_crashes, after_failure, describe
-from reliamq.consuming.station import Prepared, Station
+from reliamq.consuming.rate_limiter import RateLimitStore
+from reliamq.consuming.retry import Disposition, after_crashes, after_failure, describe
 from reliamq.consuming.time_limit import MIDDLEWARE, TimeLimit
 from reliamq.consuming.unknown import UnknownTypes
 from reliamq.handlers import Backoff, Batch, Handler
-from reliamq.parts.clock import Clock
+from reliamq.runtime.clock import Clock
 from reliamq.spi import Ack, Delivery, EffectBusy, EffectGuard, Message, ReliamqError, Retry, Undecodable
 from reliamq.spi.messages import JSON
 from reliamq.topics import Topic
@@ -35,7 +35,7 @@ from reliamq.topics.tenant import TENANT_HEADER
 __all__ = ["Middleware", "Pipeline"]
 
 Middleware = Callable[[Delivery, Callable[[], Awaitable[None]]], Awaitable[None]]
-"""``async def middleware(delivery, call_next)``, which must await ``call_next()`` once."""
+"""`async def middleware(delivery, call_next)`, which must await `call_next()` once."""
 
 logger = logging.getLogger("reliamq.consuming")
 UNHANDLED = Backoff()
@@ -47,7 +47,7 @@ NO_BATCHES = "handler %s commits each message alone in spite of batch=, because 
 class Pipeline:
     """Runs the handlers that one group has for one topic, and decides what happens to each message next.
 
-    guards: for each value of ``effects=``, the object that keeps an effect from happening twice.
+    guards: for each value of `effects=`, the object that keeps an effect from happening twice.
     providers: objects that handlers can ask for, by their types.
     note_error: is called with each error that ends an attempt, and with its message.
     note_waiting: is called whenever an outage or a rate postpones a message.
@@ -67,7 +67,7 @@ class Pipeline:
         middleware: Sequence[Middleware] = (),
         note_error: Callable[[Message, Exception], None] = lambda message, error: None,
         note_waiting: Callable[[], None] = lambda: None,
-        timetable: Timetable | None = None,
+        timetable: RateLimitStore | None = None,
         unknown_patience: timedelta = timedelta(minutes=10),
         is_foreign: bool = False,
         clock: Clock | None = None,
@@ -76,7 +76,7 @@ class Pipeline:
         self._log, self._note_error, self._note_waiting = FailureLog(), note_error, note_waiting
         self._reader, self._is_foreign, self._clock = topic.reader, is_foreign, clock or Clock()
         self._stations = {
-            handler.message_type: Station(
+            handler.message_type: HandlerInvoker(
                 handler,
                 guards[handler.effects],
                 handler.arguments(providers),
@@ -92,7 +92,7 @@ class Pipeline:
         self._overflow = Overflow(self._clock)
         self.is_sensitive = topic.sensitive
         self._unknown = UnknownTypes(unknown_patience, self._clock, keep_order=topic.unknown == "wait")
-        # Most messages need nothing but the topic's own ``decode``
+        # Most messages need nothing but the topic's own `decode`
         self._direct = {
             name: station
             for name, station in self._stations.items()
@@ -113,17 +113,17 @@ class Pipeline:
         return any(station.gate is not None and station.gate.is_paused for station in self._stations.values())
 
     def is_transactional(self, delivery: Delivery) -> bool:
-        """Return whether the handler of a message has ``effects="transaction"``."""
+        """Return whether the handler of a message has `effects="transaction"`."""
         handler = self._handler_of(self._as_dead_letter(delivery))
         return handler is not None and handler.effects == "transaction"
 
-    def verdict_on_crashes(self, delivery: Delivery) -> Conclusion | None:
+    def verdict_on_crashes(self, delivery: Delivery) -> Disposition | None:
         """Give a message up if it has killed its process too often, or return None if it may be tried again (C4)."""
         policy, name = self._policy_of(seen := self._as_dead_letter(delivery))
         verdict = after_crashes(seen, policy, handler=name)
         return None if verdict is None else replace(verdict, delivery=delivery)
 
-    async def conclude(self, delivery: Delivery, limit: TimeLimit) -> Conclusion:
+    async def conclude(self, delivery: Delivery, limit: TimeLimit) -> Disposition:
         """Handle a message, unless it is for another group, and return what happens to it next."""
         message = delivery.message
         if message.only_group is not None and message.only_group != self._group:
@@ -182,13 +182,13 @@ class Pipeline:
             return False
         except (asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):
             raise
-        except BaseException as error:  # also sys.exit(), as in ``conclude``
+        except BaseException as error:  # also sys.exit(), as in `conclude`
             why = describe(error).partition("\n")[0]
             logger.warning("group %s: a batch of %d messages failed; they run singly: %s", self._group, len(batch), why)
             return False
         return is_applied
 
-    def timed_out(self, delivery: Delivery, limit: TimeLimit) -> Conclusion:
+    def timed_out(self, delivery: Delivery, limit: TimeLimit) -> Disposition:
         """Return what happens next to a message whose attempt took too long (C7)."""
         if limit.phase:
             return self.failed(delivery, limit.as_error())
@@ -196,7 +196,7 @@ class Pipeline:
         logger.warning("message %s, group %s: %s", delivery.message.id, self._group, why)
         return Retry(delivery, OUTAGE_PAUSE, keep_order=True, counts=False, reason=why)
 
-    def failed(self, delivery: Delivery, error: Exception) -> Conclusion:
+    def failed(self, delivery: Delivery, error: Exception) -> Disposition:
         """Log the error that ended an attempt, and return what happens to the message next."""
         policy, name = self._policy_of(seen := self._as_dead_letter(delivery))
         try:
@@ -253,7 +253,7 @@ class Pipeline:
             station = self._stations.get(self._reader.update(seen.message).type)
         return station.handler if station else None
 
-    def _without_handler(self, delivery: Delivery, message_type: str, limit: TimeLimit) -> Conclusion:
+    def _without_handler(self, delivery: Delivery, message_type: str, limit: TimeLimit) -> Disposition:
         """Pass over a message that the group does not want, or let one of an unknown type wait (C14).
 
         Raises Undecodable if it has waited long enough.
@@ -267,7 +267,7 @@ class Pipeline:
         raise Undecodable(self._group, delivery.message.id, f"{why}; add its model, then replay the message")
 
     def _run_behind(
-        self, gate: Gate | None, message: str | None, run: Run, delivery: Delivery, limit: TimeLimit
+        self, gate: Admission | None, message: str | None, run: Run, delivery: Delivery, limit: TimeLimit
     ) -> Awaitable[None]:
         """Run the handler behind its gate and the middleware.  message: the id of its message; None for a batch."""
         inner = partial(self._run_around, run, delivery, limit) if self._middleware else run

@@ -12,8 +12,8 @@ WINDOW_SECONDS = 0.5
 class PrefetchLimit:
     """Allows as many runnable messages as the consumer has finished in about the last second.
 
-    With fast handlers the limit doubles with each round trip, until only ``worker.prefetch`` restricts the consumer.
-    With slow handlers it stays at ``capacity``.
+    With fast handlers the limit doubles with each round trip, until only `worker.prefetch` restricts the consumer.
+    With slow handlers it stays at `capacity`.
 
     Args:
         capacity: How many messages the consumer can handle at once. The limit is never lower.

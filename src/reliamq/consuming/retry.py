@@ -10,7 +10,7 @@ from reliamq.parts.tracebacks import shortened
 from reliamq.spi import Ack, DeadLetterRecord, Delivery, EffectBusy, Release, Retry, Undecodable
 from reliamq.telemetry.errors import describe, format_traceback
 
-__all__ = ["Conclusion", "GivenUp", "after_crashes", "after_failure", "describe"]
+__all__ = ["DeadLettered", "Disposition", "after_crashes", "after_failure", "describe"]
 
 MAX_REASON_CHARACTERS = 2_000
 MAX_TRACEBACK_BYTES = 100_000
@@ -19,17 +19,17 @@ LEAST_CRASHES = 2
 
 
 @dataclass(frozen=True, slots=True)
-class GivenUp:
+class DeadLettered:
     """The decision that a message becomes a dead letter."""
 
     delivery: Delivery
     record: DeadLetterRecord  # it is stored before the message is acknowledged (C5)
 
 
-Conclusion = Ack | Retry | Release | GivenUp
+Disposition = Ack | Retry | Release | DeadLettered
 
 
-def after_failure(delivery: Delivery, error: Exception, policy: Backoff, *, handler: str) -> Conclusion:
+def after_failure(delivery: Delivery, error: Exception, policy: Backoff, *, handler: str) -> Disposition:
     """Return what happens to a message after a failed attempt."""
     if isinstance(error, EffectBusy):
         return Retry(delivery, error.retry_after, keep_order=True, counts=False, reason=str(error))
@@ -45,7 +45,7 @@ def after_failure(delivery: Delivery, error: Exception, policy: Backoff, *, hand
     return Retry(delivery, delay, keep_order=policy.keeps_order(delay), reason=describe(error))
 
 
-def after_crashes(delivery: Delivery, policy: Backoff, *, handler: str) -> GivenUp | None:
+def after_crashes(delivery: Delivery, policy: Backoff, *, handler: str) -> DeadLettered | None:
     """Give a message up if it has killed its process too often, or return None."""
     if delivery.crashes < max(LEAST_CRASHES, policy.attempts - delivery.failures):
         return None
@@ -54,7 +54,7 @@ def after_crashes(delivery: Delivery, policy: Backoff, *, handler: str) -> Given
     return _give_up(delivery, reason, "", handler, starts)
 
 
-def _give_up(delivery: Delivery, reason: str, trace: str, handler: str, starts: int) -> GivenUp:
+def _give_up(delivery: Delivery, reason: str, trace: str, handler: str, starts: int) -> DeadLettered:
     """Make a dead letter of a message.  starts: how often its handler has started."""
     record = DeadLetterRecord(
         message=delivery.message,
@@ -66,4 +66,4 @@ def _give_up(delivery: Delivery, reason: str, trace: str, handler: str, starts: 
         died_at=datetime.now(UTC),
         position=delivery.position,
     )
-    return GivenUp(delivery, record)
+    return DeadLettered(delivery, record)

@@ -15,11 +15,12 @@ from typing import Generic, TypeVar
 
 import anyio
 
-from reliamq.consuming.held import Holdings
-from reliamq.consuming.observing import Observer
-from reliamq.consuming.retry import Conclusion, GivenUp
-from reliamq.parts.outage_log import OutageLog
-from reliamq.parts.pause import Pause, until_reached
+from reliamq.consuming.in_flight import InFlightSet
+from reliamq.consuming.observer import Observer
+from reliamq.consuming.retry import DeadLettered, Disposition
+from reliamq.parts.pause import until_reached
+from reliamq.runtime.backoff import RetryDelay
+from reliamq.runtime.outage_log import OutageLog
 from reliamq.spi import (
     Ack,
     BrokerUnavailable,
@@ -42,7 +43,7 @@ DEAD_LETTER_SECONDS = 10.0
 FEW_CHARACTERS = 200
 
 
-def goes_back(conclusion: Conclusion) -> bool:
+def goes_back(conclusion: Disposition) -> bool:
     """Return whether the broker delivers the message again before the later messages of its key."""
     return isinstance(conclusion, Release) or (isinstance(conclusion, Retry) and conclusion.keep_order)
 
@@ -51,14 +52,14 @@ class Settler:
     """Collects the decisions about deliveries, and tells them to the broker in batches."""
 
     def __init__(
-        self, subscription: Subscription, dead_letters: DeadLetters, holdings: Holdings, observer: Observer
+        self, subscription: Subscription, dead_letters: DeadLetters, holdings: InFlightSet, observer: Observer
     ) -> None:
         self._observer = observer
         self.finished = 0  # settled deliveries, except released ones
         self._buried: set[Hashable] = set()  # receipts in the next batch that are acknowledged as dead letters
         self._subscription, self._dead_letters, self._holdings = subscription, dead_letters, holdings
-        self._settlements, self._given_up = Gathered[Settlement](), Gathered[GivenUp]()
-        self._pause = Pause(first=0.2, ceiling=5.0)
+        self._settlements, self._given_up = Gathered[Settlement](), Gathered[DeadLettered]()
+        self._pause = RetryDelay(first=0.2, ceiling=5.0)
         # Messages with a key that go back to the broker: in the next batch, and in the one that is on its way
         self._returns = self._returning = 0
         self._releases = 0  # in the next batch
@@ -69,11 +70,11 @@ class Settler:
         """True while a message with a key is on its way back to the broker."""
         return bool(self._returns or self._returning)
 
-    def add(self, conclusion: Conclusion) -> None:
+    def add(self, conclusion: Disposition) -> None:
         """Add the decision about one delivery to the next batch."""
         if type(conclusion) is Ack:  # nearly all are
             self._settlements.add(conclusion)
-        elif isinstance(conclusion, GivenUp):
+        elif isinstance(conclusion, DeadLettered):
             self._given_up.add(conclusion)
         else:
             self._returns += _returns(conclusion)
@@ -117,9 +118,9 @@ class Settler:
             else:
                 self._conclude(given_up, outcomes)
 
-    def _conclude(self, given_up: Sequence[GivenUp], outcomes: Sequence[Outcome]) -> None:
+    def _conclude(self, given_up: Sequence[DeadLettered], outcomes: Sequence[Outcome]) -> None:
         """Acknowledge the messages whose dead letters were stored, and have the other dead letters stored later."""
-        again: list[GivenUp] = []
+        again: list[DeadLettered] = []
         for one, outcome in zip(given_up, outcomes, strict=True):
             if isinstance(outcome, Confirmation):
                 self._buried.add(one.delivery.receipt)
@@ -133,7 +134,7 @@ class Settler:
         else:
             self._pause.reset()
 
-    def _try_later(self, given_up: Sequence[GivenUp]) -> None:
+    def _try_later(self, given_up: Sequence[DeadLettered]) -> None:
         """Try again to store dead letters, after a pause."""
         # Each has a timer, so that other dead letters do not wait for it
         seconds = self._pause.longer()
@@ -168,7 +169,7 @@ def _returns(settlement: Settlement) -> bool:
     return settlement.delivery.message.key is not None and goes_back(settlement)
 
 
-def _in_few_words(one: GivenUp) -> GivenUp:
+def _in_few_words(one: DeadLettered) -> DeadLettered:
     """Return a dead letter that the broker rejected, with a shorter reason and no traceback."""
     # With them the broker rejected it, although it had taken the message itself
     reason = one.record.reason[:FEW_CHARACTERS].encode("ascii", "backslashreplace").decode()

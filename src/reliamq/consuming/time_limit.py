@@ -23,23 +23,23 @@ HANDLER, MIDDLEWARE = "the handler", "a middleware"
 class TimeLimit:
     """Stops an attempt when its handler, its middleware, or a wait, for example for a connection, takes too long.
 
-    task: the task that runs the attempt.  It is cancelled to stop the attempt, and ``expired`` is True from then on.
+    task: the task that runs the attempt.  It is cancelled to stop the attempt, and `expired` is True from then on.
     """
 
     __slots__ = ("_deadline", "expired", "handler_ran", "passed_over", "phase", "seconds", "task", "thread_effects")
 
     def __init__(self, task: asyncio.Task[Any]) -> None:
-        # After the attempt was stopped, ``phase`` and its limit, ``seconds``, still say what took too long
+        # After the attempt was stopped, `phase` and its limit, `seconds`, still say what took too long
         self.phase, self.seconds, self._deadline = "", inf, inf
         self.task, self.expired = task, False
         self.handler_ran = False  # stays False for a message that was applied before, or is for another group
-        self.thread_effects = ""  # the ``effects`` of the handler while it runs in a thread
+        self.thread_effects = ""  # the `effects` of the handler while it runs in a thread
         self.passed_over = False  # the group has no handler for the message
 
     def enter(self, phase: str = "", seconds: float | None = None) -> None:
         """Start a new time limit.  seconds: its length; None: 90 seconds.
 
-        phase: what it limits, ``HANDLER`` or ``MIDDLEWARE``; empty while neither runs.
+        phase: what it limits, `HANDLER` or `MIDDLEWARE`; empty while neither runs.
         """
         if not self.expired:
             self.phase, self.seconds = phase, AROUND_SECONDS if seconds is None else seconds

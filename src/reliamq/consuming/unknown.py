@@ -6,8 +6,8 @@ import logging
 from dataclasses import dataclass
 from datetime import timedelta
 
-from reliamq.parts.clock import Clock
 from reliamq.parts.shares import LONG
+from reliamq.runtime.clock import Clock
 from reliamq.spi import Delivery, Retry
 
 __all__ = ["UnknownTypes"]

@@ -44,7 +44,7 @@ HINTS = {
 REFUSES_WRITES = {"25006", 1290, 1792, 1836}
 """Codes of a server that refuses writes: PostgreSQL's read_only_sql_transaction, and three of MySQL's."""
 SINCE = "reliamq_since"
-"""The key in ``ConnectionPoolEntry.info`` for the time when the connection was made."""
+"""The key in `ConnectionPoolEntry.info` for the time when the connection was made."""
 NEW_SECONDS = 10.0
 LOST_AFTER = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 2, "TCP_USER_TIMEOUT": 20_000}
 """A host that does not answer is given up after 20 seconds; by default Linux waits for 15 minutes to two hours."""

@@ -14,7 +14,7 @@ _providers: dict[str, Callable[[], str]] = {}
 
 
 def provide_url(url: str, provider: Callable[[], str]) -> None:
-    """Have ``provider`` called for each new connection to ``url``, and connect to the URL that it returns.
+    """Have `provider` called for each new connection to `url`, and connect to the URL that it returns.
 
     The provider may block.  It is never called in an event loop.
     """
@@ -22,7 +22,7 @@ def provide_url(url: str, provider: Callable[[], str]) -> None:
 
 
 def has_provider(url: str) -> bool:
-    """Return whether :func:`provide_url` was called for this URL."""
+    """Return whether `provide_url` was called for this URL."""
     return url in _providers
 
 

@@ -55,7 +55,7 @@ async def open_engine(
 
 @contextmanager
 def open_sync_engine(url: str, *, stays_busy: bool = False, pool_size: int = CONNECTIONS) -> Iterator[Engine]:
-    """Open an engine with a synchronous driver and dispose of it at the end.  The rest is as for ``open_engine``."""
+    """Open an engine with a synchronous driver and dispose of it at the end.  The rest is as for `open_engine`."""
     engine = _create(create_engine, url, {}, stays_busy, pool_size)
     is_closed = _close_late_connections(engine)
     try:
@@ -67,7 +67,7 @@ def open_sync_engine(url: str, *, stays_busy: bool = False, pool_size: int = CON
 
 def _close_late_connections(engine: Engine) -> threading.Event:
     """Return an event.  Once it is set, connections that are returned to the engine's pool are closed."""
-    # ``dispose`` closes only idle connections.  A thread that outlives its attempt, or the relay of a tenant that was
+    # `dispose` closes only idle connections.  A thread that outlives its attempt, or the relay of a tenant that was
     # removed, returns its connection later, to a pool that nothing would close again.
     is_closed = threading.Event()
 

@@ -37,7 +37,7 @@ WRONG_WORDS = re.compile(
     "certificate verify failed|root certificate file|"
     "invalid (?:connection option|port number|sslmode value)|insecure transport"
 )
-"""Texts that mean the same as ``WRONG``, because psycopg gives no code for errors while it connects."""
+"""Texts that mean the same as `WRONG`, because psycopg gives no code for errors while it connects."""
 
 
 def is_retriable(error: BaseException) -> bool:
@@ -92,7 +92,7 @@ def has_failed(connection: Connection) -> bool:
 
 @contextmanager
 def lasting_faults(url: URL) -> Iterator[None]:
-    """Raise a clear error if the ``with`` block fails because of something that people have to correct.
+    """Raise a clear error if the `with` block fails because of something that people have to correct.
 
     Raises NotPermitted if the database user lacks a right, and ConfigurationError if for example the password is wrong.
     """

@@ -34,7 +34,7 @@ def connect_to_mysql(dialect: Any, options: Mapping[str, Any]) -> Any:
 
     Raises:
         OperationalError: The driver's own, also if TLS is required and the server does not offer it.
-        ConfigurationError: ``ssl_mode`` is not a mode of MySQL.
+        ConfigurationError: `ssl_mode` is not a mode of MySQL.
     """
     options = dict(options)
     mode, tls = _take_tls_options(options)
@@ -90,7 +90,7 @@ def _is_true(value: object) -> bool:
 
 
 def _read_option_file(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the TLS options in ``read_default_file``, which aiomysql ignores."""
+    """Return the TLS options in `read_default_file`, which aiomysql ignores."""
     path = options.get("read_default_file")
     if not path:
         return {}

@@ -15,7 +15,7 @@ DEFINED_AS = "reliamq_"
 
 
 def renamed(tables: MetaData, prefix: str, schema: str | None) -> MetaData:
-    """Return a copy of tables that are defined as ``reliamq_…``, with another prefix and schema, indexes included."""
+    """Return a copy of tables that are defined as `reliamq_…`, with another prefix and schema, indexes included."""
     copies = MetaData(schema=schema)
     for table in tables.sorted_tables:
         copy = table.to_metadata(copies, name=prefix + table.name.removeprefix(DEFINED_AS))
@@ -31,7 +31,7 @@ def full_name(connection: Connection, table: Table) -> str:
 
 
 class name_of(ColumnElement[str]):  # noqa: N801  # reads as an SQL function in statements
-    """The name of a table as a text in SQL.  It follows ``schema_translate_map``, as the table itself does."""
+    """The name of a table as a text in SQL.  It follows `schema_translate_map`, as the table itself does."""
 
     type = String()
     _traverse_internals = [("table", InternalTraversal.dp_clauseelement)]  # noqa: RUF012  # for the cache of statements

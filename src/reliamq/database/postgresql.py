@@ -35,14 +35,14 @@ def session_settings(process: int) -> str:
 
 
 def failover_options(host: str | None) -> dict[str, Any]:
-    """Return the defaults with which libpq finds the primary.  Empty unless ``host`` is a list, such as ``a,b``."""
+    """Return the defaults with which libpq finds the primary.  Empty unless `host` is a list, such as `a,b`."""
     if "," not in (host or ""):
         return {}
     return _unless_in_environment(target_session_attrs="read-write", connect_timeout=SECONDS_PER_HOST)
 
 
 def _unless_in_environment(**defaults: Any) -> dict[str, Any]:
-    """Leave out the defaults that a variable such as ``PGCONNECT_TIMEOUT`` sets."""
+    """Leave out the defaults that a variable such as `PGCONNECT_TIMEOUT` sets."""
     variables = {"target_session_attrs": "PGTARGETSESSIONATTRS", "connect_timeout": "PGCONNECT_TIMEOUT"}
     return {name: value for name, value in defaults.items() if variables[name] not in os.environ}
 

@@ -25,7 +25,7 @@ __all__ = [
 ]
 
 WAITING_FUNCTION = "SyncRepWaitForLSN"
-"""The function of PostgreSQL that sends the warning.  Unlike the text, its name does not depend on ``lc_messages``."""
+"""The function of PostgreSQL that sends the warning.  Unlike the text, its name does not depend on `lc_messages`."""
 WARNING_TEXT = "canceling wait for synchronous replication"
 
 SHOW_WARNINGS = literal_column(

@@ -28,10 +28,10 @@ REPEATED = "reliamq_repeated"
 def wait_for_writers(engine: Engine) -> None:
     """Make a SQLite engine wait up to a minute for other writers, before it fails with "database is locked".
 
-    It also makes each commit wait until its data is on the disk.  Every transaction begins with ``BEGIN IMMEDIATE``,
+    It also makes each commit wait until its data is on the disk.  Every transaction begins with `BEGIN IMMEDIATE`,
     because a transaction that reads first and writes later would fail at once if another process wrote in between.
-    The options ``READING`` and ``REPEATED`` of a connection make exceptions.
-    If several processes write to one file, call this for your own engine too (``async_engine.sync_engine``).
+    The options `READING` and `REPEATED` of a connection make exceptions.
+    If several processes write to one file, call this for your own engine too (`async_engine.sync_engine`).
     """
 
     @event.listens_for(engine, "do_connect", insert=True)

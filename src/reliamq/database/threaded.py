@@ -38,7 +38,7 @@ class Threads:
         self._not_set_up: set[_Connection] = set()
 
     async def connect(self, *arguments: Any, **options: Any) -> aiosqlite.Connection:
-        """Take the arguments of ``sqlite3.connect``, and connect.  Cancelled: the connection is made and closed."""
+        """Take the arguments of `sqlite3.connect`, and connect.  Cancelled: the connection is made and closed."""
         connection = _Connection(partial(sqlite3.connect, *arguments, **{**options, "check_same_thread": False}))
         self._connections.add(connection)
         await start_whole(connection.open(), connection.close, "the database")
@@ -46,7 +46,7 @@ class Threads:
         return connection
 
     def note_set_up(self, connection: Any, _record: object) -> None:
-        """Leave a connection to the pool.  This is the last listener of the engine's event ``connect``."""
+        """Leave a connection to the pool.  This is the last listener of the engine's event `connect`."""
         self._not_set_up.discard(driver_of(connection))
 
     async def dispose_of(self, engine: AsyncEngine) -> None:

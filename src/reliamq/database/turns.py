@@ -1,4 +1,4 @@
-"""Lets the writers of a SQLite file wait in a queue of the kernel, on the file ``<path>-lock``.
+"""Lets the writers of a SQLite file wait in a queue of the kernel, on the file `<path>-lock`.
 
 In SQLite a waiting writer sleeps and tries again, so it wakes too late, and a writer without pauses starves it.
 The queue only saves time.  SQLite's own lock still decides who writes, so programs that know no queue work beside it.
@@ -30,7 +30,7 @@ QUEUE_SECONDS = 0.1
 
 
 class QueueingConnection(sqlite3.Connection):
-    """A connection that waits for its turn when it executes ``BEGIN_WRITING``, and ends the turn with the transaction.
+    """A connection that waits for its turn when it executes `BEGIN_WRITING`, and ends the turn with the transaction.
 
     If that statement fails, the connection keeps its place for the next try, until it is rolled back or closed.
     """
@@ -92,7 +92,7 @@ class QueueingConnection(sqlite3.Connection):
 
 
 class Turn:
-    """A place in the queue, until ``end`` is called or the process dies.  Raises OSError if the file takes no lock."""
+    """A place in the queue, until `end` is called or the process dies.  Raises OSError if the file takes no lock."""
 
     def __init__(self, path: str) -> None:
         file = os.open(path, os.O_RDONLY | os.O_CREAT, 0o666)  # another user may have made it, and a reader can lock
@@ -105,7 +105,7 @@ class Turn:
             self._has_come.set()
 
     def wait(self, seconds: float) -> bool:
-        """Wait until the turn has come, but no longer than ``seconds``.  Return whether it has come."""
+        """Wait until the turn has come, but no longer than `seconds`.  Return whether it has come."""
         return self._has_come.wait(seconds)
 
 

@@ -31,7 +31,7 @@ DEFAULT_PORT = "5432"
 
 
 def parse_url(text: str) -> URL:
-    """Parse a URL as SQLAlchemy does, and also libpq's spellings ``postgres://`` and ``host1:port1,host2:port2``.
+    """Parse a URL as SQLAlchemy does, and also libpq's spellings `postgres://` and `host1:port1,host2:port2`.
 
     Raises:
         ArgumentError: The text is no URL.

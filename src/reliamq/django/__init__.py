@@ -1,6 +1,6 @@
-"""reliamq as an app of Django: add ``"reliamq.django"`` to ``INSTALLED_APPS``, and a dict ``RELIAMQ`` to the settings.
+"""reliamq as an app of Django: add `"reliamq.django"` to `INSTALLED_APPS`, and a dict `RELIAMQ` to the settings.
 
-``from reliamq.django import app, outbox`` gives the project's one application, and the outbox in Django's transactions.
+`from reliamq.django import app, outbox` gives the project's one application, and the outbox in Django's transactions.
 """
 
 from __future__ import annotations

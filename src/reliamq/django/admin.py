@@ -18,8 +18,8 @@ from django.template.response import TemplateResponse
 from django.urls import path
 
 from reliamq.cli.terminal import plain, whole_message
-from reliamq.django import desks
-from reliamq.django.desks import MOST, Entry, Failed, answer_of
+from reliamq.django import failures
+from reliamq.django.failures import MOST, Entry, Failed, answer_of
 from reliamq.django.models import DeadLetter, ParkedRow
 from reliamq.django.project import app
 
@@ -140,8 +140,8 @@ def _shown(value: object) -> str:
 class ParkedRowAdmin(_Page):
     """The page of parked rows."""
 
-    read = staticmethod(desks.parked)
-    buttons = (_Action("requeue", "requeued", desks.requeue), _Action("drop", "dropped", desks.drop_parked))
+    read = staticmethod(failures.parked)
+    buttons = (_Action("requeue", "requeued", failures.requeue), _Action("drop", "dropped", failures.drop_parked))
     about = "The broker has rejected these messages at every attempt. Remove the reason, then requeue them."
 
 
@@ -149,6 +149,6 @@ class ParkedRowAdmin(_Page):
 class DeadLetterAdmin(_Page):
     """The page of dead letters."""
 
-    read = staticmethod(desks.dead_letters)
-    buttons = (_Action("replay", "replayed", desks.replay), _Action("drop", "dropped", desks.drop_dead_letters))
+    read = staticmethod(failures.dead_letters)
+    buttons = (_Action("replay", "replayed", failures.replay), _Action("drop", "dropped", failures.drop_dead_letters))
     about = "A group has given these messages up. Remove the reason, then replay them: only that group gets them again."

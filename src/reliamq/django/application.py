@@ -11,7 +11,6 @@ import anyio.to_thread
 from django.db import connections
 
 from reliamq.app import Reliamq
-from reliamq.app.leases import database_of
 from reliamq.django.audit import audit_connection
 from reliamq.django.configuration import Configuration
 from reliamq.django.connections import with_fresh_connections
@@ -22,6 +21,7 @@ from reliamq.handlers import Effects
 from reliamq.handlers.functions import label_of
 from reliamq.settings import Settings
 from reliamq.spi import EffectGuard, Finding, HandlerSignatureError
+from reliamq.stores.leases import database_of
 
 __all__ = ["DjangoReliamq"]
 
@@ -32,11 +32,11 @@ NO_ASYNC_TRANSACTION = (
 
 
 class DjangoReliamq(Reliamq):
-    """The class of ``reliamq.django.app``.  It is a :class:`reliamq.Reliamq`, with the differences below.
+    """The class of `reliamq.django.app`.  It is a `reliamq.Reliamq`, with the differences below.
 
-    Stale connections are closed around each call of a handler.  With ``effects="transaction"`` a handler gets no
-    session, but runs inside ``transaction.atomic()``; an ``async def`` raises HandlerSignatureError then.
-    alias: the entry of ``DATABASES`` that has reliamq's tables.  modules: those to import from each installed app.
+    Stale connections are closed around each call of a handler.  With `effects="transaction"` a handler gets no
+    session, but runs inside `transaction.atomic()`; an `async def` raises HandlerSignatureError then.
+    alias: the entry of `DATABASES` that has reliamq's tables.  modules: those to import from each installed app.
     """
 
     def __init__(self, configuration: Configuration) -> None:
@@ -63,12 +63,12 @@ class DjangoReliamq(Reliamq):
         return function  # the guard closes connections, outside of the transaction
 
     async def create_tables(self, *, tenant: str | None = None) -> None:
-        """Raise ConfigurationError if ``manage.py migrate`` has not made the tables that every application needs."""
+        """Raise ConfigurationError if `manage.py migrate` has not made the tables that every application needs."""
         await check_migrated(database_of(self.settings, "a table"), self.settings.tables, self.alias)
         await super().create_tables(tenant=tenant)  # it checks them, and adds newer tables if it may
 
     async def audit(self) -> Sequence[Finding]:
-        """Audit as :meth:`reliamq.Reliamq.audit` does, and also how Django's connections write to SQLite."""
+        """Audit as `reliamq.Reliamq.audit` does, and also how Django's connections write to SQLite."""
         return [*await super().audit(), *await anyio.to_thread.run_sync(audit_connection, self.alias)]
 
     def _open_guard(self) -> AbstractAsyncContextManager[EffectGuard]:

@@ -13,7 +13,7 @@ __all__ = ["ReliamqConfig"]
 
 
 class ReliamqConfig(AppConfig):
-    """The app ``reliamq.django``."""
+    """The app `reliamq.django`."""
 
     name = "reliamq.django"
     label = verbose_name = "reliamq"

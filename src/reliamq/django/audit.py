@@ -12,7 +12,7 @@ from reliamq.spi import Finding, Severity
 __all__ = ["audit_connection"]
 
 NOT_DURABLE = {0: "OFF", 1: "NORMAL"}
-"""The values of SQLite's ``synchronous`` with which a commit does not wait for the disk."""
+"""The values of SQLite's `synchronous` with which a commit does not wait for the disk."""
 
 
 def audit_connection(alias: str) -> Sequence[Finding]:

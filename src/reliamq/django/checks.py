@@ -1,4 +1,4 @@
-"""Django's system checks for reliamq.  Only those of ``check --database`` and ``check --deploy`` ask a server."""
+"""Django's system checks for reliamq.  Only those of `check --database` and `check --deploy` ask a server."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from django.db.migrations.recorder import MigrationRecorder
 
 from reliamq.audit import audit_database, audit_durability
 from reliamq.database import open_engine
-from reliamq.django.desks import Failed, answer_of
+from reliamq.django.failures import Failed, answer_of
 from reliamq.django.project import app
 from reliamq.django.tables import how_to_make_again, missing_tables
 from reliamq.spi import Finding, ReliamqError, Severity
@@ -75,7 +75,7 @@ def _check_tables(databases: Sequence[str] | None = None, **_: object) -> Iterat
     if app.alias not in (databases or ()) or app.settings.database is None:
         return
     connection = connections[app.alias]
-    # ``migrate`` runs this check first: so it is no error, and it says nothing before the last migration
+    # `migrate` runs this check first: so it is no error, and it says nothing before the last migration
     is_migrated = ("reliamq", "0002_later_and_schedules") in MigrationRecorder(connection).applied_migrations()
     if is_migrated and (missing := missing_tables(connection, app.settings.tables)):
         text = f"The migrations have run, but the database lacks {', '.join(one.fullname for one in missing)}."

@@ -1,4 +1,4 @@
-"""Reads the dict ``RELIAMQ`` in Django's settings: ``alias``, ``modules``, and any setting of reliamq."""
+"""Reads the dict `RELIAMQ` in Django's settings: `alias`, `modules`, and any setting of reliamq."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ MODULES = ("topics", "handlers")
 class Configuration:
     """Holds the values that a project has set.
 
-    alias: the entry of ``DATABASES`` that has reliamq's tables.
+    alias: the entry of `DATABASES` that has reliamq's tables.
     modules: the modules that are imported from each installed app, because they declare topics and handlers.
     """
 
@@ -33,7 +33,7 @@ class Configuration:
 
 
 def read_configuration() -> Configuration:
-    """Read ``RELIAMQ``.  What it leaves out comes from the environment and from files, as in any application.
+    """Read `RELIAMQ`.  What it leaves out comes from the environment and from files, as in any application.
 
     Raises ConfigurationError that names the wrong setting.
     """
@@ -48,7 +48,7 @@ def read_configuration() -> Configuration:
 
 
 def hide_passwords() -> None:
-    """Keep the passwords in the URLs of ``RELIAMQ`` out of Django's error reports, which hide settings only by name."""
+    """Keep the passwords in the URLs of `RELIAMQ` out of Django's error reports, which hide settings only by name."""
     django_settings.RELIAMQ = _with_masked_urls(_values())
 
 
@@ -59,7 +59,7 @@ def _with_masked_urls(value: object) -> object:
 
 
 class _MaskedUrl(str):
-    """Is the whole URL, but error reports show its ``repr``, which has no secrets."""
+    """Is the whole URL, but error reports show its `repr`, which has no secrets."""
 
     __slots__ = ()
 

@@ -40,7 +40,7 @@ _limited_sessions: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def with_fresh_connections(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a handler, async or not, that calls ``function``, and closes stale connections before and after."""
+    """Return a handler, async or not, that calls `function`, and closes stale connections before and after."""
     if inspect.iscoroutinefunction(function):
         return _in_a_thread_for_queries()(function)
 
@@ -56,7 +56,7 @@ def with_fresh_connections(function: Callable[..., Any]) -> Callable[..., Any]:
 def fresh_connections() -> Iterator[None]:
     """Close the stale connections of this thread before and after the block, and all of them when the thread ends.
 
-    Raises TransactionRequired if the block leaves an ``atomic()`` open, because its changes are rolled back.
+    Raises TransactionRequired if the block leaves an `atomic()` open, because its changes are rolled back.
     """
     if not hasattr(_this_thread, "life"):
         _this_thread.life = _Life()
@@ -74,7 +74,7 @@ def fresh_connections() -> Iterator[None]:
 
 
 def follow_primary(connection: Any) -> None:
-    """Make Django connect to the primary if ``HOST`` lists several PostgreSQL servers and ``OPTIONS`` do not choose."""
+    """Make Django connect to the primary if `HOST` lists several PostgreSQL servers and `OPTIONS` do not choose."""
     if connection.vendor != "postgresql":
         return
 
@@ -105,7 +105,7 @@ def _leave_demoted_primary(error: Error) -> None:
 
 
 def in_transactions() -> Sequence[Any]:
-    """Return the connections of this thread that are inside an ``atomic()``."""
+    """Return the connections of this thread that are inside an `atomic()`."""
     return [one for one in connections.all(initialized_only=True) if one.in_atomic_block]
 
 

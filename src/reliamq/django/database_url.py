@@ -1,4 +1,4 @@
-"""Writes an entry of ``DATABASES`` as a URL, for the parts of reliamq that make their own connections, as a relay."""
+"""Writes an entry of `DATABASES` as a URL, for the parts of reliamq that make their own connections, as a relay."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ONLY_FOR_DJANGO = {
     "prepare_threshold",
     "server_side_binding",
 }
-"""The ``OPTIONS`` for PostgreSQL that libpq does not know.  It gets all others."""
+"""The `OPTIONS` for PostgreSQL that libpq does not know.  It gets all others."""
 MYSQL_OPTIONS = {"charset", "connect_timeout", "init_command", "read_default_file", "read_default_group", "unix_socket"}
 MYSQL_OVERRIDES = {
     "host": "HOST",
@@ -32,14 +32,14 @@ MYSQL_OVERRIDES = {
     "db": "NAME",
     "database": "NAME",
 }
-"""The ``OPTIONS`` for MySQL that Django prefers to a key of the entry."""
+"""The `OPTIONS` for MySQL that Django prefers to a key of the entry."""
 SSL_MODES = ("DISABLED", "PREFERRED", "REQUIRED", "VERIFY_CA", "VERIFY_IDENTITY")
 
 
 def database_url(connection: Any) -> str | None:
     """Return the SQLAlchemy URL of a Django connection's database, or None if reliamq does not know its kind.
 
-    If the backend overrides ``get_connection_params()``, for example to get a token from IAM or Vault, reliamq calls
+    If the backend overrides `get_connection_params()`, for example to get a token from IAM or Vault, reliamq calls
     that method for each connection that it opens to this URL.
     """
     write = {"sqlite": _sqlite, "postgresql": _postgresql, "mysql": _mysql}.get(connection.vendor)
@@ -58,7 +58,7 @@ def _has_own_parameters(connection: Any) -> bool:
 
 
 def _current_entry(connection: Any) -> dict[str, Any]:
-    """Return the backend's connection parameters in the form of an entry of ``DATABASES``."""
+    """Return the backend's connection parameters in the form of an entry of `DATABASES`."""
     options = dict(connection.get_connection_params())
     if role := connection.settings_dict["OPTIONS"].get("assume_role"):
         options["assume_role"] = role
@@ -98,7 +98,7 @@ def _mysql(entry: Mapping[str, Any]) -> URL:
 
 
 def _mysql_tls(given: Mapping[str, Any]) -> dict[str, object]:
-    """Return the options for TLS, with mysqlclient's ``ssl_mode`` in the words that reliamq's drivers know."""
+    """Return the options for TLS, with mysqlclient's `ssl_mode` in the words that reliamq's drivers know."""
     options = {name: value for name, value in given.items() if name.startswith("ssl_")}
     options |= {f"ssl_{name}": value for name, value in (given.get("ssl") or {}).items()}
     if not (mode := str(options.pop("ssl_mode", None) or "").upper()):
@@ -119,7 +119,7 @@ def _check_ssl_mode(mode: str, *, has_authority: bool) -> None:
 
 
 def _server(kind: str, entry: Mapping[str, Any], options: Mapping[str, object], *, socket: str) -> URL:
-    """Return the URL of a database on a server.  socket: the driver's option for a ``HOST`` that is a path."""
+    """Return the URL of a database on a server.  socket: the driver's option for a `HOST` that is a path."""
     host, password = str(entry["HOST"] or ""), entry["PASSWORD"] or None
     if host.startswith("/"):
         host, options = "", {**options, socket: options.get(socket) or host}

@@ -1,6 +1,6 @@
 """Keeps a handler from ending its transaction, which reliamq commits together with the processed id.
 
-An ``atomic()`` that an earlier handler left open in a generator ends when Python collects the generator.  Django then
+An `atomic()` that an earlier handler left open in a generator ends when Python collects the generator.  Django then
 ends the innermost block of the thread that happens to run, and that may be the transaction of another message.
 """
 
@@ -23,7 +23,7 @@ ENDED = "the transaction was rolled back by the end of an atomic() that a handle
 
 @contextmanager
 def fenced(connection: Any) -> Iterator[None]:
-    """Let nothing commit on a connection during the block, which runs inside the outermost ``atomic()``."""
+    """Let nothing commit on a connection during the block, which runs inside the outermost `atomic()`."""
     check = partial(_check_statement, connection.atomic_blocks[0])
     scripts = _refusing_commits_of_sqlite(connection) if connection.vendor == "sqlite" else nullcontext()
     with connection.execute_wrapper(check), scripts, _rolling_back_for_commits(connection):
@@ -31,7 +31,7 @@ def fenced(connection: Any) -> Iterator[None]:
 
 
 def _check_statement(block: object, run: Callable[..., object], sql: object, *more: Any) -> object:
-    """Run a statement, or raise TransactionRequired if it would end the transaction of ``block``, or run outside."""
+    """Run a statement, or raise TransactionRequired if it would end the transaction of `block`, or run outside."""
     connection = more[-1]["connection"]
     if block not in connection.atomic_blocks:
         raise TransactionRequired(ENDED)
@@ -44,7 +44,7 @@ def _check_statement(block: object, run: Callable[..., object], sql: object, *mo
 
 @contextmanager
 def _rolling_back_for_commits(connection: Any) -> Iterator[None]:
-    # An exception would not do, because ``atomic()`` then turns autocommit on, at which MySQL and SQLite commit
+    # An exception would not do, because `atomic()` then turns autocommit on, at which MySQL and SQLite commit
     connection.commit = connection.rollback
     try:
         yield
@@ -54,7 +54,7 @@ def _rolling_back_for_commits(connection: Any) -> Iterator[None]:
 
 @contextmanager
 def _refusing_commits_of_sqlite(connection: Any) -> Iterator[None]:
-    """Make SQLite itself refuse to commit, because ``executescript`` commits first, and Django does not see that."""
+    """Make SQLite itself refuse to commit, because `executescript` commits first, and Django does not see that."""
     driver = connection.connection
     driver.set_authorizer(_all_but_commit)
     try:

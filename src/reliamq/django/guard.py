@@ -1,6 +1,6 @@
-"""Guards ``effects="transaction"`` in Django: the handler runs in ``transaction.atomic()``, with its processed id (I1).
+"""Guards `effects="transaction"` in Django: the handler runs in `transaction.atomic()`, with its processed id (I1).
 
-Threads, time limits and the removal of old ids are those of :class:`reliamq.idempotency.TransactionGuard`, and so is
+Threads, time limits and the removal of old ids are those of `reliamq.idempotency.TransactionGuard`, and so is
 the row of a processed id.  Only the transaction is Django's.
 """
 
@@ -21,17 +21,17 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.app.guards import CLEAN_EVERY, FOR_THREADS, LONGEST_IDLE
-from reliamq.app.leases import database_of
 from reliamq.database import open_engine
 from reliamq.database.replication import UnreplicatedCommit, watch_for_cancelled_wait
 from reliamq.django.connections import follow_primary, fresh_connections, give_up, limit_orphaned_transactions
 from reliamq.django.fence import ADVICE, ENDED, fenced
 from reliamq.django.statements import count_changed_rows, execute
 from reliamq.idempotency import TransactionGuard, is_conflict, run_cleaning
+from reliamq.idempotency.inbox import ROLLED_BACK, touching
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE
-from reliamq.idempotency.transaction import ROLLED_BACK, touching
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, EffectBusy, ProcessedId, TransactionRequired
+from reliamq.stores.leases import database_of
 from reliamq.telemetry import otel
 
 __all__ = ["AtomicGuard", "open_guard"]
@@ -55,7 +55,7 @@ async def open_guard(settings: Settings, alias: str, longest: timedelta) -> Asyn
 
 
 class AtomicGuard(TransactionGuard):
-    """Runs plain functions in Django's transactions on the database ``alias``.  engine: removes old ids there."""
+    """Runs plain functions in Django's transactions on the database `alias`.  engine: removes old ids there."""
 
     def __init__(self, engine: AsyncEngine, alias: str, settings: Settings, longest: timedelta) -> None:
         super().__init__(
@@ -73,7 +73,7 @@ class AtomicGuard(TransactionGuard):
         return isinstance(error, Error) and _is_conflict(error)
 
     def transact(self, identity: ProcessedId, effect: Callable[[Any], None]) -> bool:
-        """Commit the effect with its processed id in ``atomic()``, or return False if the id was there before."""
+        """Commit the effect with its processed id in `atomic()`, or return False if the id was there before."""
         connection = connections[self._alias]
         with fresh_connections():
             return _Transaction(connection, identity, *self.marking(identity, connection.vendor)).run(effect)
@@ -130,7 +130,7 @@ class _Transaction:
     def _handle(self, effect: Callable[[None], None]) -> None:
         self.connection.on_commit(self._note_commit)  # before the callbacks of the handler
         effect(None)
-        # In these cases ``atomic()`` would end without an error, and without a commit
+        # In these cases `atomic()` would end without an error, and without a commit
         if self.connection.needs_rollback or self.connection.savepoint_ids or not self._is_still_marked():
             raise TransactionRequired(
                 "the transaction cannot commit: the handler marked it for rollback, caught an error of the database, "

@@ -13,7 +13,7 @@ __all__ = ["DeadLetter", "ParkedRow"]
 
 
 class _NoRows(models.Manager):
-    """Keeps commands that read every model, such as ``dumpdata``, from asking for a table."""
+    """Keeps commands that read every model, such as `dumpdata`, from asking for a table."""
 
     def get_queryset(self) -> Any:
         return super().get_queryset().none()

@@ -31,10 +31,10 @@ def add(
     delay: timedelta | None = None,
     ignore_duplicate: bool = False,
 ) -> str:
-    """Add ``model`` as a message for ``topic`` in the open ``transaction.atomic()``, and return the message's id.
+    """Add `model` as a message for `topic` in the open `transaction.atomic()`, and return the message's id.
 
     id: 1 to 200 printable characters, unique in the topic; None: a new id.
-    at, delay: send it only at this moment, or after this time, by the database's clock; see :func:`reliamq.outbox.add`.
+    at, delay: send it only at this moment, or after this time, by the database's clock; see `reliamq.outbox.add`.
     ignore_duplicate: if a message with this id is still pending, keep that one and add nothing.
     Raises TransactionRequired outside of a transaction on the configured database, InvalidMessage, TooLarge, and
     Django's errors, such as IntegrityError if a message with this id still waits.
@@ -46,10 +46,10 @@ def add(
 
 
 def cancel(topic: Topic[Any], id: str) -> bool:
-    """Take back a message that was added with ``at`` or ``delay``, in the open ``transaction.atomic()``.
+    """Take back a message that was added with `at` or `delay`, in the open `transaction.atomic()`.
 
-    Return whether it was still waiting; see :func:`reliamq.outbox.cancel`.  Raises TransactionRequired outside of a
-    transaction, ConfigurationError if ``manage.py migrate`` has not made the table, and Django's errors.
+    Return whether it was still waiting; see `reliamq.outbox.cancel`.  Raises TransactionRequired outside of a
+    transaction, ConfigurationError if `manage.py migrate` has not made the table, and Django's errors.
     """
     with _connection() as connection:
         return cancel_inserted(connection, topic, id)

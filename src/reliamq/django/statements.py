@@ -28,7 +28,7 @@ def execute(connection: Any, statement: ClauseElement, **values: object) -> bool
 
 
 def count_changed_rows(connection: Any, statement: ClauseElement, **values: object) -> int:
-    """Execute an UPDATE like :func:`execute`, and return how many rows it changed."""
+    """Execute an UPDATE like `execute`, and return how many rows it changed."""
     compiled = _compiled(statement, connection.vendor, tuple(values))
     with connection.cursor() as cursor:
         cursor.execute(compiled.string, compiled.construct_params(values))

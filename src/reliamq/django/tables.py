@@ -1,6 +1,6 @@
 """Creates reliamq's tables in a migration of Django, and notices when they are missing.
 
-The statements come from the definitions that ``create_tables`` uses, with the prefix and the schema in the settings.
+The statements come from the definitions that `create_tables` uses, with the prefix and the schema in the settings.
 """
 
 from __future__ import annotations
@@ -14,13 +14,13 @@ from django.db.migrations.operations.base import Operation
 from sqlalchemy import ClauseElement, Table, insert
 from sqlalchemy.schema import CreateIndex, CreateSchema, CreateTable
 
-from reliamq.app.metadata import metadata_for
 from reliamq.database import has_table, lasting_faults, open_engine
 from reliamq.django.configuration import read_configuration
 from reliamq.django.statements import dialect_of
 from reliamq.outbox.table import BUCKETS, KEY_LOCKS, outbox_tables
 from reliamq.settings import TableSettings
 from reliamq.spi import ConfigurationError
+from reliamq.stores.metadata import metadata_for
 
 __all__ = ["CreateMissingTables", "check_migrated", "create_without_migrations", "how_to_make_again", "missing_tables"]
 
@@ -28,14 +28,14 @@ __all__ = ["CreateMissingTables", "check_migrated", "create_without_migrations",
 class CreateMissingTables(Operation):
     """Creates the tables that the configured database lacks.  Tables that exist stay as they are, with their rows.
 
-    The alias in ``RELIAMQ`` alone chooses the database, whatever routers say, because reliamq looks nowhere else.
+    The alias in `RELIAMQ` alone chooses the database, whatever routers say, because reliamq looks nowhere else.
     """
 
     def describe(self) -> str:
         return "Create the missing tables of reliamq"
 
     def state_forwards(self, app_label: str, state: object) -> None:
-        """Change no model, so that ``makemigrations`` does not depend on the names of the tables."""
+        """Change no model, so that `makemigrations` does not depend on the names of the tables."""
 
     def database_forwards(self, app_label: str, schema_editor: Any, from_state: object, to_state: object) -> None:
         configuration, connection = read_configuration(), schema_editor.connection
@@ -51,7 +51,7 @@ class CreateMissingTables(Operation):
 
 
 def create_without_migrations(using: str, **_: object) -> None:
-    """Create the missing tables after ``migrate`` if migrations are turned off, as they often are for tests."""
+    """Create the missing tables after `migrate` if migrations are turned off, as they often are for tests."""
     if MigrationLoader.migrations_module("reliamq")[0] is not None:
         return
     configuration, connection = read_configuration(), connections[using]

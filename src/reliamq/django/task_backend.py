@@ -1,4 +1,4 @@
-"""A backend for the tasks of Django 6: ``enqueue`` adds a row to the outbox, and reliamq's workers run the task.
+"""A backend for the tasks of Django 6: `enqueue` adds a row to the outbox, and reliamq's workers run the task.
 
 Each queue is a topic.  A message has the name of its task, and the arguments as JSON.
 """
@@ -54,7 +54,7 @@ class TaskCall(BaseModel):
 
 
 def declare_queues() -> None:
-    """If ``TASKS`` has this backend, declare its topics and handlers, and import each installed app's ``tasks``."""
+    """If `TASKS` has this backend, declare its topics and handlers, and import each installed app's `tasks`."""
     backends = [one for one in task_backends.all() if isinstance(one, OutboxBackend)]
     for backend in backends:
         backend.declare()
@@ -64,10 +64,10 @@ def declare_queues() -> None:
 
 
 class OutboxBackend(BaseTaskBackend):
-    """Enqueues a task in the current transaction.  It keeps no results, and knows no priorities and no ``run_after``.
+    """Enqueues a task in the current transaction.  It keeps no results, and knows no priorities and no `run_after`.
 
-    ``OPTIONS``: ``effects`` (required), ``concurrency``, ``timeout`` and ``retry``, as in ``app.handler``; and
-    ``topic``, with which the names of the queues' topics begin (``"tasks"``).
+    `OPTIONS`: `effects` (required), `concurrency`, `timeout` and `retry`, as in `app.handler`; and
+    `topic`, with which the names of the queues' topics begin (`"tasks"`).
     """
 
     supports_defer = supports_get_result = supports_priority = False

@@ -1,4 +1,4 @@
-"""reliamq in a FastAPI application: its lifespan, dependencies for endpoints, and ``Depends`` for handlers."""
+"""reliamq in a FastAPI application: its lifespan, dependencies for endpoints, and `Depends` for handlers."""
 
 from reliamq.web.extras import needing_extra
 

@@ -22,17 +22,17 @@ R = TypeVar("R")
 
 @dataclass(frozen=True)
 class Attachment:
-    """Lets handlers share the dependencies of a FastAPI application.  :func:`attach` returns it."""
+    """Lets handlers share the dependencies of a FastAPI application.  `attach` returns it."""
 
     api: FastAPI
 
     def inject(self, function: Callable[..., R]) -> Callable[..., R]:
-        """Fill the parameters of a handler that have a ``Depends``.  Put this decorator under ``@app.handler``.
+        """Fill the parameters of a handler that have a `Depends`.  Put this decorator under `@app.handler`.
 
-        The dependencies run for each attempt, and honour ``dependency_overrides``.  ``Session`` and ``Outbox`` are the
-        handler's own transaction.  The code after a ``yield`` runs before the commit, and cannot hide an exception.
-        Raises HandlerSignatureError if a dependency needs a request or has ``scope="lifespan"``, or if it is async and
-        the handler is a plain ``def``.
+        The dependencies run for each attempt, and honour `dependency_overrides`.  `Session` and `Outbox` are the
+        handler's own transaction.  The code after a `yield` runs before the commit, and cannot hide an exception.
+        Raises HandlerSignatureError if a dependency needs a request or has `scope="lifespan"`, or if it is async and
+        the handler is a plain `def`.
         """
         return injected(function, self.api)
 
@@ -40,7 +40,7 @@ class Attachment:
 def attach(
     api: FastAPI, app: Reliamq, *, worker: Where | None = None, relay: Where = "here", tenant: TenantOf | None = None
 ) -> Attachment:
-    """Open ``app`` in the lifespan of ``api``.  :func:`reliamq.starlette.attach` explains the parameters."""
+    """Open `app` in the lifespan of `api`.  `reliamq.starlette.attach` explains the parameters."""
     need(isinstance(api, FastAPI), "attach: api", "a FastAPI", api)
     starlette.attach(api, app, worker=worker, relay=relay, tenant=tenant)
     return Attachment(api)

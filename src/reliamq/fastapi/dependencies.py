@@ -1,7 +1,7 @@
 """The dependencies that reliamq has for endpoints, as types for their parameters.
 
 By default FastAPI ends a dependency after it has sent the response.  A client would then get a 200 for a commit that
-fails.  So the sessions have ``scope="function"``, and their functions are not offered, which could be used without it.
+fails.  So the sessions have `scope="function"`, and their functions are not offered, which could be used without it.
 """
 
 from collections.abc import AsyncIterator
@@ -32,10 +32,10 @@ async def sync_session_of(request: HTTPConnection) -> AsyncIterator[orm.Session]
 Session: TypeAlias = Annotated[AsyncSession, Depends(session_of, scope="function")]
 """The transaction of the request.  It commits before the response is sent, so a commit that fails is a 500.
 
-Any exception rolls back, also an ``HTTPException``.  A response that is returned commits, whatever its status is.
+Any exception rolls back, also an `HTTPException`.  A response that is returned commits, whatever its status is.
 """
 SyncSession: TypeAlias = Annotated[orm.Session, Depends(sync_session_of, scope="function")]
-"""The same for a plain ``def``."""
+"""The same for a plain `def`."""
 
 
 async def outbox_of(session: Session) -> web.Outbox:
@@ -55,10 +55,10 @@ async def state_of(request: HTTPConnection) -> State:
 
 
 Outbox: TypeAlias = Annotated[web.Outbox, Depends(outbox_of)]
-"""Adds messages to the transaction of :data:`Session`."""
+"""Adds messages to the transaction of `Session`."""
 SyncOutbox: TypeAlias = Annotated[web.SyncOutbox, Depends(sync_outbox_of)]
-"""Adds messages to the transaction of :data:`SyncSession`."""
+"""Adds messages to the transaction of `SyncSession`."""
 Publisher: TypeAlias = Annotated[web.Publisher, Depends(publisher_of)]
 """Publishes at once, for the tenant of the request."""
 LifespanState: TypeAlias = Annotated[State, Depends(state_of)]
-"""What the lifespan has yielded.  Unlike ``request.state``, handlers can have it too."""
+"""What the lifespan has yielded.  Unlike `request.state`, handlers can have it too."""

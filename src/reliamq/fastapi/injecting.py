@@ -14,11 +14,11 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 from starlette.datastructures import State
 
-from reliamq.app.tenants.current import CURRENT
 from reliamq.fastapi.dependencies import publisher_of, session_of, state_of, sync_session_of
 from reliamq.fastapi.steps import GIVEN, Call, Step, Steps
 from reliamq.handlers.functions import check_runs, label_of
 from reliamq.spi import ConfigurationError
+from reliamq.tenancy.context import CURRENT
 from reliamq.web import Publisher
 
 __all__ = ["injected"]
@@ -29,7 +29,7 @@ SESSIONS: Mapping[Call, type] = {session_of: AsyncSession, sync_session_of: Sess
 
 
 def injected(handler: Call, api: FastAPI) -> Call:
-    """See :meth:`reliamq.fastapi.Attachment.inject`."""
+    """See `reliamq.fastapi.Attachment.inject`."""
     check_runs(label_of(handler), handler)
     usual = Steps(handler, {})
 
@@ -52,7 +52,7 @@ def _with_signature(wrapper: Any, steps: Steps) -> Call:
     added = {STATE: State, SESSION: sessions[0]} if sessions else {STATE: State}
     by_name = inspect.Parameter.KEYWORD_ONLY
     parameters = [*steps.others, *(inspect.Parameter(name, by_name, annotation=kind) for name, kind in added.items())]
-    wrapper.__signature__ = inspect.Signature(sorted(parameters, key=lambda one: one.kind))  # ``**options`` stays last
+    wrapper.__signature__ = inspect.Signature(sorted(parameters, key=lambda one: one.kind))  # `**options` stays last
     wrapper.__annotations__ = {one.name: one.annotation for one in parameters if one.annotation is not one.empty}
     result: Call = wrapper
     return result
@@ -131,7 +131,7 @@ class _Attempt:
 
 
 def _block_of(made: Any) -> Any:
-    """Return a context manager for a generator.  A dependency under ``@contextmanager`` has made one already."""
+    """Return a context manager for a generator.  A dependency under `@contextmanager` has made one already."""
     if inspect.isasyncgen(made):
         return asynccontextmanager(lambda: made)()
     return contextmanager(lambda: made)() if inspect.isgenerator(made) else made

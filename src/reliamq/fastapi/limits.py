@@ -1,4 +1,4 @@
-"""Applies ``Depends(max_concurrency=…)`` to handlers, which run in tasks and in threads.
+"""Applies `Depends(max_concurrency=…)` to handlers, which run in tasks and in threads.
 
 FastAPI's own semaphore is private and works only in an event loop, so handlers share a limit that is separate from
 that of the endpoints.
@@ -71,12 +71,12 @@ _by_parameter: dict[tuple[Callable[..., Any], str], Limit] = {}
 
 
 def limit_of(depends: Depends, owner: Callable[..., Any], parameter: str) -> Limit | None:
-    """Return the limit that a parameter of ``owner`` declares.  Uses of the same ``Depends`` object share it."""
+    """Return the limit that a parameter of `owner` declares.  Uses of the same `Depends` object share it."""
     permits = getattr(depends, "max_concurrency", None)  # older versions of FastAPI lack it
     if permits is None:
         return None
 
-    # A postponed annotation creates a new ``Depends`` each time it is evaluated
+    # A postponed annotation creates a new `Depends` each time it is evaluated
     if (owner, parameter) not in _by_parameter:
         _by_parameter.setdefault((owner, parameter), _by_declaration.setdefault(depends, Limit(permits)))
     return _by_parameter[owner, parameter]

@@ -1,6 +1,6 @@
-"""Reads the ``Depends`` of a handler, and of its dependencies, into a list of calls.
+"""Reads the `Depends` of a handler, and of its dependencies, into a list of calls.
 
-FastAPI's own code for this is private and needs a request.  Only the fields of ``Depends`` are used here.
+FastAPI's own code for this is private and needs a request.  Only the fields of `Depends` are used here.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ class Step:
 class Steps:
     """Says what to call for a handler.  Raises HandlerSignatureError if a handler cannot have one of the dependencies.
 
-    calls: each step comes after the steps that it needs.  arguments: the handler's, as in :class:`Step`.
-    others: the parameters of the handler that have no ``Depends``.
+    calls: each step comes after the steps that it needs.  arguments: the handler's, as in `Step`.
+    others: the parameters of the handler that have no `Depends`.
     """
 
     def __init__(self, handler: Call, overrides: Mapping[Call, Call]) -> None:
@@ -98,8 +98,8 @@ class Steps:
 
 
 def _marks(parameter: inspect.Parameter) -> list[Any]:
-    """Return the type of a parameter, what ``Annotated`` adds to it, and its default."""
-    hint = getattr(parameter.annotation, "__value__", parameter.annotation)  # an alias of the statement ``type``
+    """Return the type of a parameter, what `Annotated` adds to it, and its default."""
+    hint = getattr(parameter.annotation, "__value__", parameter.annotation)  # an alias of the statement `type`
     return [*(get_args(hint) if get_origin(hint) is Annotated else [hint]), parameter.default]
 
 

@@ -20,14 +20,14 @@ class Backoff:
     """Decides when a failed message is tried again, and when it is given up.
 
     attempts: after how many failures and crashes the message becomes a dead letter.  A single crash is never enough.
-    first: the delay after the first failure.  Each further delay is ``factor`` times longer, up to ``ceiling``.
+    first: the delay after the first failure.  Each further delay is `factor` times longer, up to `ceiling`.
     jitter: from 0 to 1; a delay is shortened by a random part of up to this size, so that messages that failed together
         do not come back together.
     keep_order_up_to: for topics with keys.  During a delay up to this length later messages of the key wait.  During a
-        longer delay the later messages go first (C6).  ``timedelta.max`` always keeps the order, and ``timedelta(0)``
+        longer delay the later messages go first (C6).  `timedelta.max` always keeps the order, and `timedelta(0)`
         never does.
     never: exceptions after which another attempt is pointless.  The message becomes a dead letter at once.
-    on: policies for some exception classes.  That of the most specific class decides on the delays and ``attempts``.
+    on: policies for some exception classes.  That of the most specific class decides on the delays and `attempts`.
     Raises ConfigurationError that names the wrong field.
     """
 
@@ -61,7 +61,7 @@ class Backoff:
             need(isinstance(policy, Backoff), f"Backoff: on {kind.__name__}", "a Backoff", policy)
 
     def policy_for(self, error: Exception) -> Backoff:
-        """Return the policy whose delays and ``attempts`` count after an exception: one in ``on``, or this policy."""
+        """Return the policy whose delays and `attempts` count after an exception: one in `on`, or this policy."""
         for kind in type(error).__mro__:
             if kind in self.on:
                 return self.on[kind]
@@ -79,7 +79,7 @@ class Backoff:
     def longest(self) -> timedelta:
         """Return how long all delays of a message can take together.  Processed ids must be kept for longer (I5).
 
-        Delays that a handler chooses itself (:class:`RetryAfter`) are not known, and come on top.
+        Delays that a handler chooses itself (`RetryAfter`) are not known, and come on top.
         """
         policies = (self, *self.on.values())
         most = max(policy.attempts for policy in policies)

@@ -16,8 +16,8 @@ LONGEST = timedelta(minutes=1)
 class Batch:
     """Decides when the messages that have come are given to a handler: as one list, or in one transaction.
 
-    size: the most messages in one batch.  A worker never has more than ``worker.prefetch`` in all batches together,
-        and logs a warning at startup if that is less than ``size``.
+    size: the most messages in one batch.  A worker never has more than `worker.prefetch` in all batches together,
+        and logs a warning at startup if that is less than `size`.
     within: how long the first message waits for others, up to a minute.
     Raises ConfigurationError that names the wrong field.
     """

@@ -1,6 +1,6 @@
 """Checks that a function can be a handler: it has a name, and its work is done when its call ends.
 
-Calling a generator function runs nothing.  A plain function around an ``async def`` returns a coroutine that nobody
+Calling a generator function runs nothing.  A plain function around an `async def` returns a coroutine that nobody
 awaits.  With such a handler a message would be acknowledged although nothing happened.
 """
 
@@ -18,7 +18,7 @@ __all__ = ["check_runs", "label_of"]
 
 
 def label_of(function: Any) -> str:
-    """Return a function's name, ``module.qualname``.  Raises ConfigurationError for an object that is no function."""
+    """Return a function's name, `module.qualname`.  Raises ConfigurationError for an object that is no function."""
     is_function = inspect.isroutine(function) and not isinstance(function, partial)
     if not is_function or not hasattr(function, "__qualname__"):
         hint = "write a def or async def that calls it" if callable(function) else "put @app.handler(…) before a def"

@@ -16,10 +16,10 @@ LONGEST = timedelta(days=1)
 class Outage:
     """Pauses a handler while the system that it calls is down.  Its messages wait in order, and no attempt counts.
 
-    on: the exception class that means an outage, or a tuple of such classes.  The handler's ``timeout`` is a
-        TimeoutError.  ``DeadLetter``, ``RetryAfter`` and the classes in ``Backoff.never`` never mean an outage.
+    on: the exception class that means an outage, or a tuple of such classes.  The handler's `timeout` is a
+        TimeoutError.  `DeadLetter`, `RetryAfter` and the classes in `Backoff.never` never mean an outage.
     after: after how many such failures in a row the handler pauses in this worker.
-    pause: how long it pauses before one message tries.  Each try that fails doubles the pause, up to ``longest_pause``,
+    pause: how long it pauses before one message tries.  Each try that fails doubles the pause, up to `longest_pause`,
         which is a day at most.
     patience: after this time the failures of a message count, because nothing shows that it is not itself at fault.
         The success of other messages does not shorten this time, because they may not have needed the system.

@@ -16,7 +16,7 @@ LONGEST, MOST_CALLS = timedelta(days=1), 10**9
 class Rate:
     """Limits the calls of a handler over all workers.  Messages wait in order for their turn, and no attempt counts.
 
-    calls: how many calls may begin in the time ``per``, which is a day at most.  They are spread evenly over that time.
+    calls: how many calls may begin in the time `per`, which is a day at most.  They are spread evenly over that time.
         A batch is one call.
     Raises ConfigurationError that names the wrong field.
     """

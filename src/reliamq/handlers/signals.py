@@ -1,6 +1,6 @@
 """Exceptions that a handler raises on purpose to decide what happens to its message.
 
-These classes do not inherit from ``ReliamqError``, so that a user's ``except ReliamqError`` does not catch them.
+These classes do not inherit from `ReliamqError`, so that a user's `except ReliamqError` does not catch them.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ __all__ = ["DeadLetter", "RetryAfter"]
 
 
 class RetryAfter(Exception):
-    """A handler raises this to get its message again after ``delay``.
+    """A handler raises this to get its message again after `delay`.
 
     The attempt counts as failed, so that nothing repeats for ever (C4).  reason: why, in one line for people.
     keep_order: whether later messages of the key wait; None: the retry policy decides.
-    Raises ConfigurationError if ``delay`` is not a length of time.
+    Raises ConfigurationError if `delay` is not a length of time.
     """
 
     def __init__(self, delay: timedelta, *, reason: str = "", keep_order: bool | None = None) -> None:

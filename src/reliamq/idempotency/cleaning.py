@@ -30,12 +30,12 @@ class Cleanable(Protocol):
     """A store of processed ids, which expire."""
 
     async def clean(self, *, limit: int) -> int:
-        """Remove up to ``limit`` expired processed ids, and return how many."""
+        """Remove up to `limit` expired processed ids, and return how many."""
         ...
 
 
 async def run_cleaning(stores: Sequence[Cleanable], *, every: timedelta, stop: anyio.Event) -> None:
-    """Remove expired processed ids from ``stores``, once per ``every``, until ``stop`` is set."""
+    """Remove expired processed ids from `stores`, once per `every`, until `stop` is set."""
     while not stop.is_set():
         for store in stores:
             try:
@@ -57,7 +57,7 @@ class Marks:
         self._engine, self._table, self._keep, self._writable = engine, table, keep, False
 
     async def clean(self, limit: int) -> int:
-        """Remove up to ``limit`` expired rows, oldest first, and return how many."""
+        """Remove up to `limit` expired rows, oldest first, and return how many."""
         table = self._table
         # A worker that may not write these ids could commit no effect, so its first call raises NotPermitted
         if not self._writable:

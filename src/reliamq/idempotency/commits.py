@@ -59,7 +59,7 @@ class RecentCommits:
 
     @property
     def is_due(self) -> bool:
-        """Whether it is time to call :meth:`verify`."""
+        """Whether it is time to call `verify`."""
         if not self._commits:
             return False
         return self._commits[-1].at > self._verified_at or time.monotonic() > self._verified_at + IDLE_VERIFY_SECONDS

@@ -10,11 +10,11 @@ from reliamq.database import MYSQL
 __all__ = ["ends_transaction"]
 
 ENDS_A_TRANSACTION = {"COMMIT", "END", "ROLLBACK", "ABORT", "BEGIN", "START"}
-"""The first words of statements that end the transaction; ``ROLLBACK TO`` a savepoint does not."""
+"""The first words of statements that end the transaction; `ROLLBACK TO` a savepoint does not."""
 COMMITS_ON_MYSQL = {"ALTER", "CREATE", "DROP", "GRANT", "LOCK", "RENAME", "REVOKE", "TRUNCATE"}
 """The first words of statements before which MySQL and MariaDB commit, except for temporary tables."""
 WORD_OR_COMMENT = re.compile(r"([^\s;/#-]+)|(?:--|#)[^\n]*|/\*M?!\d*|/\*.*?\*/", re.DOTALL)
-"""Its group is a word.  MySQL executes the text of a comment that begins with ``/*!``."""
+"""Its group is a word.  MySQL executes the text of a comment that begins with `/*!`."""
 
 
 def ends_transaction(statement: str, dialect: str) -> bool:

@@ -1,4 +1,4 @@
-"""Waits for threads of plain ``def`` handlers that still run after their attempts have ended.
+"""Waits for threads of plain `def` handlers that still run after their attempts have ended.
 
 A thread cannot be stopped, so its effect may still happen.  The next attempt at the same message therefore waits for
 the thread.  If the thread hangs, the next attempt fails, instead of taking one more thread and connection.
@@ -19,7 +19,7 @@ from reliamq.spi import EffectBusy, ProcessedId
 __all__ = ["OUTAGE_PAUSE", "LateThreads", "run_noting_its_end"]
 
 LONGEST_WAIT_SECONDS = 60.0
-"""The longest time that an attempt waits for an earlier thread.  It must be less than ``AROUND_SECONDS``."""
+"""The longest time that an attempt waits for an earlier thread.  It must be less than `AROUND_SECONDS`."""
 LONGEST_OUTAGE_SECONDS = 900.0
 OUTAGE_PAUSE = timedelta(seconds=2)
 
@@ -67,14 +67,14 @@ class LateThreads:
         raise EffectBusy(OUTAGE_PAUSE, "the database has not answered the thread of an earlier attempt yet")
 
     async def wait_for_all(self) -> None:
-        """Wait until all threads that outlived their attempts have ended, or until ``wait`` (see the class) is over."""
+        """Wait until all threads that outlived their attempts have ended, or until `wait` (see the class) is over."""
         with anyio.move_on_after(self._wait_seconds):
             for end, *_ in list(self._late.values()):
                 await end.wait()
 
 
 def run_noting_its_end(effect: Callable[[Any], None], argument: Any, ended: Future[bool]) -> None:
-    """Call ``effect(argument)`` in the current thread, and set ``ended`` to whether it succeeded."""
+    """Call `effect(argument)` in the current thread, and set `ended` to whether it succeeded."""
     if not ended.set_running_or_notify_cancel():  # it is cancelled
         return
     produced = False

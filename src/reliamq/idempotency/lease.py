@@ -1,4 +1,4 @@
-"""Guards effects outside the user's database (``effects="lease"``), so that a message is not applied twice.
+"""Guards effects outside the user's database (`effects="lease"`), so that a message is not applied twice.
 
 While a handler works, a lease keeps other workers away.  The lease has a fencing token, by which the system that the
 handler changes can refuse a worker that is too late (I3).  When the handler has succeeded, a mark says that its effect
@@ -57,7 +57,7 @@ class LeaseGuard:
     """Keeps a message from being applied twice: by a lease while its handler works, and by a mark afterwards.
 
     If the process dies after the effect and before the mark, the handler runs again, with a newer fencing token.
-    keep: how long marks are kept (I5).  threads: how many plain ``def`` handlers run at once.
+    keep: how long marks are kept (I5).  threads: how many plain `def` handlers run at once.
     """
 
     def __init__(
@@ -82,7 +82,7 @@ class LeaseGuard:
         return await self._stack.__aexit__(kind, error, trace)
 
     async def apply(self, identity: ProcessedId, effect: Callable[[Any], Awaitable[None]]) -> bool:
-        """See :meth:`reliamq.spi.EffectGuard.apply`.  Raises LeaseLost when the lease could not be kept."""
+        """See `reliamq.spi.EffectGuard.apply`.  Raises LeaseLost when the lease could not be kept."""
         grant = await self._acquire(identity)
         if grant is None:
             return False
@@ -173,7 +173,7 @@ class LeaseGuard:
     # --- threads ---------------------------------------------------------------------------------------------------
 
     async def apply_in_thread(self, identity: ProcessedId, effect: Callable[[Any], None]) -> bool:
-        """See :meth:`reliamq.spi.EffectGuard.apply_in_thread`."""
+        """See `reliamq.spi.EffectGuard.apply_in_thread`."""
         await self._late.wait_for(identity)
         grant = await self._acquire(identity)
         if grant is None:

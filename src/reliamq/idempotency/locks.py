@@ -36,11 +36,11 @@ class SqlLock:
         self._engine, self._table = engine, placed(lock, tables)
 
     def hold(self, name: str, *, lease: timedelta, wait: timedelta) -> AbstractAsyncContextManager[FencingToken]:
-        """See :meth:`reliamq.spi.DistributedLock.hold`."""
+        """See `reliamq.spi.DistributedLock.hold`."""
         return held(self, name, lease=lease.total_seconds(), wait=wait.total_seconds())
 
     async def take(self, name: str, lease: float) -> int | None:
-        """See :class:`reliamq.parts.holding.LockSteps`."""
+        """See `reliamq.parts.holding.LockSteps`."""
         return await retry_on_conflict(lambda: self._take(name, lease))
 
     async def _take(self, name: str, lease: float) -> int | None:
@@ -68,11 +68,11 @@ class SqlLock:
             return None
 
     async def renew(self, token: FencingToken, lease: float) -> bool:
-        """See :class:`reliamq.parts.holding.LockSteps`."""
+        """See `reliamq.parts.holding.LockSteps`."""
         return await self._change(token, until=now_seconds() + lease)
 
     async def give_back(self, token: FencingToken) -> None:
-        """See :class:`reliamq.parts.holding.LockSteps`."""
+        """See `reliamq.parts.holding.LockSteps`."""
         await self._change(token, owner=None, until=0.0)
 
     async def _change(self, token: FencingToken, **values: Any) -> bool:

@@ -37,14 +37,14 @@ class MemoryLeaseStore:
     def __init__(
         self, *, remember: timedelta = timedelta(days=14), clock: Callable[[], float] = time.monotonic
     ) -> None:
-        # At least ``worker.processed_window``: an effect's tokens must grow while its message can come again (I5)
+        # At least `worker.processed_window`: an effect's tokens must grow while its message can come again (I5)
         self._clock, self._remember = clock, remember.total_seconds()
         self._entries: dict[ProcessedId, _Entry] = {}
         self._expiring: list[tuple[float, int, ProcessedId]] = []  # a heap; the number decides between equal times
         self._numbers = itertools.count()
 
     async def acquire(self, identity: ProcessedId, *, lease: timedelta) -> LeaseGrant | LeaseState:
-        """See :meth:`reliamq.spi.IdempotencyStore.acquire`."""
+        """See `reliamq.spi.IdempotencyStore.acquire`."""
         now = self._clock()
         entry = self._entries.get(identity)
         if entry is None:
@@ -61,7 +61,7 @@ class MemoryLeaseStore:
         return LeaseGrant(identity, entry.token, seconds)
 
     async def extend(self, grant: LeaseGrant, *, lease: timedelta) -> bool:
-        """See :meth:`reliamq.spi.IdempotencyStore.extend`."""
+        """See `reliamq.spi.IdempotencyStore.extend`."""
         entry = self._held(grant)
         if entry is None:
             return False
@@ -70,7 +70,7 @@ class MemoryLeaseStore:
         return True
 
     async def complete(self, grant: LeaseGrant, *, result: bytes | None, keep: timedelta) -> bool:
-        """See :meth:`reliamq.spi.IdempotencyStore.complete`."""
+        """See `reliamq.spi.IdempotencyStore.complete`."""
         entry = self._held(grant)
         if entry is None:  # a second call with the same grant returns True too
             entry = self._entries.get(grant.identity)
@@ -81,13 +81,13 @@ class MemoryLeaseStore:
         return True
 
     async def abandon(self, grant: LeaseGrant) -> None:
-        """See :meth:`reliamq.spi.IdempotencyStore.abandon`."""
+        """See `reliamq.spi.IdempotencyStore.abandon`."""
         entry = self._held(grant)
         if entry is not None:
             entry.until = 0.0
 
     async def clean(self, *, limit: int) -> int:
-        """See :meth:`reliamq.spi.IdempotencyStore.clean`."""
+        """See `reliamq.spi.IdempotencyStore.clean`."""
         now, removed = self._clock(), 0
         while removed < limit and self._expiring and self._expiring[0][0] <= now:
             _, _, identity = heapq.heappop(self._expiring)

@@ -36,13 +36,13 @@ class SqlLeaseStore:
     def __init__(
         self, engine: AsyncEngine, *, remember: timedelta = timedelta(days=14), tables: TableSettings = DEFAULT_TABLES
     ) -> None:
-        # At least ``worker.processed_window``: an effect's tokens must grow while its message can come again (I5)
+        # At least `worker.processed_window`: an effect's tokens must grow while its message can come again (I5)
         self._engine, self._remember = engine, remember.total_seconds()
         self._table = placed(leases, tables)
         self._marks = Marks(engine, self._table, keep=self._remember)
 
     async def acquire(self, identity: ProcessedId, *, lease: timedelta) -> LeaseGrant | LeaseState:
-        """See :meth:`reliamq.spi.IdempotencyStore.acquire`."""
+        """See `reliamq.spi.IdempotencyStore.acquire`."""
         return await retry_on_conflict(lambda: self._acquire(identity, lease.total_seconds()))
 
     async def _acquire(self, identity: ProcessedId, seconds: float) -> LeaseGrant | LeaseState:
@@ -70,11 +70,11 @@ class SqlLeaseStore:
             return LeaseState(done=False, busy_seconds=seconds)
 
     async def extend(self, grant: LeaseGrant, *, lease: timedelta) -> bool:
-        """See :meth:`reliamq.spi.IdempotencyStore.extend`."""
+        """See `reliamq.spi.IdempotencyStore.extend`."""
         return await self._change(grant, **self._running(lease.total_seconds()))
 
     async def complete(self, grant: LeaseGrant, *, result: bytes | None, keep: timedelta) -> bool:
-        """See :meth:`reliamq.spi.IdempotencyStore.complete`."""
+        """See `reliamq.spi.IdempotencyStore.complete`."""
         expires_at = now_seconds() + keep.total_seconds()
         if await self._change(grant, done=True, result=result, expires_at=expires_at):
             return True
@@ -89,7 +89,7 @@ class SqlLeaseStore:
         return bool((await connection.execute(done.values(expires_at=touched(table.c.expires_at)))).rowcount)
 
     async def abandon(self, grant: LeaseGrant) -> None:
-        """See :meth:`reliamq.spi.IdempotencyStore.abandon`."""
+        """See `reliamq.spi.IdempotencyStore.abandon`."""
         await self._change(grant, until=0.0)
 
     async def _change(self, grant: LeaseGrant, **values: Any) -> bool:
@@ -106,5 +106,5 @@ class SqlLeaseStore:
         return {"until": now_seconds() + seconds, "expires_at": now_seconds() + seconds + self._remember}
 
     async def clean(self, *, limit: int) -> int:
-        """See :meth:`reliamq.spi.IdempotencyStore.clean`."""
+        """See `reliamq.spi.IdempotencyStore.clean`."""
         return await self._marks.clean(limit)

@@ -1,4 +1,4 @@
-"""Defines the tables for processed ids, leases and locks.  Alembic gets them by ``reliamq.metadata``.
+"""Defines the tables for processed ids, leases and locks.  Alembic gets them by `reliamq.metadata`.
 
 Times are seconds since 1970 by the database's clock.  Tables that grow have an index for finding expired rows (I5).
 """
@@ -73,13 +73,13 @@ def metadata_for(tables: TableSettings) -> MetaData:
 
 
 def placed(table: Table, tables: TableSettings) -> Table:
-    """Return ``processed``, ``lease`` or ``lock`` with the prefix and in the schema that the settings name."""
+    """Return `processed`, `lease` or `lock` with the prefix and in the schema that the settings name."""
     name = tables.prefix + table.name.removeprefix(DEFAULT_TABLES.prefix)
     return next(one for one in metadata_for(tables).sorted_tables if one.name == name)
 
 
 def key_of(identity: ProcessedId) -> dict[str, str]:
-    """Return the primary key of a message's row in ``processed`` or ``lease``, by the names of its columns."""
+    """Return the primary key of a message's row in `processed` or `lease`, by the names of its columns."""
     return {
         "topic": identity.topic,
         "group_name": identity.group,

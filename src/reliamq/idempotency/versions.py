@@ -1,6 +1,6 @@
 """Runs a transaction again at once if it failed because of a conflict with another transaction (I4).
 
-A conflict is SQLAlchemy's ``StaleDataError``, a serialization failure, a deadlock, or a busy SQLite file.  Every other
+A conflict is SQLAlchemy's `StaleDataError`, a serialization failure, a deadlock, or a busy SQLite file.  Every other
 error is a failure of the handler.
 """
 
@@ -32,7 +32,7 @@ def pause_seconds(attempt: int) -> float:
 
 
 async def retry_on_conflict(transaction: Callable[[], Awaitable[T]], *, attempts: int = ATTEMPTS) -> T:
-    """Run a function that is one whole transaction.  After conflicts run it again: up to ``attempts`` times in all."""
+    """Run a function that is one whole transaction.  After conflicts run it again: up to `attempts` times in all."""
     for attempt in range(1, attempts):
         try:
             return await transaction()

@@ -1,6 +1,6 @@
 """A kit that makes a whole backend out of a broker that keeps logs.
 
-An author writes the nine calls of :class:`Log` and a table of audit rules.  :class:`LogBackend` adds everything else.
+An author writes the nine calls of `Log` and a table of audit rules.  `LogBackend` adds everything else.
 """
 
 from reliamq.logkit.backend import JoiningLogBackend, LogBackend

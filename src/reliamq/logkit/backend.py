@@ -1,4 +1,4 @@
-"""Makes a :class:`reliamq.spi.Backend` out of a :class:`~reliamq.logkit.Log`."""
+"""Makes a `reliamq.spi.Backend` out of a `reliamq.logkit.Log`."""
 
 import asyncio
 from collections import Counter
@@ -31,10 +31,10 @@ from reliamq.spi.foreign import NO_FOREIGN
 
 @dataclass(eq=False)
 class LogBackend:
-    """A whole backend for a broker that keeps logs; see :class:`reliamq.spi.Backend`.
+    """A whole backend for a broker that keeps logs; see `reliamq.spi.Backend`.
 
-    name: of the plugin.  url: without secrets.  make_log: returns a new :class:`Log`, which does not connect yet.
-    rules: what the values from :meth:`Log.inspect` must be.  A rule that only replicated topics need is left out for
+    name: of the plugin.  url: without secrets.  make_log: returns a new `Log`, which does not connect yet.
+    rules: what the values from `Log.inspect` must be.  A rule that only replicated topics need is left out for
     other topics.
     """
 
@@ -118,9 +118,9 @@ class LogBackend:
 
 @dataclass(eq=False)
 class JoiningLogBackend(LogBackend):
-    """A :class:`LogBackend` that also uses topics of other programs; see :class:`reliamq.spi.JoinsForeign`.
+    """A `LogBackend` that also uses topics of other programs; see `reliamq.spi.JoinsForeign`.
 
-    open_foreign: gets a log from ``make_log``, the name of a topic and how to use it.  It does not connect yet.
+    open_foreign: gets a log from `make_log`, the name of a topic and how to use it.  It does not connect yet.
     """
 
     open_foreign: Callable[[Any, str, Foreign], ForeignStream] = field(kw_only=True, repr=False)

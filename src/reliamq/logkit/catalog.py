@@ -64,7 +64,7 @@ async def trim(log: Log, topic: str, shares: Collection[int], now: float) -> Non
 
 
 class LogStorage:
-    """Declares and audits topics; see :class:`reliamq.spi.Storage`.
+    """Declares and audits topics; see `reliamq.spi.Storage`.
 
     Args:
         log: The broker.

@@ -20,7 +20,7 @@ CARRIED = TypeAdapter(tuple[str, int, int, float])
 
 @lru_cache(maxsize=1000)
 def name_of(text: str) -> str:
-    """Return a name that every broker allows: the text with ``~`` for each dot, or else its hash."""
+    """Return a name that every broker allows: the text with `~` for each dot, or else its hash."""
     if re.fullmatch(r"[\w.-]{1,100}", text, re.ASCII):
         return text.replace(".", "~")
     return "=" + sha256(text.encode(errors="surrogatepass")).hexdigest()
@@ -29,8 +29,8 @@ def name_of(text: str) -> str:
 def place_of(*parts: str | int | None) -> str:
     """Return the place of a note, or a pattern for places if some of the parts are None.
 
-    The places are ``topic.TOPIC``, ``group.TOPIC.GROUP``, ``progress.TOPIC.GROUP.SHARE``,
-    ``retry.TOPIC.GROUP.SHARE.PERIOD.POSITION-HASH``, ``checkpoint.TOPIC.GROUP`` and ``dead.TOPIC.GROUP.ID``.
+    The places are `topic.TOPIC`, `group.TOPIC.GROUP`, `progress.TOPIC.GROUP.SHARE`,
+    `retry.TOPIC.GROUP.SHARE.PERIOD.POSITION-HASH`, `checkpoint.TOPIC.GROUP` and `dead.TOPIC.GROUP.ID`.
     """
     return ".".join("*" if part is None else name_of(str(part)) for part in parts)
 
@@ -73,12 +73,12 @@ def pack(values: Mapping[str, Any], record: Record | None = None) -> bytes:
 
 
 def values_in(note: Note) -> dict[str, Any]:
-    """Return the values that :func:`pack` put into a note."""
+    """Return the values that `pack` put into a note."""
     return dict(json.loads(note.content.partition(b"\n")[0]))
 
 
 def record_in(note: Note) -> Record:
-    """Return the record that :func:`pack` put into a note."""
+    """Return the record that `pack` put into a note."""
     values = values_in(note)
     key = None if values["key"] is None else bytes.fromhex(values["key"])
     return Record(values["share"], key, values["attributes"], note.content.partition(b"\n")[2])

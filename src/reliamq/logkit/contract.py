@@ -7,9 +7,9 @@ from reliamq.spi import Finding, Message, RejectionReason
 from reliamq.spi.values import value
 
 BEYOND = 2**62
-"""No record of a :class:`Log` has this position or a higher one."""
+"""No record of a `Log` has this position or a higher one."""
 ERA = 10**20
-"""A position in a :class:`ForeignStream` is the broker's own number, plus ERA times the stream's creation time."""
+"""A position in a `ForeignStream` is the broker's own number, plus ERA times the stream's creation time."""
 
 
 @value
@@ -32,8 +32,8 @@ class Note:
     """A value that the broker keeps at a place, and replaces as a whole.
 
     place: names with dots between them.  revision: a number above 0 that the note at this place never had before.
-    For :meth:`Log.write`, ``revision`` is the condition: 0 if no note may be there yet, and None for no condition.
-    A note with empty ``content`` asks to remove the note that has this revision.
+    For `Log.write`, `revision` is the condition: 0 if no note may be there yet, and None for no condition.
+    A note with empty `content` asks to remove the note that has this revision.
     """
 
     place: str
@@ -67,11 +67,11 @@ class Log(Protocol):
     """Connects to a broker that has a log for each share of each topic, and notes.
 
     All tasks of one event loop share this object, and call it at the same time.  It must connect again by itself after
-    a failure.  A name has at most 100 ASCII letters, digits and ``_-~=``.  Each call must end within a limited time,
+    a failure.  A name has at most 100 ASCII letters, digits and `_-~=`.  Each call must end within a limited time,
     and raises only BrokerUnavailable and ConfigurationError.  After an error or a cancellation, it may have had its
     effect.  Whatever a call reports as stored must be as durable as the audit says.
 
-    atomic: True if :meth:`append` stores all its records or none.  Otherwise the kit sends a key's records one by one.
+    atomic: True if `append` stores all its records or none.  Otherwise the kit sends a key's records one by one.
     """
 
     atomic: bool
@@ -92,7 +92,7 @@ class Log(Protocol):
     async def append(self, topic: str, records: Sequence[Record]) -> Sequence[int | Exception]:
         """Store records in their order, each at the end of the log of its share.  Return the position of each.
 
-        In place of a position, :class:`Refused` means "certainly not stored", and any other exception "perhaps stored".
+        In place of a position, `Refused` means "certainly not stored", and any other exception "perhaps stored".
         Raise an error only if nothing was sent.  No record may become readable before one with a lower position.
         """
 
@@ -109,14 +109,14 @@ class Log(Protocol):
         """Remove the records up to and including a position, if they were stored before a time (Unix seconds)."""
 
     async def notes(self, pattern: str, limit: int) -> Sequence[Note]:
-        """Return the first ``limit`` notes whose places match, oldest write first.  ``*`` is any name.
+        """Return the first `limit` notes whose places match, oldest write first.  `*` is any name.
 
-        You may let ``*`` match dots too: the kit chooses its places so that this makes no difference.
-        The notes must include every confirmed write.  If :meth:`create` was never called, there are none.
+        You may let `*` match dots too: the kit chooses its places so that this makes no difference.
+        The notes must include every confirmed write.  If `create` was never called, there are none.
         """
 
     async def count(self, pattern: str) -> int:
-        """Return how many notes match a pattern, as in :meth:`notes`."""
+        """Return how many notes match a pattern, as in `notes`."""
 
     async def write(self, notes: Sequence[Note]) -> Sequence[int | None]:
         """Store or remove notes at different places, in their order, each only if its condition holds at that moment.
@@ -130,10 +130,10 @@ class Log(Protocol):
 
 @runtime_checkable
 class PagedNotes(Protocol):
-    """Two more calls that a :class:`Log` may have, which make it quick with very many dead letters."""
+    """Two more calls that a `Log` may have, which make it quick with very many dead letters."""
 
     def scan_notes(self, pattern: str) -> AsyncGenerator[Sequence[Note], None]:
-        """Yield the notes that match a pattern, as in :meth:`Log.notes`, but in any order and in pages of up to 500.
+        """Yield the notes that match a pattern, as in `Log.notes`, but in any order and in pages of up to 500.
 
         No place may be left out that has a note all the time, whatever others write.  A place may come twice.
         """
@@ -145,8 +145,8 @@ class PagedNotes(Protocol):
 class ForeignStream(Protocol):
     """Reads and writes one topic of another program, as a single log, and changes nothing else of it (C13).
 
-    Its calls end and fail as those of :class:`Log` do.  If the topic is deleted and made again, its positions must go
-    on growing.  For that, add a growing multiple of ``ERA`` to the broker's numbers; people see only the remainder.
+    Its calls end and fail as those of `Log` do.  If the topic is deleted and made again, its positions must go
+    on growing.  For that, add a growing multiple of `ERA` to the broker's numbers; people see only the remainder.
     """
 
     async def join(self, *, reads: bool) -> int:
@@ -156,18 +156,18 @@ class ForeignStream(Protocol):
         """
 
     async def inspect(self) -> Mapping[str, Mapping[str, object]]:
-        """Return the settings that are judged as for any topic, such as its replicas; see :meth:`Log.inspect`."""
+        """Return the settings that are judged as for any topic, such as its replicas; see `Log.inspect`."""
 
     async def limits(self) -> Sequence[Finding]:
         """Return a finding with the promise C13 for everything that cannot be promised on this topic."""
 
     async def append(self, messages: Sequence[Message]) -> Sequence[int | Exception]:
-        """Store messages in the other program's form.  Return the broker's number of each; see :meth:`Log.append`."""
+        """Store messages in the other program's form.  Return the broker's number of each; see `Log.append`."""
 
     async def read(self, after: int) -> Mapping[int, Message]:
-        """Return the next messages by position, as :meth:`Log.read` does.  Log a warning if some were removed unread.
+        """Return the next messages by position, as `Log.read` does.  Log a warning if some were removed unread.
 
-        The kit passes each message to :attr:`reliamq.spi.Foreign.read`.
+        The kit passes each message to `reliamq.spi.Foreign.read`.
         """
 
     async def measure(self, after: int) -> Extent:

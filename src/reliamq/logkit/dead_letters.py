@@ -23,7 +23,7 @@ MAX_ESCAPED_TRACEBACK = 16_000
 
 
 class LogDeadLetters:
-    """See :class:`reliamq.spi.DeadLetters` and :class:`reliamq.spi.PagedDeadLetters`."""
+    """See `reliamq.spi.DeadLetters` and `reliamq.spi.PagedDeadLetters`."""
 
     def __init__(self, log: Log) -> None:
         self._log = log

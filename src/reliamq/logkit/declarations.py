@@ -26,7 +26,7 @@ class Declarations:
 
 
 class RedeclaringStorage:
-    """A :class:`reliamq.spi.Storage` that can repeat its backend's declarations.
+    """A `reliamq.spi.Storage` that can repeat its backend's declarations.
 
     Args:
         storage: Declares and audits.

@@ -17,7 +17,7 @@ PREFIX = "foreign-"
 
 
 class ForeignLog:
-    """A :class:`~reliamq.logkit.Log` for one foreign topic.  Its notes and its long retries go to reliamq's own log."""
+    """A `reliamq.logkit.Log` for one foreign topic.  Its notes and its long retries go to reliamq's own log."""
 
     def __init__(self, log: Log, stream: ForeignStream, topic: str, foreign: Foreign) -> None:
         self._log, self.stream, self._identify = log, stream, foreign.read
@@ -72,7 +72,7 @@ OpenForeign = Callable[[str, Foreign], ForeignLog]
 
 
 class JoiningStorage:
-    """Declares and audits own and foreign topics; see :class:`reliamq.spi.Storage`."""
+    """Declares and audits own and foreign topics; see `reliamq.spi.Storage`."""
 
     def __init__(self, own: LogStorage, open_foreign: OpenForeign, rules: Sequence[Rule]) -> None:
         self._own, self._open_foreign, self._rules = own, open_foreign, rules
@@ -99,7 +99,7 @@ class JoiningStorage:
 
 
 class JoiningStatus:
-    """Reads the status of own and foreign topics; see :class:`reliamq.spi.StatusReader`."""
+    """Reads the status of own and foreign topics; see `reliamq.spi.StatusReader`."""
 
     def __init__(self, log: Log, open_foreign: OpenForeign) -> None:
         self._log, self._open_foreign = log, open_foreign

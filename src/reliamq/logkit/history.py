@@ -20,7 +20,7 @@ class Truncation:
 
 
 class History:
-    """What a log has as its attribute ``history``. The defaults suit a broker that never uses a position twice.
+    """What a log has as its attribute `history`. The defaults suit a broker that never uses a position twice.
 
     Args:
         epoch: Returns a number that changes whenever the log reconnects, because the server may then have older data.
@@ -30,7 +30,7 @@ class History:
         self.epoch = epoch
 
     def newest_read(self, topic: str, share: int) -> int:
-        """Return the latest storage time in the batch that ``Log.read`` has just returned, in Unix nanoseconds.
+        """Return the latest storage time in the batch that `Log.read` has just returned, in Unix nanoseconds.
 
         Other reads of the partition must not count. Another group may already have read a restored log, and the time
         of its records would hide the loss.
@@ -49,7 +49,7 @@ class History:
         return None
 
     async def exists(self, topic: str) -> bool:
-        """Return False if the broker has lost what ``Log.create`` created for a topic, apart from the notes."""
+        """Return False if the broker has lost what `Log.create` created for a topic, apart from the notes."""
         return True
 
 

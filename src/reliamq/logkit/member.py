@@ -19,8 +19,9 @@ from reliamq.logkit.codec import name_of, pack, place_of, values_in
 from reliamq.logkit.contract import BEYOND, Log, Note
 from reliamq.logkit.ownership import Ownership
 from reliamq.logkit.settings import LogSettings
-from reliamq.parts.closing import CLOSE_SECONDS, end_tasks, running_beside, to_its_end
+from reliamq.parts.closing import CLOSE_SECONDS
 from reliamq.parts.presence import Presence
+from reliamq.runtime.tasks import background_tasks, end_tasks, run_shielded
 from reliamq.spi import BrokerUnavailable, ConfigurationError
 
 logger = logging.getLogger("reliamq.logkit")
@@ -34,7 +35,7 @@ Members = dict[str, dict[str, Any]]
 
 
 def members_in(note: Note, now: float) -> Members:
-    """Return the members that are alive, in the order in which they joined, each with ``until`` and ``shares``."""
+    """Return the members that are alive, in the order in which they joined, each with `until` and `shares`."""
     return {name: one for name, one in values_in(note)["members"].items() if one["until"] > now}
 
 
@@ -75,11 +76,11 @@ class Member(Presence):
         await self._read_declaration()
         await self._set_clock()
         try:
-            async with running_beside(self._trim_for_ever()):
+            async with background_tasks(self._trim_for_ever()):
                 while not self.is_idle():  # noqa: ASYNC110  # each turn asks the broker
                     await asyncio.sleep(await self._beat())
         finally:
-            await to_its_end(self._leave())
+            await run_shielded(self._leave())
 
     async def _read_declaration(self) -> None:
         await self._redeclare()
@@ -142,7 +143,7 @@ class Member(Presence):
         return len(mine) == len(shares) == part
 
     async def _retire(self, surplus: int) -> None:
-        """Let ``surplus`` shares deliver nothing more, and hand each over as soon as it has no deliveries left."""
+        """Let `surplus` shares deliver nothing more, and hand each over as soon as it has no deliveries left."""
         now = time.monotonic()
         self._surplus_since = (self._surplus_since or now) if surplus > 0 else 0.0
         waits = (now - self._surplus_since) % ROUND_SECONDS < WAIT_SECONDS

@@ -16,8 +16,8 @@ from reliamq.logkit.contract import Log, Note, Record
 from reliamq.logkit.history import history_of
 from reliamq.logkit.share import EARLY, PERIOD, Progress, Share
 from reliamq.parts.data_loss import REPORT_INTERVAL_SECONDS, report_data_loss
-from reliamq.parts.pause import Pause
 from reliamq.parts.presence import Presence
+from reliamq.runtime.backoff import RetryDelay
 from reliamq.spi import BrokerUnavailable, ConfigurationError
 
 logger = logging.getLogger("reliamq.logkit")
@@ -159,7 +159,7 @@ class Ownership:
 
     async def _read(self, share: Share, verified_epoch: int) -> None:
         """Fill the window of a share until it is dropped."""
-        pause = Pause(first=0.1)
+        pause = RetryDelay(first=0.1)
         has_failed = False
         while self._owns(share):
             try:
@@ -194,7 +194,7 @@ class Ownership:
                 await asyncio.sleep(pause.longer())
 
     def _accept(self, share: Share, records: Sequence[Record], newest: int) -> None:
-        """Add records to the window of a partition. ``newest`` is the latest storage time among them."""
+        """Add records to the window of a partition. `newest` is the latest storage time among them."""
         share.fetched(records, self._topic, self._group)
         if not records:
             return

@@ -12,7 +12,7 @@ from reliamq.logkit.catalog import Declared, declared
 from reliamq.logkit.codec import name_of, record_of
 from reliamq.logkit.contract import ForeignStream, Log, Record, Refused
 from reliamq.parts.chains import behind_rejected, send_in_waves, unroutable
-from reliamq.parts.closing import end_tasks
+from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import (
     BrokerUnavailable,
     ConfigurationError,
@@ -32,7 +32,7 @@ Store = Callable[[], Coroutine[Any, Any, Sequence[Outcome]]]
 
 
 class LogPublisher:
-    """Publishes messages; see :class:`reliamq.spi.Publisher`.  streams: the topics of other programs, by name."""
+    """Publishes messages; see `reliamq.spi.Publisher`.  streams: the topics of other programs, by name."""
 
     gathering_rounds = 1
 
@@ -115,7 +115,7 @@ class LogPublisher:
     async def _append(
         self, topic: str, messages: Sequence[Message], store: Store, deadline: float
     ) -> Sequence[Outcome]:
-        """Call ``store`` once the topic's last call has ended.  At the deadline stop waiting, but cancel nothing."""
+        """Call `store` once the topic's last call has ended.  At the deadline stop waiting, but cancel nothing."""
         try:
             while (earlier := self._appending.get(topic)) is not None and not earlier.done():
                 async with asyncio.timeout(deadline - time.monotonic()):

@@ -26,7 +26,7 @@ PERIOD, EARLY = 20, 10
 """A long retry waits in a note, filed under the period of PERIOD seconds in which it is due.
 
 Such notes return to the log EARLY seconds before their period begins.  PERIOD + EARLY must not exceed
-``reliamq.parts.shares.LONG``, so that no note is added to a period that is returning.
+`reliamq.parts.shares.LONG`, so that no note is added to a period that is returning.
 """
 
 
@@ -35,12 +35,12 @@ class Progress:
     """Holds what a group has stored about one share.
 
     owner: who has the share; empty after a clean hand-over.
-    top: every record up to this position is finished, except those in ``open``.  No later record is finished.
+    top: every record up to this position is finished, except those in `open`.  No later record is finished.
     attempts: for a position: failures, crashes, begun, gave way, due time (Unix seconds), redelivered.
     suspect_to: a process that died may have had the records up to this position.
     suspects: how many of the records after that position it may have had as well.
     period: the retries of all earlier periods are back in the log; 0: the share never had an owner.
-    stored_until: no record up to ``top`` was stored later, in Unix nanoseconds; 0: unknown. See :mod:`.history`.
+    stored_until: no record up to `top` was stored later, in Unix nanoseconds; 0: unknown. See `.history`.
     written_at: when the owner wrote this progress, in Unix seconds by the broker's clock; 0: unknown.
     """
 
@@ -93,8 +93,8 @@ class Progress:
 class Share(Window[Message]):
     """Keeps the window of a share's messages for as long as a member has the share.
 
-    place, revision: of the note with its progress.  written: the ``version`` of the window that this note holds.
-    progress: kept up to date, except ``open`` and ``top``, which :meth:`packed` works out.  owner: as it was taken.
+    place, revision: of the note with its progress.  written: the `version` of the window that this note holds.
+    progress: kept up to date, except `open` and `top`, which `packed` works out.  owner: as it was taken.
     clock: the broker's time minus the monotonic time.  leaving: the notes of long retries that are not stored yet.
     """
 
@@ -125,7 +125,7 @@ class Share(Window[Message]):
         return self._unread[0] - 1 if self._unread else self._read_to
 
     def fetched(self, records: Sequence[Record], topic: str, group: str) -> None:
-        """Add the records that were read after ``read_after``, unless they are finished or for another group."""
+        """Add the records that were read after `read_after`, unless they are finished or for another group."""
         for record in records:
             if self._is_unfinished(record.position):
                 message = message_of(topic, record)
@@ -162,7 +162,7 @@ class Share(Window[Message]):
     def may_be_new(self, entry: Entry[Message]) -> bool:
         if self.version - self.written >= STRIDE:
             return False
-        self.version += 1  # the caller now takes the message, which moves ``top``
+        self.version += 1  # the caller now takes the message, which moves `top`
         return True
 
     def take(self, room: Room[Message], *, now: float) -> Sequence[Entry[Message]]:

@@ -10,7 +10,7 @@ from reliamq.spi import GroupStatus, MemberStatus, TopicSpec
 
 
 class LogStatus:
-    """See :class:`reliamq.spi.StatusReader`."""
+    """See `reliamq.spi.StatusReader`."""
 
     def __init__(self, log: Log) -> None:
         self._log = log

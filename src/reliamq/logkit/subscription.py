@@ -12,7 +12,7 @@ from reliamq.spi import ConfigurationError, Delivery, Message, Retry, Settlement
 
 
 class LogSubscription(ShareSubscription[Share, Message]):
-    """See :class:`reliamq.spi.Subscription`.  While the member may have lost its shares, no handler runs."""
+    """See `reliamq.spi.Subscription`.  While the member may have lost its shares, no handler runs."""
 
     def __init__(self, member: Member, group: str, lease: timedelta, timeout: float) -> None:
         super().__init__(member, member.ownership.shares, group, lease, logger)

@@ -1,8 +1,8 @@
 """The transactional outbox: a message is stored in the transaction of the business change, and a relay sends it later.
 
-``add`` only writes to the caller's session and never asks the broker (O1).  The relay removes a row after the broker
+`add` only writes to the caller's session and never asks the broker (O1).  The relay removes a row after the broker
 has confirmed its message (O2), or keeps the row for a while, so that it can be sent again (O7).  Give Alembic
-``reliamq.metadata``, because ``outbox.metadata`` lacks the tables of the idempotency stores.
+`reliamq.metadata`, because `outbox.metadata` lacks the tables of the idempotency stores.
 """
 
 from reliamq.outbox.add import add as add, add_all as add_all, cancel as cancel
@@ -18,7 +18,7 @@ from reliamq.outbox.listening import (
     drop_notify_trigger as drop_notify_trigger,
 )
 from reliamq.outbox.relay import Relay as Relay
-from reliamq.outbox.sql import SqlOutboxStore as SqlOutboxStore
+from reliamq.outbox.store import SqlOutboxStore as SqlOutboxStore
 from reliamq.outbox.table import (
     OutboxMessage as OutboxMessage,
     SentMessage as SentMessage,
@@ -26,4 +26,4 @@ from reliamq.outbox.table import (
     create_tables_async as create_tables_async,
     metadata as metadata,
 )
-from reliamq.outbox.waking import wake_relays as wake_relays
+from reliamq.outbox.wakeup import wake_relays as wake_relays

@@ -25,7 +25,7 @@ from reliamq.outbox.key_locks import check_locked, key_locks, lock_number, locke
 from reliamq.outbox.messages import create_message
 from reliamq.outbox.table import OutboxMessage, columns_of
 from reliamq.outbox.target import Target, target_of
-from reliamq.outbox.waking import wake_relays
+from reliamq.outbox.wakeup import wake_relays
 from reliamq.spi import Message
 from reliamq.spi.messages import NO_HEADERS
 from reliamq.topics import Topic
@@ -34,9 +34,9 @@ __all__ = ["add", "add_all", "cancel"]
 
 M = TypeVar("M", bound=BaseModel)
 HAS_ADDED = "reliamq_has_added"
-"""The key in ``Session.info`` under which a session notes the outboxes it has added to since its last commit."""
+"""The key in `Session.info` under which a session notes the outboxes it has added to since its last commit."""
 HAS_FOUND = "reliamq_has_found"
-"""The key in ``Connection.info`` under which a connection notes the tables for later messages that it has found."""
+"""The key in `Connection.info` under which a connection notes the tables for later messages that it has found."""
 
 
 class _Position(TypeDecorator[int]):
@@ -79,7 +79,7 @@ _MAPPING = threading.Lock()
 
 
 def _map_class(classes: dict[Target, type], new_class: Callable[[Target], type], target: Target) -> type:
-    """Return a class of new rows for an outbox from ``classes``, and map it if no other thread has done so."""
+    """Return a class of new rows for an outbox from `classes`, and map it if no other thread has done so."""
     with _MAPPING:
         if target not in classes:
             made = new_class(target)
@@ -127,18 +127,18 @@ def add(
     delay: timedelta | None = None,
     ignore_duplicate: bool = False,
 ) -> str:
-    """Add ``model`` to the session as a message for ``topic``, and return the message's id.
+    """Add `model` to the session as a message for `topic`, and return the message's id.
 
     The message is committed or rolled back with everything else in the session (O1).  No statement runs here.
-    It goes to the outbox of the topic's application.  If there is none, the configured ``tables`` name the outbox.
+    It goes to the outbox of the topic's application.  If there is none, the configured `tables` name the outbox.
     id: 1 to 200 printable characters, unique in the topic; None: a new id.
     at, delay: the message is sent only at this moment, which needs a time zone, or so long after the flush, by the
-        database's clock.  Until then :func:`cancel` can take it back, and other messages of its key do not wait.
+        database's clock.  Until then `cancel` can take it back, and other messages of its key do not wait.
     ignore_duplicate: if a message with this id is still pending, keep that one and add nothing.  Otherwise the flush
         raises IntegrityError.
-    Raises InvalidMessage and TooLarge as :meth:`reliamq.topics.Topic.message` does, and TransactionRequired on a
+    Raises InvalidMessage and TooLarge as `reliamq.topics.Topic.message` does, and TransactionRequired on a
     session that commits each statement by itself.  If only its connection does so, the flush raises the error.
-    Raises ConfigurationError if ``at`` or ``delay`` is wrong; so does the flush if the database has no table for them.
+    Raises ConfigurationError if `at` or `delay` is wrong; so does the flush if the database has no table for them.
     """
     message = create_message(topic, model, id=id, headers=headers)
     _add(session, target_of(topic), [message], due_of(topic.name, at, delay), ignore_duplicate)
@@ -154,7 +154,7 @@ def add_all(
     at: datetime | None = None,
     delay: timedelta | None = None,
 ) -> Sequence[str]:
-    """Add a message for each model, and return the messages' ids in the order of the models; see :func:`add`.
+    """Add a message for each model, and return the messages' ids in the order of the models; see `add`.
 
     If one of the models cannot be sent, no message is added.  headers, at, delay: they hold for every message.
     """
@@ -199,14 +199,14 @@ def cancel(session: Session, topic: Topic[Any], id: str) -> bool: ...
 @overload
 def cancel(session: AsyncSession, topic: Topic[Any], id: str) -> Coroutine[Any, Any, bool]: ...
 def cancel(session: Session | AsyncSession, topic: Topic[Any], id: str) -> bool | Coroutine[Any, Any, bool]:
-    """Take back a message that was added with ``at`` or ``delay``.  With an ``AsyncSession``, await the result.
+    """Take back a message that was added with `at` or `delay`.  With an `AsyncSession`, await the result.
 
     Return True if the message was still waiting: once the transaction commits it is never sent, and its id is free at
     once.  Return False if the topic has no such message, or if the message is on its way already.
     If another transaction is rescheduling the message, wait for it and cancel the rescheduled message.
     This executes a DELETE, after a flush if the session has new messages for later.
-    Raises ConfigurationError if ``id`` is no id or the database has no table for such messages, TransactionRequired as
-    :func:`add` does, and the errors of SQLAlchemy.  Cancelled: the row may be deleted, so roll the transaction back.
+    Raises ConfigurationError if `id` is no id or the database has no table for such messages, TransactionRequired as
+    `add` does, and the errors of SQLAlchemy.  Cancelled: the row may be deleted, so roll the transaction back.
     """
     if isinstance(session, AsyncSession):
         return session.run_sync(_cancel, topic, id)

@@ -1,7 +1,7 @@
-"""Explains ``await outbox.add(…)``, for which Python only says that a ``str`` cannot be awaited.
+"""Explains `await outbox.add(…)`, for which Python only says that a `str` cannot be awaited.
 
-Results are ordinary strings and lists unless the caller is about to await them.  An id that always had ``__await__``
-would be awaited by frameworks that test a result with ``inspect.isawaitable``, and refused by some JSON encoders.
+Results are ordinary strings and lists unless the caller is about to await them.  An id that always had `__await__`
+would be awaited by frameworks that test a result with `inspect.isawaitable`, and refused by some JSON encoders.
 """
 
 from __future__ import annotations

@@ -87,6 +87,6 @@ def _commits_by_itself(connection: Any) -> bool:
 
 
 def drivers_of(connection: Any) -> set[str]:
-    """Return the names of the packages that define the connection's class and its base classes, such as ``psycopg``."""
-    # Unlike ``type()``, ``__class__`` looks through proxies, such as those of OpenTelemetry's instrumentation
+    """Return the names of the packages that define the connection's class and its base classes, such as `psycopg`."""
+    # Unlike `type()`, `__class__` looks through proxies, such as those of OpenTelemetry's instrumentation
     return {kind.__module__.partition(".")[0] for kind in connection.__class__.__mro__}

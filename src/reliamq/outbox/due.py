@@ -21,7 +21,7 @@ __all__ = ["Due", "cancellation", "checked_id", "due_of", "missing_table", "need
 
 @dataclass(frozen=True, slots=True)
 class Due:
-    """Says when a message is due.  seconds: since 1970, or from the database's present if it ``is_delay``."""
+    """Says when a message is due.  seconds: since 1970, or from the database's present if it `is_delay`."""
 
     seconds: float
     is_delay: bool
@@ -53,13 +53,13 @@ def checked_id(topic: str, id: str) -> str:
 
 @cache
 def cancellation(table: Table) -> Delete:
-    """Return the statement that cancels a message.  Its parameters are ``topic`` and ``id``."""
+    """Return the statement that cancels a message.  Its parameters are `topic` and `id`."""
     return delete(table).where(table.c.message_id == bindparam("id"), table.c.topic == bindparam("topic"))
 
 
 @cache
 def replacement(table: Table) -> Select[Any]:
-    """Return the query for a row that :func:`cancellation` has missed.  It takes the same parameters.
+    """Return the query for a row that `cancellation` has missed.  It takes the same parameters.
 
     On PostgreSQL, a DELETE that waits for a transaction does not see the rows that this transaction inserts.  So it
     deletes nothing if the transaction cancels the message and adds it again.  Callers repeat the DELETE until this
@@ -78,7 +78,7 @@ def missing_table(table: Table) -> ConfigurationError:
 
 @contextmanager
 def needing(table: Table) -> Iterator[None]:
-    """Raise :func:`missing_table` if the block fails for that reason, with an error of SQLAlchemy or of a driver."""
+    """Raise `missing_table` if the block fails for that reason, with an error of SQLAlchemy or of a driver."""
     try:
         yield
     except Exception as error:  # the errors of drivers have no base class in common

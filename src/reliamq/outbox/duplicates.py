@@ -25,7 +25,7 @@ __all__ = [
 ]
 
 SESSION_TABLE = "reliamq_session_table"
-"""The key in ``Table.info`` that marks the tables into which sessions insert messages."""
+"""The key in `Table.info` that marks the tables into which sessions insert messages."""
 Row = Mapping[str, Any]
 
 
@@ -75,7 +75,7 @@ def _explain_duplicate(context: ExceptionContext) -> IntegrityError | None:
 class IgnorableId:
     """Takes the place of the id in a session's new row if a duplicate is to be skipped.
 
-    The ORM cannot add a conflict clause to its INSERT, so :func:`ignore_duplicates_on` replaces the statement for
+    The ORM cannot add a conflict clause to its INSERT, so `ignore_duplicates_on` replaces the statement for
     such rows.  Instances compare by identity, which lets one session hold several rows with the same id.
     """
 
@@ -84,7 +84,7 @@ class IgnorableId:
 
 
 def ignore_duplicates_on(connection: Connection) -> None:
-    """Let a connection insert rows that have an :class:`IgnorableId`.  Calling this again has no effect."""
+    """Let a connection insert rows that have an `IgnorableId`.  Calling this again has no effect."""
     event.listen(connection, "before_execute", _replace_insert, retval=True)
 
 

@@ -1,6 +1,6 @@
 """Adding messages to the outbox with a plain database connection, inside the user's own transaction (O1).
 
-The functions do what ``outbox.add`` does with a session.  They take connections of DB-API drivers, of Django, and the
+The functions do what `outbox.add` does with a session.  They take connections of DB-API drivers, of Django, and the
 asynchronous connections of asyncpg and psycopg.
 """
 
@@ -25,7 +25,7 @@ from reliamq.outbox.key_locks import check_locked, key_locks, lock_number, locke
 from reliamq.outbox.messages import create_message
 from reliamq.outbox.table import columns_of
 from reliamq.outbox.target import Target, target_of
-from reliamq.outbox.waking import wake_relays
+from reliamq.outbox.wakeup import wake_relays
 from reliamq.spi import ConfigurationError, Message, TransactionRequired
 from reliamq.spi.messages import NO_HEADERS
 from reliamq.topics import Topic
@@ -50,15 +50,15 @@ def insert(
     delay: timedelta | None = None,
     ignore_duplicate: bool = False,
 ) -> str:
-    """Add ``model`` as a message for ``topic`` in the connection's transaction, and return the message's id (O1).
+    """Add `model` as a message for `topic` in the connection's transaction, and return the message's id (O1).
 
-    connection: of sqlite3, psycopg or PyMySQL, or Django's ``django.db.connection`` inside ``atomic()``.
+    connection: of sqlite3, psycopg or PyMySQL, or Django's `django.db.connection` inside `atomic()`.
     This executes one INSERT.  On MySQL, a statement before that locks the message's key, if the message has a key.
     id: 1 to 200 printable characters, unique in the topic; None: a new id.
-    at, delay: as in :func:`reliamq.outbox.add`; :func:`cancel_inserted` takes such a message back.
+    at, delay: as in `reliamq.outbox.add`; `cancel_inserted` takes such a message back.
     ignore_duplicate: if a message with this id is still pending, keep that one and add nothing.  Otherwise the driver
         raises its IntegrityError.
-    Raises the errors of :func:`reliamq.outbox.add`, and ConfigurationError for any other kind of connection, or if the
+    Raises the errors of `reliamq.outbox.add`, and ConfigurationError for any other kind of connection, or if the
     table of key locks lacks its rows on MySQL.
     """
     driver_connection, dialect = _synchronous(connection, "insert")
@@ -95,7 +95,7 @@ async def insert_async(
     delay: timedelta | None = None,
     ignore_duplicate: bool = False,
 ) -> str:
-    """Add a message in the transaction of an asynchronous connection of asyncpg or psycopg; see :func:`insert`.
+    """Add a message in the transaction of an asynchronous connection of asyncpg or psycopg; see `insert`.
 
     Cancelled: the message may be in the transaction, so roll the transaction back.
     """
@@ -114,7 +114,7 @@ async def insert_async(
 
 
 def cancel_inserted(connection: Any, topic: Topic[Any], id: str) -> bool:
-    """Do what :func:`reliamq.outbox.cancel` does, in the transaction of a connection that :func:`insert` takes."""
+    """Do what `reliamq.outbox.cancel` does, in the transaction of a connection that `insert` takes."""
     (driver_connection, dialect), table = _synchronous(connection, "cancel_inserted"), target_of(topic).tables.later
     names = {"topic": topic.name, "id": checked_id(topic.name, id)}
     with needing(table), closing(driver_connection.cursor()) as cursor:
@@ -132,7 +132,7 @@ def cancel_inserted(connection: Any, topic: Topic[Any], id: str) -> bool:
 
 
 async def cancel_inserted_async(connection: Any, topic: Topic[Any], id: str) -> bool:
-    """Do what :func:`reliamq.outbox.cancel` does, with a connection that :func:`insert_async` takes."""
+    """Do what `reliamq.outbox.cancel` does, with a connection that `insert_async` takes."""
     dialect, table = _asynchronous(connection, "cancel_inserted", "cancel"), target_of(topic).tables.later
     names = {"topic": topic.name, "id": checked_id(topic.name, id)}
     with needing(table):
@@ -201,7 +201,7 @@ async def _fetch_one(connection: Any, dialect: Dialect, text: str, parameters: A
 
 
 def _of_django(connection: Any) -> Any:
-    """Return the driver's connection in a Django connection.  Raises TransactionRequired outside of ``atomic()``."""
+    """Return the driver's connection in a Django connection.  Raises TransactionRequired outside of `atomic()`."""
     if not connection.in_atomic_block:
         raise TransactionRequired(
             "Django commits each statement by itself outside of transaction.atomic(), so the message would not share "

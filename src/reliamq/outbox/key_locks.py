@@ -50,7 +50,7 @@ SLOTS = 256
 """Groups of keys on PostgreSQL."""
 MANY = 1_000
 """A flush with more keys than this locks whole groups of keys instead of single ones, because PostgreSQL's table of
-locks has room for 6,400 locks of all transactions together, unless ``max_locks_per_transaction`` was raised.  A
+locks has room for 6,400 locks of all transactions together, unless `max_locks_per_transaction` was raised.  A
 transaction that reaches this number with several statements does the same from then on, where it need not wait.
 """
 KEY_COUNT = "reliamq.locked_keys"
@@ -63,7 +63,7 @@ def lock_number(topic: str, key: bytes) -> int:
 
 
 def key_locks(target: Target, numbers: Iterable[int], dialect: Dialect) -> Sequence[Select[Any]]:
-    """Return the statements that lock keys until the transaction ends.  numbers: :func:`lock_number` of each key."""
+    """Return the statements that lock keys until the transaction ends.  numbers: `lock_number` of each key."""
     chosen = set(numbers)
     if chosen and dialect.name == "postgresql":
         return [_postgresql_locks(target, chosen)]
@@ -73,7 +73,7 @@ def key_locks(target: Target, numbers: Iterable[int], dialect: Dialect) -> Seque
 
 
 async def lock_free_keys(connection: AsyncConnection, target: Target, numbers: set[int]) -> set[int]:
-    """Take those of the locks of :func:`key_locks` that are free, and return their numbers.  This does not wait."""
+    """Take those of the locks of `key_locks` that are free, and return their numbers.  This does not wait."""
     if numbers and connection.dialect.name == "postgresql":
         wanted = bindparam("numbers", sorted(numbers), postgresql.ARRAY(Integer))
         number = func.unnest(wanted).table_valued("number").render_derived().c.number
@@ -107,7 +107,7 @@ def _postgresql_locked_position(element: locked_position, compiler: SQLCompiler,
 
 
 class _locked_key(FunctionElement[bool]):  # noqa: N801  # reads as an SQL function in statements
-    """An SQL expression for PostgreSQL that takes the lock of a key.  Arguments: those of :func:`_key_lock_sql`."""
+    """An SQL expression for PostgreSQL that takes the lock of a key.  Arguments: those of `_key_lock_sql`."""
 
     name = "locked_key"
     inherit_cache = True
@@ -120,10 +120,10 @@ def _postgresql_locked_key(element: _locked_key, compiler: SQLCompiler, **option
 
 
 def _key_lock_sql(key: str, slot_space: str, key_space: str) -> str:
-    """Return SQL that locks a key, or its whole group after ``MANY`` keys, and then evaluates to true.
+    """Return SQL that locks a key, or its whole group after `MANY` keys, and then evaluates to true.
 
     Lock escalation never waits, because a writer that holds the group's shared lock may be waiting for one of this
-    transaction's keys.  The extra lock with the number ``SLOTS`` lets only one transaction escalate at a time, so that
+    transaction's keys.  The extra lock with the number `SLOTS` lets only one transaction escalate at a time, so that
     two cannot each take a group that the other needs.
     """
     slot = f"{key} & {SLOTS - 1}"
@@ -167,7 +167,7 @@ def _postgresql_locks(target: Target, numbers: set[int]) -> Select[Any]:
 
 
 def _mysql_locks(table: Table, numbers: set[int]) -> list[Select[Any]]:
-    """Return the statements that take the locks with these numbers, which are rows of ``table``."""
+    """Return the statements that take the locks with these numbers, which are rows of `table`."""
     # Rows, because MySQL's named locks do not end with a transaction
     slots = sorted({number % KEY_LOCKS for number in numbers})
     # One statement for all rows would lock them in the order of its plan, so that two transactions could wait for each

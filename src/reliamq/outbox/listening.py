@@ -1,7 +1,7 @@
 """Wakes relays in other processes when messages were committed, by LISTEN and NOTIFY of PostgreSQL.
 
 This only saves time, because relays poll as well.  It needs a trigger, which has a price: in the whole server, only one
-transaction that notifies can commit at a time (``PreCommit_Notify`` in PostgreSQL's ``async.c``).
+transaction that notifies can commit at a time (`PreCommit_Notify` in PostgreSQL's `async.c`).
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from reliamq.database.credentials import current_url, has_provider
 from reliamq.database.postgresql import libpq_options
 from reliamq.database.urls import parse_url
 from reliamq.outbox.table import outbox_tables
-from reliamq.outbox.waking import wake_relays
-from reliamq.parts.closing import running_beside
+from reliamq.outbox.wakeup import wake_relays
+from reliamq.runtime.tasks import background_tasks
 from reliamq.settings import DEFAULT_TABLES, TableSettings
 from reliamq.spi import ConfigurationError, MissingExtra
 
@@ -37,7 +37,7 @@ PROBE_SECONDS = 30.0
 def create_notify_trigger(engine: Engine, *, tables: TableSettings = DEFAULT_TABLES) -> None:
     """Create a trigger in PostgreSQL that wakes relays in all processes when messages were committed.
 
-    It wakes only relays that have the setting ``relay.listen``.  tables: the prefix and the schema of the outbox.
+    It wakes only relays that have the setting `relay.listen`.  tables: the prefix and the schema of the outbox.
     Raises ConfigurationError on another database.
     """
     with engine.begin() as connection:
@@ -45,13 +45,13 @@ def create_notify_trigger(engine: Engine, *, tables: TableSettings = DEFAULT_TAB
 
 
 async def create_notify_trigger_async(engine: AsyncEngine, *, tables: TableSettings = DEFAULT_TABLES) -> None:
-    """Create the trigger that wakes relays, with an async engine; see :func:`create_notify_trigger`."""
+    """Create the trigger that wakes relays, with an async engine; see `create_notify_trigger`."""
     async with engine.begin() as connection:
         await connection.run_sync(_create, tables)
 
 
 def drop_notify_trigger(engine: Engine, *, tables: TableSettings = DEFAULT_TABLES) -> None:
-    """Undo :func:`create_notify_trigger`.  Relays then find the messages of other processes only by polling."""
+    """Undo `create_notify_trigger`.  Relays then find the messages of other processes only by polling."""
     with engine.begin() as connection:
         _drop(connection, tables)
 
@@ -92,9 +92,9 @@ def _channel(tables: TableSettings) -> str:
 
 @asynccontextmanager
 async def listening(url: str, tables: TableSettings = DEFAULT_TABLES) -> AsyncIterator[None]:
-    """While the ``with`` block runs, wake the relays of this process when the database reports new messages.
+    """While the `with` block runs, wake the relays of this process when the database reports new messages.
 
-    Raises ConfigurationError if ``url`` is no PostgreSQL URL that psycopg takes, MissingExtra if psycopg is missing.
+    Raises ConfigurationError if `url` is no PostgreSQL URL that psycopg takes, MissingExtra if psycopg is missing.
     """
     place = parse_url(url)
     if place.get_backend_name() != "postgresql":
@@ -105,7 +105,7 @@ async def listening(url: str, tables: TableSettings = DEFAULT_TABLES) -> AsyncIt
         raise MissingExtra("postgresql", "psycopg", "pip install 'reliamq[postgres]'") from error
     if not has_provider(url):
         await _conninfo(psycopg, url)  # a wrong URL is refused at startup
-    async with running_beside(_listen_for_ever(psycopg, url, tables)):
+    async with background_tasks(_listen_for_ever(psycopg, url, tables)):
         yield
 
 

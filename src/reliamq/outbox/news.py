@@ -16,7 +16,7 @@ from sqlalchemy import text
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.outbox.waking import ringing
+from reliamq.outbox.wakeup import ringing
 from reliamq.settings import TableSettings
 
 __all__ = ["watch_schemas"]
@@ -31,7 +31,7 @@ FACTOR, LONGEST_SECONDS = 20, 0.5
 async def watch_schemas(
     engine: AsyncEngine, tables: TableSettings, poll: timedelta, wake: Callable[[str], None]
 ) -> None:
-    """Call ``wake`` with each schema whose outbox got a row, committed or not, until cancelled.  poll: how often."""
+    """Call `wake` with each schema whose outbox got a row, committed or not, until cancelled.  poll: how often."""
     engine, known = engine.execution_options(isolation_level="AUTOCOMMIT"), dict[str, int | None]()
     with ringing(tables) as bell:
         while True:

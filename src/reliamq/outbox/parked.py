@@ -37,7 +37,7 @@ class Selection:
 
 
 class ParkedRows:
-    """The parked rows of an outbox.  In all methods, ``message_ids=None`` selects every id."""
+    """The parked rows of an outbox.  In all methods, `message_ids=None` selects every id."""
 
     def __init__(self, engine: AsyncEngine, tables: TableSettings) -> None:
         if engine.dialect.name != "sqlite":
@@ -78,7 +78,7 @@ class ParkedRows:
         return Selection(counts, [message_id for message_id in message_ids or () if message_id not in found], latest)
 
     async def purge(self, message_ids: Sequence[str] | None, topics: Collection[str], until: float) -> int:
-        """Delete the rows with these ids and topics that were parked no later than ``until``, and return how many."""
+        """Delete the rows with these ids and topics that were parked no later than `until`, and return how many."""
         row = self._table.c
         deletion = delete(self._table).where(row.topic.in_(topics), row.parked_at <= until)
 

@@ -35,7 +35,7 @@ def _parts(connection: AsyncConnection, positions: Iterable[int]) -> Iterator[li
 
 
 def _among(table: Table, dialect: str, positions: Sequence[int] = ()) -> ColumnElement[bool]:
-    """Return the condition that a row is at one of the positions, which the parameter ``positions`` can replace."""
+    """Return the condition that a row is at one of the positions, which the parameter `positions` can replace."""
     if dialect == "postgresql":  # one parameter: drivers are slow to parse hundreds
         return table.c.position == any_(bindparam("positions", positions, ARRAY(BigInteger)))
     return table.c.position.in_(bindparam("positions", positions, expanding=True))

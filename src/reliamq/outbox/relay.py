@@ -22,11 +22,11 @@ from typing import TypeVar
 import anyio
 from sqlalchemy.exc import SQLAlchemyError
 
-from reliamq.outbox.resting import Resting
-from reliamq.outbox.waking import Bell, ringing
-from reliamq.parts.closing import end_tasks
-from reliamq.parts.outage_log import OutageLog
-from reliamq.parts.pause import Pause
+from reliamq.outbox.topic_backoff import Resting
+from reliamq.outbox.wakeup import Wakeup, ringing
+from reliamq.runtime.backoff import RetryDelay
+from reliamq.runtime.outage_log import OutageLog
+from reliamq.runtime.tasks import end_tasks
 from reliamq.settings import TableSettings
 from reliamq.spi import (
     CLAIM_BYTES,
@@ -44,7 +44,7 @@ from reliamq.spi import (
 from reliamq.spi.arguments import check_time, check_whole_number, need
 from reliamq.telemetry import names
 from reliamq.telemetry.health import Pulse
-from reliamq.telemetry.tally import tally
+from reliamq.telemetry.registry import tally
 
 __all__ = ["Relay"]
 
@@ -68,7 +68,7 @@ class Relay:
     batch: the most rows in one batch.  batch_bytes: when the bodies of a batch have this size, it takes no more rows.
     lease: how long the rows of a batch belong to this relay.  If it dies, other relays can take them after this time.
     poll: how long the relay sleeps when no row waits.  A commit of messages in the same process wakes it earlier.
-    deadline: how long claiming and sending a batch may take together, or half of ``lease`` if that is shorter.
+    deadline: how long claiming and sending a batch may take together, or half of `lease` if that is shorter.
     clean_every: how often the relay removes sent rows that were kept long enough (O7).
     name: must differ from the names of all other relays; None: a new name.
     pulse: is told whether the relay gets its work done, for the health of an application.
@@ -117,7 +117,7 @@ class Relay:
         return OutageLog(self._log)
 
     async def run(self, stop: anyio.Event) -> None:
-        """Send messages until ``stop`` is set, and then finish the current batch, but for no longer than ``lease``.
+        """Send messages until `stop` is set, and then finish the current batch, but for no longer than `lease`.
 
         While the broker or the database is away, this waits.  Raises errors that need people, such as NotPermitted.
         Cancelled, or out of time: messages of the batch may be sent again, with the same ids.
@@ -134,7 +134,7 @@ class Relay:
                     await end_tasks(loops)
 
     async def _see_out(self, loops: Collection[asyncio.Task[None]], stop: anyio.Event) -> None:
-        """Wait until all tasks in ``loops`` have ended, or until one fails, and then raise its error.
+        """Wait until all tasks in `loops` have ended, or until one fails, and then raise its error.
 
         stop: once it is set, this waits no longer than a lease lasts, and then returns even if tasks still run.
         """
@@ -152,7 +152,7 @@ class Relay:
                 "the relay stops without an answer within %g s; what it has in hand is sent again", patience
             )
 
-    async def _lead(self, stop: anyio.Event, bell: Bell) -> None:
+    async def _lead(self, stop: anyio.Event, bell: Wakeup) -> None:
         while not stop.is_set():
             await self._send_all(self.name, stop, cleans=True)
             if rest := self._resting.seconds():
@@ -160,7 +160,7 @@ class Relay:
             else:
                 await _sleep(self._idle_seconds(), stop, bell)
 
-    def _ringing(self) -> AbstractContextManager[Bell]:
+    def _ringing(self) -> AbstractContextManager[Wakeup]:
         """Return the bell that ends the sleep of an idle relay."""
         return ringing(self._tables)
 
@@ -176,8 +176,8 @@ class Relay:
             await self._send_all(f"{self.name}/2", stop, cleans=False)
 
     async def _send_all(self, owner: str, stop: anyio.Event, *, cleans: bool) -> None:
-        """Send rows as ``owner`` until a claim finds none.  cleans: whether to remove old sent rows in between."""
-        pause = Pause(first=FIRST_PAUSE_SECONDS, ceiling=LONGEST_PAUSE_SECONDS)
+        """Send rows as `owner` until a claim finds none.  cleans: whether to remove old sent rows in between."""
+        pause = RetryDelay(first=FIRST_PAUSE_SECONDS, ceiling=LONGEST_PAUSE_SECONDS)
         while not stop.is_set():
             if cleans:
                 await self._clean()
@@ -190,7 +190,7 @@ class Relay:
                 pause.reset()
 
     async def _turn(self, owner: str) -> int | None:
-        """Claim rows as ``owner``, send them, and return how many were claimed; None if database or broker was away."""
+        """Claim rows as `owner`, send them, and return how many were claimed; None if database or broker was away."""
         # The time counts from before the claim: a relay that was paused after it must not send rows that belong to
         # another one by then
         began = time.monotonic()
@@ -221,7 +221,7 @@ class Relay:
                 tally.count(names.CLAIMS_LOST)  # another relay may have sent the rows too
 
     async def _claim(self, owner: str) -> Sequence[OutboxRow]:
-        """Claim rows under the name ``owner``, but none of topics that the broker refuses for now."""
+        """Claim rows under the name `owner`, but none of topics that the broker refuses for now."""
         # To leave out topics costs the database time, so there is a pause after each such claim
         if not self._resting.may_look():
             return []
@@ -269,7 +269,7 @@ class Relay:
             self._clean_at = time.monotonic() + self._clean_every
 
     async def _relay(self, owner: str, rows: Sequence[OutboxRow], deadline: float) -> None:
-        """Send the rows that were claimed under the name ``owner``, and store the broker's answers.
+        """Send the rows that were claimed under the name `owner`, and store the broker's answers.
 
         deadline: when it is too late to send them, in monotonic seconds.
         """
@@ -320,8 +320,8 @@ def _judges_row(rejection: Rejection) -> bool:
     return rejection.reason.judges_message and not isinstance(rejection.cause, NotPermitted)
 
 
-async def _sleep(seconds: float | None, *until: anyio.Event | asyncio.Event | Bell) -> None:
-    """Sleep until one of the events is set, but not longer than ``seconds``; None: without a limit."""
+async def _sleep(seconds: float | None, *until: anyio.Event | asyncio.Event | Wakeup) -> None:
+    """Sleep until one of the events is set, but not longer than `seconds`; None: without a limit."""
     waiting = [asyncio.ensure_future(one.wait()) for one in until]
     try:
         await asyncio.wait(waiting, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)

@@ -30,7 +30,7 @@ MESSAGE = [column.name for column in SentMessage.__table__.columns if column.nam
 
 
 class SentRows:
-    """Keeps the sent rows of one outbox, sends them again when asked, and removes rows that are older than ``keep``."""
+    """Keeps the sent rows of one outbox, sends them again when asked, and removes rows that are older than `keep`."""
 
     def __init__(self, engine: AsyncEngine, tables: OutboxTables, keep: timedelta) -> None:
         self._engine, self._tables, self._keep = engine, tables, keep.total_seconds()
@@ -53,7 +53,7 @@ class SentRows:
     # --- confirms --------------------------------------------------------------------------------------------------
 
     async def last_replay(self, connection: AsyncConnection) -> tuple[int, bool]:
-        """Return the number of the last replay, or 0, and whether that replay is more recent than ``keep``."""
+        """Return the number of the last replay, or 0, and whether that replay is more recent than `keep`."""
         number, now = (await connection.execute(self._last_replay)).one()
         return int(number or 0), bool(number) and number / 1000 > now - self._keep
 
@@ -76,7 +76,7 @@ class SentRows:
     # --- replays ---------------------------------------------------------------------------------------------------
 
     async def window(self, since: Moment, until: Moment | None, topic: str | None) -> KeptWindow:
-        """See :meth:`reliamq.spi.OutboxStore.kept`."""
+        """See `reliamq.spi.OutboxStore.kept`."""
         await self.check()
         sent = self._tables.sent
         async with self._reading.connect() as connection:
@@ -92,7 +92,7 @@ class SentRows:
         return KeptWindow(_date(begin), _date_or_none(end), _date(gone or 0.0), _date_or_none(oldest), topics)
 
     async def replay(self, since: Moment, until: Moment | None, topic: str | None) -> int:
-        """See :meth:`reliamq.spi.OutboxStore.replay`."""
+        """See `reliamq.spi.OutboxStore.replay`."""
         await self.check()
         row, sent, replays = self._tables.message, self._tables.sent, self._tables.replay
         # One transaction, because a relay that saw only some rows of a key could send later ones first
@@ -112,7 +112,7 @@ class SentRows:
     # --- looking after ---------------------------------------------------------------------------------------------
 
     async def clean(self, limit: int) -> int:
-        """See :meth:`reliamq.spi.OutboxClaims.clean`."""
+        """See `reliamq.spi.OutboxClaims.clean`."""
         await self.check()
         sent = self._tables.sent
         is_old = sent.c.sent_at <= now_seconds() - self._keep
@@ -200,7 +200,7 @@ def _date_or_none(seconds: float | None) -> datetime | None:
 
 
 def _insert_new(connection: AsyncConnection, into: Table, names: list[str], rows: Select[Any]) -> Insert:
-    """Return a statement that copies ``rows`` into a table, except those that break one of its unique constraints."""
+    """Return a statement that copies `rows` into a table, except those that break one of its unique constraints."""
     # A program may have added an id again, and a standby database that lost commits may have given out a position
     # again.  One such row must not keep the other rows from being copied
     if connection.dialect.name == "postgresql":

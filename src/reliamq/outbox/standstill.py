@@ -17,7 +17,7 @@ STANDSTILL = "5s"
 
 
 def settings_of(**settings: str) -> Select[Any]:
-    """Return a statement that sets PostgreSQL's ``settings`` until the current transaction ends.
+    """Return a statement that sets PostgreSQL's `settings` until the current transaction ends.
 
     It also makes PostgreSQL end the transaction if 5 seconds pass without a statement.
     """

@@ -1,12 +1,12 @@
 """The tables of the outbox, as SQLAlchemy metadata.
 
-``reliamq_outbox`` has a row for each message that is not sent yet.  ``reliamq_outbox_lease`` says which relay sends
-which bucket, a part of the keys.  If sent rows are kept (O7), there are ``reliamq_outbox_sent`` and
-``reliamq_outbox_replay`` too.  ``reliamq_outbox_later`` has the messages that are not due yet, and
-``reliamq_outbox_schedule`` says how far each schedule has got.  Times are seconds since 1970 by the database's clock,
-except in the column ``time``: it has the message's own time as text.
+`reliamq_outbox` has a row for each message that is not sent yet.  `reliamq_outbox_lease` says which relay sends
+which bucket, a part of the keys.  If sent rows are kept (O7), there are `reliamq_outbox_sent` and
+`reliamq_outbox_replay` too.  `reliamq_outbox_later` has the messages that are not due yet, and
+`reliamq_outbox_schedule` says how far each schedule has got.  Times are seconds since 1970 by the database's clock,
+except in the column `time`: it has the message's own time as text.
 
-The classes define the tables with their default names.  Statements use :class:`OutboxTables`, which has the names that
+The classes define the tables with their default names.  Statements use `OutboxTables`, which has the names that
 the settings give.
 """
 
@@ -79,7 +79,7 @@ __all__ = [
 
 logger = logging.getLogger("reliamq.outbox")
 KEY_LOCKS = 1024
-"""How many rows ``reliamq_outbox_key_lock`` has for all keys.  Transactions whose keys share a row wait in turn."""
+"""How many rows `reliamq_outbox_key_lock` has for all keys.  Transactions whose keys share a row wait in turn."""
 BUCKETS = 64
 """How many buckets the keys are spread over.  It cannot change, because each row carries the number of its bucket."""
 
@@ -163,7 +163,7 @@ class OutboxLease(_Tables):
 class SentMessage(_MessageColumns, _Tables):
     """A message that a broker has confirmed, kept so that it can be sent again (O7).
 
-    position: the row's position in ``reliamq_outbox``, which it gets back when the message is sent again.
+    position: the row's position in `reliamq_outbox`, which it gets back when the message is sent again.
     sent_at: when the relay noted that the broker had confirmed the message.
     """
 
@@ -197,7 +197,7 @@ class OutboxKeyLock(_Tables):
 
 
 class LaterMessage(_MessageColumns, _Tables):
-    """A message that gets into the outbox at ``due_at``.  position: orders the messages that are due together."""
+    """A message that gets into the outbox at `due_at`.  position: orders the messages that are due together."""
 
     __tablename__ = "reliamq_outbox_later"
     __table_args__ = (
@@ -215,7 +215,7 @@ class LaterMessage(_MessageColumns, _Tables):
 
 
 class OutboxSchedule(_Tables):
-    """Says that each run of a schedule up to ``done_until`` was added to the outbox, or was left out.
+    """Says that each run of a schedule up to `done_until` was added to the outbox, or was left out.
 
     rule: a checksum of the expression and the zone with which the row was last written.
     """
@@ -229,7 +229,7 @@ class OutboxSchedule(_Tables):
 
 
 class OutboxTables:
-    """The tables of one outbox, with the prefix and in the schema that ``settings`` name."""
+    """The tables of one outbox, with the prefix and in the schema that `settings` name."""
 
     def __init__(self, settings: TableSettings) -> None:
         self.settings, is_default = settings, settings == DEFAULT_TABLES
@@ -294,8 +294,8 @@ def what_keeping_lacks(connection: Connection, tables: OutboxTables) -> list[str
 def create_tables(engine: Engine, *, keep: bool = False, tables: TableSettings = DEFAULT_TABLES) -> None:
     """Create the tables of the outbox that are missing, and the rows that must be in some of them.
 
-    keep: also create the tables for sent rows, which the setting ``outbox.keep`` needs (O7).
-    tables: their prefix and their schema, such as ``app.settings.tables``.  A missing schema is created too.
+    keep: also create the tables for sent rows, which the setting `outbox.keep` needs (O7).
+    tables: their prefix and their schema, such as `app.settings.tables`.  A missing schema is created too.
     Raises ConfigurationError if the user may not create a table, or if an existing table lacks a column or an index.
     For the tables of later messages and of schedules, such a fault is only logged.
     """
@@ -306,7 +306,7 @@ def create_tables(engine: Engine, *, keep: bool = False, tables: TableSettings =
 async def create_tables_async(
     engine: AsyncEngine, *, keep: bool = False, tables: TableSettings = DEFAULT_TABLES
 ) -> None:
-    """Create the missing tables of the outbox with an async engine; see :func:`create_tables`."""
+    """Create the missing tables of the outbox with an async engine; see `create_tables`."""
     with lasting_faults(engine.url):
         async with engine.begin() as connection:
             await connection.run_sync(_create, outbox_tables(tables), keep)
@@ -347,7 +347,7 @@ def _create_optional(connection: Connection, tables: OutboxTables) -> None:
 
 
 def _add_missing(connection: Connection, column: Column[int], count: int) -> None:
-    """Insert a row for each number below ``count`` that ``column`` lacks."""
+    """Insert a row for each number below `count` that `column` lacks."""
     there = set(connection.scalars(select(column)))
     if missing := [{column.key: number} for number in range(count) if number not in there]:
         connection.execute(insert(column.table), missing)

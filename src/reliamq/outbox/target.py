@@ -33,7 +33,7 @@ def target_of(topic: Topic[Any]) -> Target:
 
 @cache
 def configured_tables() -> TableSettings:
-    """Return the section ``tables`` of the environment and the files, which are read once."""
+    """Return the section `tables` of the environment and the files, which are read once."""
     return Settings().tables
 
 

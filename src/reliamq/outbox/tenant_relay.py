@@ -12,14 +12,14 @@ from dataclasses import dataclass
 from typing import Any
 
 from reliamq.outbox.relay import Relay
-from reliamq.outbox.waking import Bell
+from reliamq.outbox.wakeup import Wakeup
 from reliamq.spi import Message, OutboxClaims, Outcome, Publisher
 from reliamq.topics.tenant import of_tenant
 
 __all__ = ["Shared", "TenantRelay"]
 
 LEAST_POLLS = 20
-"""An outbox that has been idle for long is read after at least so many times ``poll``."""
+"""An outbox that has been idle for long is read after at least so many times `poll`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,13 +39,13 @@ class Shared:
 class TenantRelay(Relay):
     """Sends the messages of a tenant's outbox as that tenant's, and looks less often the longer the outbox is idle.
 
-    tenant: its name.  options: those of :class:`reliamq.outbox.Relay`.
+    tenant: its name.  options: those of `reliamq.outbox.Relay`.
     """
 
     def __init__(self, store: OutboxClaims, publisher: Publisher, tenant: str, shared: Shared, **options: Any) -> None:
         super().__init__(store, _Stamping(publisher, tenant), **options)
         self._shared, self._sending = shared, shared.sending
-        self._bell, self._busy_at = Bell(), time.monotonic()
+        self._bell, self._busy_at = Wakeup(), time.monotonic()
         self._log = _WithTenant(logging.getLogger("reliamq.outbox"), {"tenant": tenant})
 
     def wake(self) -> None:
@@ -53,7 +53,7 @@ class TenantRelay(Relay):
         self._busy_at = time.monotonic()
         self._bell.ring()
 
-    def _ringing(self) -> AbstractContextManager[Bell]:
+    def _ringing(self) -> AbstractContextManager[Wakeup]:
         # A commit in this process does not say whose it is, and must not make every tenant look
         return nullcontext(self._bell)
 

@@ -20,10 +20,10 @@ Settings = TypeVar("Settings", bound=NetworkSettings)
 
 @dataclass(eq=False, repr=False)
 class NetworkBackend(Generic[Settings]):
-    """A :class:`~reliamq.spi.Backend`, to which a subclass adds ``name`` and ``capabilities``.
+    """A `reliamq.spi.Backend`, to which a subclass adds `name` and `capabilities`.
 
-    Each function gets ``settings``.  ``open_subscription`` also gets the topic, the group and the lease.  After
-    :meth:`with_foreign`, it and ``open_publisher`` also get the keyword ``foreign``.
+    Each function gets `settings`.  `open_subscription` also gets the topic, the group and the lease.  After
+    `with_foreign`, it and `open_publisher` also get the keyword `foreign`.
     """
 
     settings: Settings
@@ -40,22 +40,22 @@ class NetworkBackend(Generic[Settings]):
         return f"<{type(self).__name__} {self.url}>"
 
     def with_foreign(self, topics: Mapping[str, Foreign]) -> Any:
-        """Return a backend that knows topics of other programs; see :meth:`reliamq.spi.JoinsForeign.with_foreign`."""
+        """Return a backend that knows topics of other programs; see `reliamq.spi.JoinsForeign.with_foreign`."""
         joined = copy(self)
         joined.open_publisher = partial(self.open_publisher, foreign=topics)
         joined.open_subscription = partial(self.open_subscription, foreign=topics)
         return joined
 
     def storage(self) -> AbstractAsyncContextManager[Storage]:
-        """Open the storage, which declares and audits topics; see :meth:`reliamq.spi.Backend.storage`."""
+        """Open the storage, which declares and audits topics; see `reliamq.spi.Backend.storage`."""
         return self.open_storage(self.settings)
 
     def publisher(self) -> AbstractAsyncContextManager[Publisher]:
-        """Open a publisher; see :meth:`reliamq.spi.Backend.publisher`."""
+        """Open a publisher; see `reliamq.spi.Backend.publisher`."""
         return self.open_publisher(self.settings)
 
     def subscription(self, topic: str, group: str, *, lease: timedelta) -> AbstractAsyncContextManager[Subscription]:
-        """Join a declared group as a new member; see :meth:`reliamq.spi.Backend.subscription`.
+        """Join a declared group as a new member; see `reliamq.spi.Backend.subscription`.
 
         Raises ConfigurationError if the lease is not above zero.
         """
@@ -63,11 +63,11 @@ class NetworkBackend(Generic[Settings]):
         return self.open_subscription(self.settings, topic, group, lease)
 
     def dead_letters(self) -> AbstractAsyncContextManager[DeadLetters]:
-        """Open the dead letters of all topics; see :meth:`reliamq.spi.Backend.dead_letters`."""
+        """Open the dead letters of all topics; see `reliamq.spi.Backend.dead_letters`."""
         return self.open_dead_letters(self.settings)
 
     def status(self) -> AbstractAsyncContextManager[StatusReader]:
-        """Open a reader that tells how far groups are behind; see :meth:`reliamq.spi.TellsStatus.status`."""
+        """Open a reader that tells how far groups are behind; see `reliamq.spi.TellsStatus.status`."""
         return self.open_status(self.settings)
 
 

@@ -1,8 +1,8 @@
 """Chains keep the order of a key when a message in the middle of a batch is not confirmed.
 
 The outbox sends such a message again, and later messages of its key must not be stored before it (O3).  A chain is the
-messages of one key in one call of ``Publisher.send``.  A backend that stores messages one after another asks
-:class:`Chains` what it may still store.  Other backends use :func:`send_in_waves`.
+messages of one key in one call of `Publisher.send`.  A backend that stores messages one after another asks
+`Chains` what it may still store.  Other backends use `send_in_waves`.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ Send = Callable[[Sequence[Message]], Awaitable[Sequence[Outcome]]]
 
 @dataclass(slots=True)
 class Chain:
-    """The messages of one key in one call of ``Publisher.send``.
+    """The messages of one key in one call of `Publisher.send`.
 
     number: the number of the chain in its call, from 1.  length: how many messages it has.
-    failed: the :attr:`Place.number` of the first message that was not confirmed; infinity: there is none.
+    failed: the `Place.number` of the first message that was not confirmed; infinity: there is none.
     """
 
     number: int
@@ -44,7 +44,7 @@ class Place:
 
 
 class Chains:
-    """Numbers the messages of each key in one call of ``Publisher.send``.  The messages of one key are a chain."""
+    """Numbers the messages of each key in one call of `Publisher.send`.  The messages of one key are a chain."""
 
     def __init__(self) -> None:
         self._chains: dict[tuple[str, bytes], Chain] = {}
@@ -64,13 +64,13 @@ class Chains:
 def is_behind(place: Place | None) -> bool:
     """Return whether a message follows one of its key that was not confirmed.
 
-    place: what :meth:`Chains.join` returned for it.
+    place: what `Chains.join` returned for it.
     """
     return place is not None and place.number > place.chain.failed
 
 
 def fail(place: Place | None) -> None:
-    """Remember that a message is not confirmed.  place: what :meth:`Chains.join` returned for it."""
+    """Remember that a message is not confirmed.  place: what `Chains.join` returned for it."""
     if place is not None:
         place.chain.failed = min(place.chain.failed, place.number)
 
@@ -103,7 +103,7 @@ def unroutable(message: Message) -> Rejection:
 
 
 def too_large(message: Message, limit: int) -> Rejection:
-    """Return the rejection of a message that is larger than ``limit``, the bytes that its topic allows."""
+    """Return the rejection of a message that is larger than `limit`, the bytes that its topic allows."""
     detail = f"{message.size} bytes (body, key and headers) are over the limit of {limit} of topic '{message.topic}'"
     return Rejection(message.id, RejectionReason.TOO_LARGE, detail)
 
@@ -146,7 +146,7 @@ async def _answers(send: Send, messages: Sequence[Message], *, is_first: bool) -
 def _waves(places: Sequence[Place | None]) -> Sequence[list[int]]:
     """Divide a batch into parts that are sent one after another, each with at most one message of every key.
 
-    places: what :meth:`Chains.join` returned for each message.  Returns the indexes of the messages in each part.
+    places: what `Chains.join` returned for each message.  Returns the indexes of the messages in each part.
     """
     waves: list[list[int]] = []
     for index, place in enumerate(places):

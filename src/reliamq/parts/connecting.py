@@ -30,9 +30,9 @@ __all__ = [
 
 @dataclass(frozen=True, slots=True)
 class BrokerUrl:
-    """The parts of a broker's URL: ``scheme://[user:password@]host[:port],host[:port]…[/path][?setting=value]``.
+    """The parts of a broker's URL: `scheme://[user:password@]host[:port],host[:port]…[/path][?setting=value]`.
 
-    servers: each as ``host:port``.  path: decoded, without its first slash; None if there is no path.
+    servers: each as `host:port`.  path: decoded, without its first slash; None if there is no path.
     query: the settings.  plain: only the scheme and the servers, for errors.
     """
 
@@ -46,7 +46,7 @@ class BrokerUrl:
 
 
 class Secured(Protocol):
-    """The settings of a connection that :func:`tls_context` and :func:`contradictions` read."""
+    """The settings of a connection that `tls_context` and `contradictions` read."""
 
     @property
     def url(self) -> str: ...  # without secrets
@@ -121,7 +121,7 @@ def _check_separators(parts: SplitResult, hosts: str, default_port: int) -> None
 
 
 def _server(url: str, host: str, default_port: int, has_user: bool) -> str:
-    """Return ``host`` with its port or the default one, or raise ConfigurationError.  has_user: the URL has a user."""
+    """Return `host` with its port or the default one, or raise ConfigurationError.  has_user: the URL has a user."""
     name, colon, port = host.rpartition(":")
     if not colon or host.endswith("]"):  # an IPv6 address has colons of its own, in brackets
         name, port = host, str(default_port)
@@ -136,7 +136,7 @@ def _server(url: str, host: str, default_port: int, has_user: bool) -> str:
 
 
 def values_of(parts: BrokerUrl, section: Mapping[str, object], forbidden: Mapping[str, str]) -> dict[str, object]:
-    """Return the settings from the URL and from ``section``, the backend's part of the configuration.  The URL wins.
+    """Return the settings from the URL and from `section`, the backend's part of the configuration.  The URL wins.
 
     forbidden: settings that nobody may set, each with the reason.  Raises ConfigurationError if one of them is set.
     """
@@ -155,7 +155,7 @@ def values_of(parts: BrokerUrl, section: Mapping[str, object], forbidden: Mappin
 def described(faults: Iterable[Mapping[str, Any]]) -> str:
     """Return the errors that pydantic found in settings, in one line.
 
-    faults: the result of ``error.errors(include_input=False, include_url=False)``, which shows no values.
+    faults: the result of `error.errors(include_input=False, include_url=False)`, which shows no values.
     """
     return "; ".join(f"{'.'.join(str(part) for part in fault['loc'])}: {fault['msg']}" for fault in faults)
 
@@ -190,7 +190,7 @@ def tls_context(settings: Secured) -> ssl.SSLContext:
 
 
 def _readable(settings: Secured, name: str) -> str | None:
-    """Return the path in the setting ``name``, or None.  Raises ConfigurationError if the file cannot be used."""
+    """Return the path in the setting `name`, or None.  Raises ConfigurationError if the file cannot be used."""
     path: str | None = getattr(settings, name)
     if path is None:
         return None

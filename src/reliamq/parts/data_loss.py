@@ -17,7 +17,7 @@ def report_data_loss(logger: logging.Logger, subject: str, evidence: str, *, sin
 
     Args:
         logger: The logger of the caller.
-        subject: What is affected, such as ``topic 'orders', group 'billing'``.
+        subject: What is affected, such as `topic 'orders', group 'billing'`.
         evidence: What shows the loss.
         since: Unix time of the newest state that is known to have survived, or None if it is unknown.
     """
@@ -44,10 +44,10 @@ class DatabaseLoss:
     """Evidence that the application's database went back in time. Times are Unix seconds by the database's clock.
 
     Attributes:
-        subject: What has shown the loss, such as ``topic 'orders', group 'billing'``.
+        subject: What has shown the loss, such as `topic 'orders', group 'billing'`.
         evidence: What is missing.
         survived_until: The time of the newest state that is known to have survived, or None if it is unknown.
-        age_seconds: How long before ``noticed_at`` the missing data was written.
+        age_seconds: How long before `noticed_at` the missing data was written.
         noticed_at: When the loss was noticed.
     """
 

@@ -19,7 +19,7 @@ T = TypeVar("T")
 def encode_each(
     records: Sequence[DeadLetterRecord], encode: Callable[[DeadLetterRecord], T], why: str
 ) -> tuple[dict[int, T], dict[int, Outcome]]:
-    """Return the encoded dead letters, and a rejection wherever ``encode`` raises ValueError, both by index."""
+    """Return the encoded dead letters, and a rejection wherever `encode` raises ValueError, both by index."""
     encoded, rejected = dict[int, T](), dict[int, Outcome]()
     for index, record in enumerate(records):
         try:
@@ -46,7 +46,7 @@ def facts_of(record: DeadLetterRecord, *, longest: int) -> dict[str, str]:
 
 
 def record_of(message: Message, group: str, facts: Mapping[str, str]) -> DeadLetterRecord:
-    """Make a dead letter from ``facts``, which :func:`facts_of` made.  Raises KeyError or ValueError for others."""
+    """Make a dead letter from `facts`, which `facts_of` made.  Raises KeyError or ValueError for others."""
     return DeadLetterRecord(
         message=message,
         group=group,

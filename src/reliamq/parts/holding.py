@@ -1,4 +1,4 @@
-"""Holds a lock while a ``with`` block runs, for every store that has the operations of :class:`LockSteps` (I4).
+"""Holds a lock while a `with` block runs, for every store that has the operations of `LockSteps` (I4).
 
 The block is cancelled as soon as the lease of the lock may have ended.  No renewal reaches the store after the release.
 """
@@ -44,7 +44,7 @@ class LockSteps(Protocol):
 
 @asynccontextmanager
 async def held(steps: LockSteps, name: str, *, lease: float, wait: float) -> AsyncIterator[FencingToken]:
-    """Hold the lock ``name`` while the ``with`` block runs, as :meth:`reliamq.spi.DistributedLock.hold` promises.
+    """Hold the lock `name` while the `with` block runs, as `reliamq.spi.DistributedLock.hold` promises.
 
     lease: after how many seconds without renewal the lock is free.  wait: how many seconds to wait for the lock.
     """
@@ -71,7 +71,7 @@ async def held(steps: LockSteps, name: str, *, lease: float, wait: float) -> Asy
 async def _taken(steps: LockSteps, name: str, lease: float, wait: float) -> tuple[FencingToken, float]:
     """Wait until the lock is free, and take it.  Return its token, and when its lease ends, in monotonic seconds.
 
-    Raises TimeoutError if another owner has the lock for longer than ``wait`` seconds.
+    Raises TimeoutError if another owner has the lock for longer than `wait` seconds.
     Cancelled: a lock that was taken is free again when its lease ends.
     """
     deadline = anyio.current_time() + wait
@@ -86,7 +86,7 @@ async def _taken(steps: LockSteps, name: str, lease: float, wait: float) -> tupl
 
 
 async def _keep(steps: LockSteps, token: FencingToken, lease: float, block: anyio.CancelScope) -> None:
-    """Renew the lease again and again.  Cancel ``block`` when the lease ends or somebody else has the lock."""
+    """Renew the lease again and again.  Cancel `block` when the lease ends or somebody else has the lock."""
     while True:
         await anyio.sleep(lease / 3)
         began = anyio.current_time()

@@ -1,4 +1,4 @@
-"""Reads and removes dead letters page by page, also in a store that is no :class:`~reliamq.spi.PagedDeadLetters`."""
+"""Reads and removes dead letters page by page, also in a store that is no `reliamq.spi.PagedDeadLetters`."""
 
 from __future__ import annotations
 
@@ -18,18 +18,18 @@ PARTS = 20
 
 
 def unheard(count: int) -> None:
-    """Take the place of ``progress`` if nobody wants to know it."""
+    """Take the place of `progress` if nobody wants to know it."""
 
 
 def pages_of(items: Sequence[T], size: int = PAGE) -> Iterator[Sequence[T]]:
-    """Yield the items in their order, ``size`` at a time."""
+    """Yield the items in their order, `size` at a time."""
     return (items[start : start + size] for start in range(0, len(items), size))
 
 
 async def pages_by_limit(
     first: Callable[[int], Awaitable[Sequence[T]]], name_of: Callable[[T], Hashable]
 ) -> AsyncGenerator[Sequence[T], None]:
-    """Yield all items of a source that can only return its ``first`` so many, by asking for more and more."""
+    """Yield all items of a source that can only return its `first` so many, by asking for more and more."""
     seen, limit = set[Hashable](), PAGE
     while True:
         found = await first(limit)
@@ -46,7 +46,7 @@ async def pages_by_limit(
 async def remove_pages(
     records: Sequence[T], remove: Callable[[Sequence[T]], Awaitable[int]], progress: Callable[[int], None], size: int
 ) -> int:
-    """Call ``remove`` with ``size`` records at a time, and return the sum of its answers."""
+    """Call `remove` with `size` records at a time, and return the sum of its answers."""
     removed = 0
     for page in pages_of(records, size):
         removed += await remove(page)
@@ -57,7 +57,7 @@ async def remove_pages(
 def scan_of(
     store: DeadLetters, topic: str | None, group: str | None
 ) -> AsyncGenerator[Sequence[DeadLetterRecord], None]:
-    """Scan any store; see :meth:`reliamq.spi.PagedDeadLetters.scan`."""
+    """Scan any store; see `reliamq.spi.PagedDeadLetters.scan`."""
     if isinstance(store, PagedDeadLetters):
         return store.scan(topic=topic, group=group)
     return pages_by_limit(
@@ -69,7 +69,7 @@ def scan_of(
 async def remove_from(
     store: DeadLetters, records: Sequence[DeadLetterRecord], progress: Callable[[int], None] = unheard
 ) -> int:
-    """Remove dead letters from any store; see :meth:`reliamq.spi.PagedDeadLetters.remove`."""
+    """Remove dead letters from any store; see `reliamq.spi.PagedDeadLetters.remove`."""
     if isinstance(store, PagedDeadLetters):
         return await store.remove(records, progress=progress)
     return await remove_pages(records, store.remove, progress, max(PAGE, -(-len(records) // PARTS)))

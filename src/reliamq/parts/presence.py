@@ -13,7 +13,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from reliamq.parts.pause import Pause
+from reliamq.runtime.backoff import RetryDelay
 from reliamq.spi.errors import BrokerUnavailable, ConfigurationError
 
 __all__ = ["REJOIN_SECONDS", "Presence"]
@@ -31,7 +31,7 @@ class Presence(ABC):
     rejoin_seconds: the pause before the member joins again after a failure; it doubles each time, up to 15 s.
     changed: an event that wakes whoever waits for messages: some came, shares changed their owner, or something failed.
     stopping: the subscription sets it to True when worker and handlers have stopped.  Then the member leaves for good.
-    joined: the backend sets this to True when the member is in its group.  It is False again when :meth:`join` ends.
+    joined: the backend sets this to True when the member is in its group.  It is False again when `join` ends.
     had_share: the backend sets this to True when the member gets a share.  It is False again when the member rejoins.
     """
 
@@ -55,9 +55,9 @@ class Presence(ABC):
 
     @abstractmethod
     async def join(self) -> None:
-        """Join the group, stay until :meth:`is_idle` returns True, and leave the group.
+        """Join the group, stay until `is_idle` returns True, and leave the group.
 
-        Raises BrokerUnavailable, ConfigurationError, and the errors in ``failures``.  Cancelled: the group is left.
+        Raises BrokerUnavailable, ConfigurationError, and the errors in `failures`.  Cancelled: the group is left.
         """
 
     @abstractmethod
@@ -77,14 +77,14 @@ class Presence(ABC):
 
     @contextmanager
     def asking(self) -> Iterator[None]:
-        """Make :meth:`stay` join the group, and not leave it while the ``with`` block waits for messages."""
+        """Make `stay` join the group, and not leave it while the `with` block waits for messages."""
         self._wanted.set()
         with self.telling():
             yield
 
     @contextmanager
     def telling(self) -> Iterator[None]:
-        """Stay in the group while the ``with`` block settles deliveries, so that no other member gets them again."""
+        """Stay in the group while the `with` block settles deliveries, so that no other member gets them again."""
         self._busy += 1
         try:
             yield
@@ -106,7 +106,7 @@ class Presence(ABC):
     # --- what keeps it away ----------------------------------------------------------------------------------------
 
     def fail(self, what: str, error: BaseException) -> None:
-        """Let the next :meth:`check` raise BrokerUnavailable.  what: what failed, for the text of the error.
+        """Let the next `check` raise BrokerUnavailable.  what: what failed, for the text of the error.
 
         Until the member has had a share, a ConfigurationError, such as a missing right, is raised as it is, and ends
         the worker.  Later the worker waits instead, because somebody may give the right back.
@@ -116,7 +116,7 @@ class Presence(ABC):
         self.changed.set()
 
     def check(self) -> None:
-        """Raise the latest error that :meth:`fail` was told of, if there is one, and forget it."""
+        """Raise the latest error that `fail` was told of, if there is one, and forget it."""
         failure, self._failure = self._failure, None
         if failure is not None:
             raise failure
@@ -125,7 +125,7 @@ class Presence(ABC):
 
     async def stay(self) -> None:
         """Until cancelled, join the group whenever the worker asks for messages, and leave it when it needs none."""
-        pause = Pause(first=self._rejoin_seconds, ceiling=LONGEST_REJOIN_SECONDS)
+        pause = RetryDelay(first=self._rejoin_seconds, ceiling=LONGEST_REJOIN_SECONDS)
         while not self.stopping:  # the client may have swallowed the cancellation
             await self._wanted.wait()
             began, self._has_worked = time.monotonic(), self._has_worked or self.had_share

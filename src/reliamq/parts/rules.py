@@ -28,11 +28,11 @@ class Rule:
     safe: the allowed text, or a tuple of allowed texts (case is ignored).  A number is the minimum.  A function
         returns whether a value is safe.
     why: how messages get lost with any other value.
-    fix: a command or a sentence that says how to mend it.  Names in braces are filled in from ``Audit.words``.
-        :meth:`Audit.check` also fills in ``{name}`` (the server or queue) and ``{found}`` (the unsafe value).
-    severity: how bad an unsafe value is if a topic asks for the durability ``needed_for`` or a higher one.  Otherwise
+    fix: a command or a sentence that says how to mend it.  Names in braces are filled in from `Audit.words`.
+        `Audit.check` also fills in `{name}` (the server or queue) and `{found}` (the unsafe value).
+    severity: how bad an unsafe value is if a topic asks for the durability `needed_for` or a higher one.  Otherwise
         the finding is one step milder.
-    required: the safe value in words.  If empty, it is made from ``safe``.  It must be given if ``safe`` is a function.
+    required: the safe value in words.  If empty, it is made from `safe`.  It must be given if `safe` is a function.
     passing: True if an unsafe value is usually temporary, for example until a server has caught up.  An application
         that starts waits for the value to become safe.
     """
@@ -70,7 +70,7 @@ class Audit:
     """Applies rules to the settings of a broker and collects the findings.
 
     durability: the highest durability that the audited topics ask for.
-    words: the texts that replace names in braces in a ``fix``: ``cli="redis-cli -c"`` replaces ``{cli}``.
+    words: the texts that replace names in braces in a `fix`: `cli="redis-cli -c"` replaces `{cli}`.
     """
 
     def __init__(self, durability: Durability, **words: str) -> None:
@@ -81,9 +81,9 @@ class Audit:
         """Check the settings of several things, such as all servers.  Things with the same fault share one finding.
 
         If a setting breaks several rules, only the first one counts, so the worst must come first.
-        things: the settings of each thing, by its name.  kind: what the things are, such as ``queue``.
-        of: the subject that the findings name, such as ``topic orders``; empty: they name the things themselves.
-        untold: the ``fix`` for settings that the broker does not tell (None, or missing); empty: they are no finding.
+        things: the settings of each thing, by its name.  kind: what the things are, such as `queue`.
+        of: the subject that the findings name, such as `topic orders`; empty: they name the things themselves.
+        untold: the `fix` for settings that the broker does not tell (None, or missing); empty: they are no finding.
         """
         judged: set[tuple[str, str]] = set()
         silent: dict[str, None] = {}
@@ -110,7 +110,7 @@ class Audit:
         self.say(rule, of or those, shown, fix)
 
     def say(self, rule: Rule, subject: str, found: str, fix: str = "") -> None:
-        """Add a finding: the value ``found`` of ``subject`` breaks a rule.  fix: if empty, that of the rule is used."""
+        """Add a finding: the value `found` of `subject` breaks a rule.  fix: if empty, that of the rule is used."""
         severity = rule.severity
         if self.durability < rule.needed_for:
             severity = MILDER.get(severity, severity)
@@ -120,17 +120,17 @@ class Audit:
         )
 
     def unseen(self, subject: str, setting: str, found: str, fix: str) -> None:
-        """Add a finding for a setting that cannot be read, and so is not safe.  found: a text such as ``not told``."""
+        """Add a finding for a setting that cannot be read, and so is not safe.  found: a text such as `not told`."""
         why = "What cannot be read is not known to be safe."
         self.findings.append(Finding(Severity.UNSEEN, subject, setting, found, "readable", why, fix))
 
 
 def names_of(names: Sequence[str]) -> str:
-    """Return names as one text, such as ``a, b, c, d and 9 more``."""
+    """Return names as one text, such as `a, b, c, d and 9 more`."""
     shown, more = ", ".join(names[:SHOWN]), len(names) - SHOWN
     return f"{shown} and {more} more" if more > 0 else shown
 
 
 def _text(value: object) -> str:
-    """Return the value of a setting as a text, with ``true`` and ``false`` in lower case, as brokers write them."""
+    """Return the value of a setting as a text, with `true` and `false` in lower case, as brokers write them."""
     return str(value).lower() if isinstance(value, bool) else str(value)

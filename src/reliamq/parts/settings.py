@@ -15,7 +15,7 @@ __all__ = ["CheckedSettings", "NetworkSettings", "ShareCount", "refuse_boolean_a
 
 
 def _number(given: object) -> object:
-    """Turn digits from a URL into a number, which pydantic does not do for a ``Literal``."""
+    """Turn digits from a URL into a number, which pydantic does not do for a `Literal`."""
     return int(given) if isinstance(given, str) and given.isascii() and given.isdecimal() else given
 
 
@@ -45,7 +45,7 @@ class CheckedSettings(BaseModel):
 
     @classmethod
     def checked(cls, broker: str, url: str, values: Mapping[str, object]) -> Self:
-        """Make settings from ``values``.  Raises ConfigurationError that names what is wrong, and shows no password.
+        """Make settings from `values`.  Raises ConfigurationError that names what is wrong, and shows no password.
 
         broker: the name of the broker, for people.  url: the URL without secrets.
         """
@@ -62,7 +62,7 @@ class CheckedSettings(BaseModel):
 class NetworkSettings(CheckedSettings):
     """Where the servers of a broker are, and how to connect to them.
 
-    servers: ``host:port`` of each server that the URL names.
+    servers: `host:port` of each server that the URL names.
     username, password: for signing in.
     tls: whether to encrypt.  ca_file: the authorities to trust; None: those of the system.  cert_file, key_file: the
         client's own certificate and its key.

@@ -1,7 +1,7 @@
 """A subscription for brokers that give each member whole shares of a group's messages, such as partitions or queues.
 
-Each share has a :class:`~reliamq.parts.window.Window`, which decides which message is delivered next.  Before
-:meth:`ShareSubscription.settle` returns, the backend stores what changed in the windows (C1).
+Each share has a `reliamq.parts.window.Window`, which decides which message is delivered next.  Before
+`ShareSubscription.settle` returns, the backend stores what changed in the windows (C1).
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from datetime import UTC, datetime, timedelta
 from typing import Any, Generic, Protocol, TypeVar
 
 from reliamq.parts.attempts import Attempts
-from reliamq.parts.closing import running_beside
 from reliamq.parts.pause import wait_for_event
 from reliamq.parts.presence import Presence
 from reliamq.parts.window import Entry, Room, Window
+from reliamq.runtime.tasks import background_tasks
 from reliamq.spi.messages import Delivery, Message
 from reliamq.spi.outcomes import Ack, Release, Retry, Settlement
 
@@ -65,9 +65,9 @@ S = TypeVar("S", bound=Share[Any])
 
 
 class ShareSubscription(ABC, Generic[S, Content]):
-    """A :class:`~reliamq.spi.Subscription`, to which a backend adds :meth:`message` and :meth:`write`.
+    """A `reliamq.spi.Subscription`, to which a backend adds `message` and `write`.
 
-    shares: those that its member has or waits for, by their ``number``.
+    shares: those that its member has or waits for, by their `number`.
     """
 
     def __init__(
@@ -106,13 +106,13 @@ class ShareSubscription(ABC, Generic[S, Content]):
 
     @property
     def joined(self) -> bool:
-        """True while this member is in its group; see :class:`reliamq.spi.TellsJoined`."""
+        """True while this member is in its group; see `reliamq.spi.TellsJoined`."""
         return self._presence.joined
 
     # --- receiving -------------------------------------------------------------------------------------------------
 
     async def receive(self, limit: int, *, max_bytes: int, wait: timedelta) -> Sequence[Delivery]:
-        """Return deliveries from all shares of this member, as :meth:`reliamq.spi.Subscription.receive` promises."""
+        """Return deliveries from all shares of this member, as `reliamq.spi.Subscription.receive` promises."""
         deadline = time.monotonic() + wait.total_seconds()
         with self._presence.asking():
             while limit > 0:
@@ -234,7 +234,7 @@ class ShareSubscription(ABC, Generic[S, Content]):
     ) -> tuple[dict[Receipt, S], set[Receipt]]:
         """Tell the windows how deliveries ended.  Return the receipts to store with their shares, and late receipts."""
         shares, applied, late = self._shares, dict[Receipt, S](), set[Receipt]()
-        # One look at each window is enough, because :meth:`write` finds out whether the member still has the share
+        # One look at each window is enough, because `write` finds out whether the member still has the share
         windows = {number: share.window for number, share in shares.items()}
         for one, receipt in zip(settlements, receipts, strict=True):
             number, position, hand = receipt
@@ -323,12 +323,12 @@ def receipt_of(delivery: Delivery) -> tuple[Any, ...]:
 
 @asynccontextmanager
 async def present(presence: Presence, *work: Coroutine[Any, Any, None], name: str) -> AsyncIterator[None]:
-    """Let a member receive messages while the ``with`` block runs.  Then it leaves its group and releases them.
+    """Let a member receive messages while the `with` block runs.  Then it leaves its group and releases them.
 
     presence: joins the group and leaves it.  name: of the tasks, for debugging.
-    work: coroutines that run meanwhile as tasks, such as :meth:`ShareSubscription.watch`.
+    work: coroutines that run meanwhile as tasks, such as `ShareSubscription.watch`.
     """
-    async with running_beside(*work, presence.stay(), name=name):
+    async with background_tasks(*work, presence.stay(), name=name):
         try:
             yield
         finally:

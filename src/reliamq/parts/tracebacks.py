@@ -11,7 +11,7 @@ _FRAME = re.compile(r'(^[ |+]*File ".*\n(?:[ |+]{4}.*\n){0,2})', re.MULTILINE)
 
 
 def shortened(traceback: str, max_bytes: int) -> str:
-    """Return a traceback whose UTF-8 has at most ``max_bytes``.
+    """Return a traceback whose UTF-8 has at most `max_bytes`.
 
     Long exception messages are cut first, such as SQL statements. Then the chained causes are removed, and last the
     middle of the stack. A handler's frames come early in the last traceback of a chain, and the error at its end.

@@ -1,6 +1,6 @@
 """Finds the position up to which all messages are finished, although handlers finish in any order.
 
-Kafka's offsets and RabbitMQ's ``multiple=True`` acknowledge all messages up to a position.  A position is the number
+Kafka's offsets and RabbitMQ's `multiple=True` acknowledge all messages up to a position.  A position is the number
 that the broker gave to a message, such as its offset.  Numbers may be missing, for example after compaction.
 """
 
@@ -12,7 +12,7 @@ __all__ = ["Watermark"]
 
 
 class Watermark:
-    """Tracks the position up to which all is finished.  ``len()``: the messages delivered above it, finished or not."""
+    """Tracks the position up to which all is finished.  `len()`: the messages delivered above it, finished or not."""
 
     def __init__(self) -> None:
         self._window: deque[int] = deque()

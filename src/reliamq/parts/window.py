@@ -106,8 +106,8 @@ class Window(Generic[Content]):
     """Keeps the unfinished messages of one share, and decides which of them to deliver next.
 
     version: grows whenever a delivery ends, so that a backend sees whether it has stored the latest state.
-    A subclass may forbid deliveries (:meth:`may_go`, :meth:`may_be_new`), and learns which attempts it must store
-    (:meth:`note`, :meth:`forget`).
+    A subclass may forbid deliveries (`may_go`, `may_be_new`), and learns which attempts it must store
+    (`note`, `forget`).
     """
 
     def __init__(self) -> None:
@@ -170,7 +170,7 @@ class Window(Generic[Content]):
     # --- delivering ------------------------------------------------------------------------------------------------
 
     def take(self, room: Room[Content], *, now: float) -> Sequence[Entry[Content]]:
-        """Add the messages that may be delivered now to the batch ``room``, while they fit.  Return the whole batch."""
+        """Add the messages that may be delivered now to the batch `room`, while they fit.  Return the whole batch."""
         self._take_alone(room, now)
         for key in list(self._holds):
             self._take_held(key, room, now)
@@ -198,7 +198,7 @@ class Window(Generic[Content]):
             del self._holds[key]
 
     def _take_ready(self, room: Room[Content], now: float) -> None:
-        # Every message passes here, so what :meth:`_goes` and :meth:`_hand` do is written out
+        # Every message passes here, so what `_goes` and `_hand` do is written out
         ready, taken, handed, hands = self._ready, room.taken, self._handed, room.hands
         while ready and self.may_go(entry := ready[0]):
             if (taken and (len(taken) >= room.limit or entry.size > room.max_bytes)) or not self.may_be_new(entry):
@@ -238,12 +238,12 @@ class Window(Generic[Content]):
         return any(entry.started for entry in self._handed.values())
 
     def held(self, position: int, hand: int) -> Entry[Content] | None:
-        """Return the message at ``position``, or None if ``hand`` is not the number of its current delivery."""
+        """Return the message at `position`, or None if `hand` is not the number of its current delivery."""
         entry = self._handed.get(position)
         return entry if entry is not None and entry.hand == hand else None
 
     def begin(self, entry: Entry[Content]) -> None:
-        """Remember that the handler of a message starts, and let a subclass store it (:meth:`note`)."""
+        """Remember that the handler of a message starts, and let a subclass store it (`note`)."""
         entry.begun = True
         self.note(entry)
 
@@ -255,7 +255,7 @@ class Window(Generic[Content]):
     def retry(self, entry: Entry[Content], *, due: float, apart: bool, counts: bool) -> None:
         """Take back a message whose attempt failed, and deliver it again later.
 
-        Later messages of its key come back too, and wait for it.  If ``apart`` is True, they go on without it.
+        Later messages of its key come back too, and wait for it.  If `apart` is True, they go on without it.
         due: when it may be delivered again, in monotonic seconds.  counts: whether the attempt counts as a failure.
         """
         self._unhand(entry)

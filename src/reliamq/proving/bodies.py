@@ -1,4 +1,4 @@
-"""Checks and copies the user's own message bodies, which ``reliamq prove --input`` names.
+"""Checks and copies the user's own message bodies, which `reliamq prove --input` names.
 
 The processes read the copy, so the source may be a pipe, and nobody can change the file while they read it.
 """
@@ -23,7 +23,7 @@ A_LARGE_NUMBER = 9_999_999
 
 
 def copy_bodies(source: Path, copy: Path, *, keys: int) -> int:
-    """Check the message bodies in ``source``, one a line, copy them to ``copy``, and return how many there are.
+    """Check the message bodies in `source`, one a line, copy them to `copy`, and return how many there are.
 
     keys: the number of accounts for bodies that name none.
     Raises ConfigurationError if the source cannot be read or is empty, and for its first wrong line, which it names.
@@ -53,7 +53,7 @@ def _numbered(lines: Iterable[bytes]) -> Iterator[tuple[int, bytes]]:
 
 
 def _check(order: int, line: bytes, keys: int) -> None:
-    """Raise ValueError if an order with the body in ``line`` could not be stored, or sent, or decoded by a worker.
+    """Raise ValueError if an order with the body in `line` could not be stored, or sent, or decoded by a worker.
 
     order: its place in the proof, from 0.  keys: how many accounts there are for bodies that name none.
     """

@@ -154,4 +154,4 @@ class ForgetfulOutbox:
     async def settle(
         self, relay: str, *, confirmed: Sequence[OutboxRow], rejected: Sequence[tuple[OutboxRow, Rejection]]
     ) -> None:
-        """Do nothing, because :meth:`claim` has deleted the rows already."""
+        """Do nothing, because `claim` has deleted the rows already."""

@@ -1,7 +1,7 @@
 """Kills brokers while a proof runs, one at a time, by a command of the user, and always starts them again.
 
-``COMMAND list`` prints the names of the brokers, one a line.  ``COMMAND kill NAME`` kills a broker as a power cut
-would.  ``COMMAND start NAME`` starts the broker, and returns when it answers and has caught up with the others, because
+`COMMAND list` prints the names of the brokers, one a line.  `COMMAND kill NAME` kills a broker as a power cut
+would.  `COMMAND start NAME` starts the broker, and returns when it answers and has caught up with the others, because
 a cluster does not promise to survive two missing brokers.  A failed command ends with an exit code that is not 0.
 """
 
@@ -27,7 +27,7 @@ class BrokerKiller:
 
     command: the user's command that does this; None: no broker is killed.  seed: for the choice of the brokers.
     every: seconds between the start of one broker and the next kill.  kills: Unix time and name of each killed broker.
-    Raises ConfigurationError if ``COMMAND list`` cannot be run, fails, or names no broker.
+    Raises ConfigurationError if `COMMAND list` cannot be run, fails, or names no broker.
     """
 
     def __init__(self, command: str | None, *, every: float, seed: int) -> None:
@@ -61,7 +61,7 @@ class BrokerKiller:
         self._enough.set()
 
     def wait(self) -> None:
-        """Kill no more brokers, and return when all run again, or when a command has failed; see :meth:`check`."""
+        """Kill no more brokers, and return when all run again, or when a command has failed; see `check`."""
         self.end()
         if self._killing is not None:
             wait([self._killing])

@@ -33,10 +33,10 @@ class Entry:
 
 @dataclass(frozen=True, slots=True)
 class Facts:
-    """Everything that is known at the end of a proof, from which :func:`check` makes the verdict.
+    """Everything that is known at the end of a proof, from which `check` makes the verdict.
 
     effects: in the order of their commits.  balances: by key, at the end.  interrupted: True if the run ended early.
-    confirmed, delivered, dead_letters: ids of messages; ``delivered`` has an id once for each delivery.
+    confirmed, delivered, dead_letters: ids of messages; `delivered` has an id once for each delivery.
     """
 
     committed: Sequence[Entry]
@@ -59,7 +59,7 @@ class Verdict:
     """
 
     committed: int
-    confirmed: int  # may be less than ``effects``, because a relay may die before it notes a confirmation
+    confirmed: int  # may be less than `effects`, because a relay may die before it notes a confirmation
     effects: int
     lost: int
     doubled: int

@@ -41,7 +41,7 @@ class Ledger:
 
 
 class LedgerReader:
-    """Reads the notes of all processes.  said: by kind, the ids given to :meth:`Ledger.write`, with Unix times."""
+    """Reads the notes of all processes.  said: by kind, the ids given to `Ledger.write`, with Unix times."""
 
     def __init__(self, folder: Path) -> None:
         self.said: defaultdict[str, list[tuple[str, float]]] = defaultdict(list)
@@ -71,5 +71,5 @@ class LedgerReader:
         return (self._folder / name).exists()
 
     def first_read(self, name: str, kind: str) -> float | None:
-        """Return when the first line of this kind in the file ``name`` was read, in monotonic seconds, or None."""
+        """Return when the first line of this kind in the file `name` was read, in monotonic seconds, or None."""
         return self._first_read.get((self._folder / name, kind))

@@ -1,4 +1,4 @@
-"""The settings of one run of ``reliamq prove``, which is called a *proof*."""
+"""The settings of one run of `reliamq prove`, which is called a *proof*."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ class Rule(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The settings of one run of ``reliamq prove``.  broker, database: URLs.  topic: a name that no other run has.
+    """The settings of one run of `reliamq prove`.  broker, database: URLs.  topic: a name that no other run has.
 
     folder: for everything that the processes write.  seed: for all random choices.  broken: the rule to break, or None.
-    messages: how many orders to place, including orders that are rolled back; None: place orders for ``seconds``,
+    messages: how many orders to place, including orders that are rolled back; None: place orders for `seconds`,
         counted from the first acknowledgement, or longer, until enough processes were killed.
     keys: how many accounts there are.  processes: how many there are of each role: *application*, *relay*, *worker*.
     kill_every: seconds between two kills of processes; 0: no process is killed.

@@ -42,7 +42,7 @@ class Member:
 
     @property
     def name(self) -> str:
-        """The role and index of the process, such as ``worker-0``."""
+        """The role and index of the process, such as `worker-0`."""
         return f"{self.role}-{self.index}"
 
     @property
@@ -129,7 +129,7 @@ class Fleet:
         return [one for one in self._members.values() if one.exit_code is None]
 
     def stop(self, patience: float) -> None:
-        """Ask all processes to finish, and kill the processes that still run after ``patience`` seconds."""
+        """Ask all processes to finish, and kill the processes that still run after `patience` seconds."""
         for member in self.running():
             self._pipe.send(("terminate", member))
         deadline = time.monotonic() + patience
@@ -175,7 +175,7 @@ def _serve(provers: Connection, pipe: Connection, plan: Plan) -> None:
 
 
 def _obey(order: tuple[str, Member], processes: dict[int, BaseProcess], plan: Plan) -> None:
-    """Start or end a process.  order: ``start``, ``kill`` or ``terminate``, and the process.  processes: by number."""
+    """Start or end a process.  order: `start`, `kill` or `terminate`, and the process.  processes: by number."""
     what, member = order
     if what == "start":
         import_all(plan.broker, plan.database)

@@ -40,7 +40,7 @@ MOST_ON_THEIR_WAY = 150
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """How far a proof is after ``seconds``.  seconds_left: for placing orders; None if their number is the limit."""
+    """How far a proof is after `seconds`.  seconds_left: for placing orders; None if their number is the limit."""
 
     phase: str
     seconds_left: float | None
@@ -92,7 +92,7 @@ class Result:
 async def prepare(plan: Plan, brokers: BrokerKiller) -> None:
     """Check that the proof can use its broker and database, and empty its tables.
 
-    brokers: if it is to kill brokers, ``plan.broker`` must not be a file.
+    brokers: if it is to kill brokers, `plan.broker` must not be a file.
     Raises ReliamqError, SQLAlchemyError or OSError if something is wrong.
     """
     app, _ = make_app(plan)
@@ -119,7 +119,7 @@ async def prepare(plan: Plan, brokers: BrokerKiller) -> None:
 
 
 def run(plan: Plan, fleet: Fleet, brokers: BrokerKiller, show: Callable[[Progress], None]) -> Result:
-    """Run a proof after :func:`prepare`, and return its result.  show: is called with the progress many times a second.
+    """Run a proof after `prepare`, and return its result.  show: is called with the progress many times a second.
 
     After Ctrl-C or SIGTERM the result covers the run so far.  Raises ConfigurationError if killing brokers fails.
     """

@@ -53,7 +53,7 @@ def import_all(broker: str, database: str) -> None:
 def run_role(role: str, index: int, plan: Plan, ledger: Ledger, log: Path) -> None:
     """Run one process of the proof until it is stopped or killed, or, as an application, has placed its orders.
 
-    role: ``application``, ``relay`` or ``worker``.  index: the number of this process among those of its role.
+    role: `application`, `relay` or `worker`.  index: the number of this process among those of its role.
     ledger: where the process notes what it does.  log: the file that receives everything that the process prints.
     """
     threading.Thread(target=_die_with_parent, name="watch of the parent", daemon=True).start()
@@ -113,7 +113,7 @@ async def _apply(app: Reliamq, topic: Topic[Order], index: int, plan: Plan, ledg
 
 
 def _not_placed(engine: Engine, index: int, plan: Plan) -> Iterator[Planned]:
-    """Yield the orders that the application process ``index`` must still place."""
+    """Yield the orders that the application process `index` must still place."""
     applications = plan.processes["application"]
     own = orders.c.order % applications == index
     with engine.connect() as connection:
@@ -144,7 +144,7 @@ def _place(session: Session, topic: Topic[Order], plan: Plan, planned: Planned) 
 
 
 async def _send_late(topic: Topic[Order], unsent: list[tuple[str, Order]]) -> None:
-    """Publish the ``unsent`` orders after their commit, which breaks a rule on purpose (*commit-then-send*)."""
+    """Publish the `unsent` orders after their commit, which breaks a rule on purpose (*commit-then-send*)."""
     while unsent:
         message_id, order = unsent[0]
         try:
@@ -160,7 +160,7 @@ async def _relay(app: Reliamq, plan: Plan, ledger: Ledger, stop: anyio.Event) ->
 
 
 async def _work(app: Reliamq, topic: Topic[Order], index: int, plan: Plan, stop: anyio.Event) -> None:
-    """Handle orders until ``stop`` is set.  index: the number of this process among the workers."""
+    """Handle orders until `stop` is set.  index: the number of this process among the workers."""
     async with open_engine(plan.database) as engine:
 
         async def apply_again(order: Order, delivery: Delivery) -> None:

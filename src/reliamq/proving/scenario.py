@@ -102,7 +102,7 @@ INSERT_EFFECT = sa.insert(effects)
 async def remove_unsent(engine: AsyncEngine) -> None:
     """Remove from the outbox the messages that an earlier, interrupted proof has left there.
 
-    Raises ConfigurationError if :func:`reset_tables` would drop a table of another program.
+    Raises ConfigurationError if `reset_tables` would drop a table of another program.
     """
     async with engine.begin() as connection:
         await connection.run_sync(_refuse_others)
@@ -131,7 +131,7 @@ async def reset_tables(engine: AsyncEngine, plan: Plan) -> None:
 
 
 def orders_of(plan: Plan) -> Iterator[Planned]:
-    """Yield the orders of a proof, the same at each call.  If ``plan.messages`` is None, they never end."""
+    """Yield the orders of a proof, the same at each call.  If `plan.messages` is None, they never end."""
     if plan.bodies is not None:
         with plan.bodies.open("rb") as lines:
             for order, line in enumerate(lines):
@@ -158,12 +158,12 @@ def _names(keys: int) -> Sequence[str]:
 
 
 def account_of(order: int, body: dict[str, Any], keys: int) -> str:
-    """Return the account of an order: *key* or *account* of its ``body``, or else one of ``keys`` accounts in turn."""
+    """Return the account of an order: *key* or *account* of its `body`, or else one of `keys` accounts in turn."""
     return str(body.get("key", body.get("account", order % keys)))
 
 
 def place(session: Session, message_id: str, planned: Planned) -> Order:
-    """Store an order with its account's next number, and return the message to send about it under ``message_id``."""
+    """Store an order with its account's next number, and return the message to send about it under `message_id`."""
     connection, account = session.connection(), planned.account
     # This locks the account, so that its numbers are in the order of commits
     connection.execute(DRAW_NUMBER, {"account": account})
@@ -182,7 +182,7 @@ def record_effect(session: Session, order: Order, delivery: Delivery) -> None:
 
 
 def make_app(plan: Plan, backend: Backend | None = None) -> tuple[Reliamq, Topic[Order]]:
-    """Return the application and the topic of a proof.  backend: None means that of ``plan.broker``."""
+    """Return the application and the topic of a proof.  backend: None means that of `plan.broker`."""
     settings = load_settings(
         broker=plan.broker,
         database=plan.database,

@@ -19,11 +19,11 @@ COUNTING_AT_MOST = 0.05
 
 
 class Traffic:
-    """Knows how many orders have taken effect (``effects``), and how many committed orders have not (``on_their_way``).
+    """Knows how many orders have taken effect (`effects`), and how many committed orders have not (`on_their_way`).
 
     has_unsent: True if the outbox has rows.  The times below are in monotonic seconds.
     moved_at: when a new effect was last seen.  heard_at: when a new line in a process's ledger file was last seen.
-    flows_since: when the first acknowledgement was seen, but at the latest ``plan.deadline`` seconds after the start.
+    flows_since: when the first acknowledgement was seen, but at the latest `plan.deadline` seconds after the start.
     """
 
     def __init__(self, plan: Plan, engine: Engine) -> None:

@@ -36,7 +36,7 @@ class InFlight:
         return outcome.reason.judges_message
 
     def error(self, why: str) -> PublishError:
-        """Return Rejected if the message was tried and always rejected, else Unconfirmed with the reason ``why``."""
+        """Return Rejected if the message was tried and always rejected, else Unconfirmed with the reason `why`."""
         topic, doubt = self.message.topic, self.doubt
         if doubt is None and self.refused is not None:
             return publish_error(topic, self.refused)

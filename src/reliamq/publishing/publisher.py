@@ -1,6 +1,6 @@
 """Publishes an application's messages.  Many callers share one batch, but each gets the outcome of its own message.
 
-By its deadline, a caller gets a confirmation or an exception: ``Rejected`` (certainly not stored) or ``Unconfirmed``
+By its deadline, a caller gets a confirmation or an exception: `Rejected` (certainly not stored) or `Unconfirmed`
 (perhaps stored) (P2).  Until then, a message that may be missing is sent again with the same id (P4).  Batches of one
 route, such as a partition, are sent one after another.  Different routes do not wait for each other (P5).
 """
@@ -17,8 +17,8 @@ from operator import attrgetter
 import anyio
 from anyio.abc import TaskGroup
 
-from reliamq.parts.pause import Pause
 from reliamq.publishing.in_flight import InFlight
+from reliamq.runtime.backoff import RetryDelay
 from reliamq.spi import (
     BrokerUnavailable,
     Confirmation,
@@ -39,7 +39,7 @@ EXPIRES = attrgetter("expires")
 
 
 class ConfirmingPublisher:
-    """Sends the messages of many callers through one publisher of a backend, as long as a task runs :meth:`run`.
+    """Sends the messages of many callers through one publisher of a backend, as long as a task runs `run`.
 
     max_messages, max_bytes: how much may be in flight at once (P6).
     """
@@ -101,7 +101,7 @@ class ConfirmingPublisher:
     async def _publish_from_outside(
         self, message: Message, deadline: timedelta, home: asyncio.AbstractEventLoop
     ) -> Confirmation:
-        """Publish in ``home``, the event loop of the publisher, while the caller waits in its own event loop."""
+        """Publish in `home`, the event loop of the publisher, while the caller waits in its own event loop."""
 
         async def publish() -> Confirmation:
             return await self.publish(message, deadline=deadline)
@@ -153,7 +153,7 @@ class ConfirmingPublisher:
 
     async def _work_off(self, route: Hashable) -> None:
         """Send the waiting messages of one route, such as a partition, batch after batch, until none is left."""
-        queue, pause = self._routes[route], Pause()
+        queue, pause = self._routes[route], RetryDelay()
         while batch := self._take(queue):
             again = await self._send(batch)
             if again:

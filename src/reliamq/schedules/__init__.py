@@ -1,6 +1,6 @@
 """Schedules: functions that run at the times of a cron expression.  Each run is a message that goes through the outbox.
 
-Only ``reliamq.schedules.adding`` loads SQLAlchemy.
+Only `reliamq.schedules.adding` loads SQLAlchemy.
 """
 
 from reliamq.schedules.functions import effects_for as effects_for, taking_the_run as taking_the_run

@@ -19,7 +19,7 @@ from reliamq.database import READING, lasting_faults, now_seconds
 from reliamq.outbox.due import needing
 from reliamq.outbox.standstill import end_if_it_stands_still
 from reliamq.outbox.table import outbox_tables
-from reliamq.parts.clock import Clock
+from reliamq.runtime.clock import Clock
 from reliamq.schedules.schedule import Progress, Schedule, ScheduledRun
 from reliamq.settings import TableSettings
 from reliamq.spi import rfc3339

@@ -33,14 +33,14 @@ class ScheduledRun(BaseModel):
 
 
 class Progress(NamedTuple):
-    """Says that each run up to ``done_until`` was added or left out.  rule: see :class:`Times`."""
+    """Says that each run up to `done_until` was added or left out.  rule: see `Times`."""
 
     rule: int
     done_until: int
 
 
 class Schedule:
-    """A schedule, and the topic of its runs; see :meth:`reliamq.Reliamq.every`."""
+    """A schedule, and the topic of its runs; see `reliamq.Reliamq.every`."""
 
     def __init__(self, name: str, times: Times, missed: Missed, broker: str | None) -> None:
         check_name("every: name", name)

@@ -59,11 +59,11 @@ class Times:
                 yield moment
 
     def between(self, since: int, until: int) -> Iterator[int]:
-        """Yield the times after ``since``, up to and including ``until``."""
+        """Yield the times after `since`, up to and including `until`."""
         return takewhile(lambda moment: moment <= until, self.after(since))
 
     def last_between(self, since: int, until: int) -> int | None:
-        """Return the last time of :meth:`between`, or None."""
+        """Return the last time of `between`, or None."""
         # It looks back further and further, because a long standstill may have millions of times
         span = 1
         while (last := max(self.between(max(since, until - span), until), default=None)) is None:

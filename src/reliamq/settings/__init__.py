@@ -1,11 +1,11 @@
 """Settings hold what differs between a laptop and production.
 
-They are read from the arguments of ``Settings``, the environment (``RELIAMQ_BROKER``, ``RELIAMQ_WORKER__LEASE``),
-``.env``, ``reliamq.toml``, and the table ``[tool.reliamq]`` of ``pyproject.toml``.  The first that has a value wins.
+They are read from the arguments of `Settings`, the environment (`RELIAMQ_BROKER`, `RELIAMQ_WORKER__LEASE`),
+`.env`, `reliamq.toml`, and the table `[tool.reliamq]` of `pyproject.toml`.  The first that has a value wins.
 An error names the setting and its source.  An unknown name is refused.  Secrets are masked wherever settings are shown.
 """
 
-from reliamq.settings.masking import masked as masked
+from reliamq.runtime.masking import masked as masked
 from reliamq.settings.model import (
     DEFAULT_TABLES as DEFAULT_TABLES,
     OutboxSettings as OutboxSettings,

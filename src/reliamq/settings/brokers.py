@@ -1,4 +1,4 @@
-"""Checks the setting ``brokers``, which gives the URLs of several brokers by name."""
+"""Checks the setting `brokers`, which gives the URLs of several brokers by name."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from pydantic import AfterValidator
 __all__ = ["DEFAULT_BROKER", "BrokerUrl", "check_broker_names"]
 
 DEFAULT_BROKER = "default"
-"""Among several brokers, the broker of the setting ``broker`` has this name."""
+"""Among several brokers, the broker of the setting `broker` has this name."""
 _NAME = re.compile(r"[a-z][a-z0-9]*(_[a-z0-9]+)*")  # only such a name can be set by a variable of the environment
 
 

@@ -1,4 +1,4 @@
-"""Reads lengths of time as people write them: ``30s``, ``5m``, ``2h``, ``1d``, ``500ms``, or seconds as a number."""
+"""Reads lengths of time as people write them: `30s`, `5m`, `2h`, `1d`, `500ms`, or seconds as a number."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _UNITS = {"ms": "milliseconds", "s": "seconds", "": "seconds", "m": "minutes", "
 
 
 def _read(value: object) -> object:
-    """Read a duration such as ``5m``; return any other value unchanged, for pydantic to read."""
+    """Read a duration such as `5m`; return any other value unchanged, for pydantic to read."""
     if isinstance(value, bool):
         raise ValueError(f"must be {FORMS}")
     if isinstance(value, str) and value.count(":") == 1:

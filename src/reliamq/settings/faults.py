@@ -45,7 +45,7 @@ _SENTENCES = {
 
 @contextmanager
 def clear_faults(model: type[BaseModel], origins: Origins) -> Iterator[None]:
-    """Raise one ConfigurationError for all wrong settings that the ``with`` block reads.
+    """Raise one ConfigurationError for all wrong settings that the `with` block reads.
 
     model: the class of the settings.  origins: returns each source of settings, such as a file, with its values.
     """
@@ -80,7 +80,7 @@ def _sentence(model: type[BaseModel], fault: Any, origins: Origins) -> str:
 
 
 def _fields(model: type[BaseModel], path: tuple[str, ...]) -> Sequence[str]:
-    """Return the names of the settings in a section of ``model``.  path: the section, such as ``("worker",)``."""
+    """Return the names of the settings in a section of `model`.  path: the section, such as `("worker",)`."""
     for name in path:
         annotation = model.model_fields[name].annotation
         if not (isinstance(annotation, type) and issubclass(annotation, BaseModel)):
@@ -90,7 +90,7 @@ def _fields(model: type[BaseModel], path: tuple[str, ...]) -> Sequence[str]:
 
 
 def _place(path: tuple[str, ...], origins: Origins) -> str:
-    """Return a setting's name and the first of ``origins`` that has it.  path: such as ``("worker", "lease")``."""
+    """Return a setting's name and the first of `origins` that has it.  path: such as `("worker", "lease")`."""
     dotted = f"'{'.'.join(path)}'"
     for where, values in origins():
         if _has(values, path):

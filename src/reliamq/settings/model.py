@@ -32,10 +32,10 @@ from pydantic_settings import (
 )
 
 from reliamq.parts.settings import refuse_boolean_as_number
+from reliamq.runtime.masking import masked
 from reliamq.settings.brokers import DEFAULT_BROKER, BrokerUrl, check_broker_names
 from reliamq.settings.durations import Duration
 from reliamq.settings.faults import ENV_FILE, ENVIRONMENT, PYPROJECT, SETTINGS_FILE, clear_faults
-from reliamq.settings.masking import masked
 from reliamq.settings.sources import DELIMITER, PREFIX, OurVariables, PyprojectFile, SettingsFile
 from reliamq.settings.tables import DEFAULT_PREFIX, PREFIX_FORM, SCHEMA_FORM, is_prefix, is_schema
 from reliamq.spi import CLAIM_BYTES, ConfigurationError, Durability
@@ -70,7 +70,7 @@ class WorkerSettings(_Section):
     lease: how long after a worker's crash its messages go to other workers.
     prefetch: the most messages of a topic and group in a worker's memory (C10).  prefetch_bytes: the same in bytes.
     stop_deadline: how long handlers may take to finish when the worker stops (C8).
-    processed_window: how long processed ids stay (I5): at least ``replay_horizon`` + ``outbox.keep`` + all retries.
+    processed_window: how long processed ids stay (I5): at least `replay_horizon` + `outbox.keep` + all retries.
     replay_horizon: how old a dead letter may be when you replay it.  An older one is not refused.
     unknown_patience: how long messages of a type that their topic does not know wait for a newer version (C14).
     """
@@ -104,8 +104,8 @@ class RelaySettings(_Section):
     batch: the most rows in a claim.  batch_bytes: a claim ends when the bodies of its rows have so many bytes together.
     poll: how long the relay sleeps if no row waits.  lease: how long after a relay's death other relays send its rows.
     attempts: after how many rejections a row is parked (O5).
-    deadline: how long the relay waits for the confirmations of a claim, but at most half of ``lease``.
-    listen: whether PostgreSQL wakes the relay when messages were committed; see ``outbox.create_notify_trigger``.
+    deadline: how long the relay waits for the confirmations of a claim, but at most half of `lease`.
+    listen: whether PostgreSQL wakes the relay when messages were committed; see `outbox.create_notify_trigger`.
     """
 
     batch: int = Field(default=2000, ge=1, le=MOST)
@@ -129,10 +129,10 @@ class OutboxSettings(_Section):
 class UiSettings(_Section):
     """Says who may use the operators' page.  An operator may replay, drop and pause; a reader may only look.
 
-    password, reader_password: for people, who sign in with any name.  token, reader_token: for programs, as ``Bearer``.
+    password, reader_password: for people, who sign in with any name.  token, reader_token: for programs, as `Bearer`.
         Each has at least 12 characters; empty: there is no such login.
     user_header: the header in which a proxy in front names its user.  proxies: the networks from which that counts.
-    operators: the users in that header who are operators; ``*``: all.  The others are readers.
+    operators: the users in that header who are operators; `*`: all.  The others are readers.
     read_only: nobody may change anything.
     """
 
@@ -202,7 +202,7 @@ with warnings.catch_warnings():
 
 
 DEFAULT_TABLES = TableSettings()
-"""The tables ``reliamq_…`` in the schema that the connection uses."""
+"""The tables `reliamq_…` in the schema that the connection uses."""
 
 
 class Settings(BaseSettings):
@@ -210,16 +210,16 @@ class Settings(BaseSettings):
 
     broker: the URL of the broker.  It has no default, because an application whose configuration was forgotten would
         send the messages in its outbox to a broker that nobody reads.
-    brokers: the URLs of more brokers, by the names that topics give as ``broker=``.
-    database: the SQLAlchemy URL of the database, for the outbox and ``effects="transaction"``.
+    brokers: the URLs of more brokers, by the names that topics give as `broker=`.
+    database: the SQLAlchemy URL of the database, for the outbox and `effects="transaction"`.
     database_pool_size: the most connections in each pool for transactions: those of requests, and those of handlers.
-    leases: the URL of a Redis that keeps locks and the leases of ``effects="lease"``; None: the database keeps them.
+    leases: the URL of a Redis that keeps locks and the leases of `effects="lease"`; None: the database keeps them.
     durability: what the broker must offer before the application starts; None: *replicated* on a networked broker,
         otherwise the best that the broker has.
     start_deadline: how long a start waits for a networked broker that is away, or that is catching up.
-    source: who publishes the messages, as their CloudEvents attribute ``source``.
-    traces: whether the spans of relays and handlers ``link`` to the trace of their message, or ``continue`` it.
-    uvloop: whether the commands ``run`` and ``relay`` use uvloop as their event loop, if it is installed.
+    source: who publishes the messages, as their CloudEvents attribute `source`.
+    traces: whether the spans of relays and handlers `link` to the trace of their message, or `continue` it.
+    uvloop: whether the commands `run` and `relay` use uvloop as their event loop, if it is installed.
     backends: the settings of each backend, by the backend's name.  The backend checks them.
     Raises ConfigurationError that names each wrong setting, its source, and what it must be.
     """
@@ -263,7 +263,7 @@ class Settings(BaseSettings):
 
     @property
     def broker_urls(self) -> Mapping[str, str]:
-        """The URLs of all brokers by name.  The setting ``broker`` has the name ``default``."""
+        """The URLs of all brokers by name.  The setting `broker` has the name `default`."""
         return self.brokers if self.broker is None else {DEFAULT_BROKER: self.broker, **self.brokers}
 
     @field_validator("durability", mode="before")
@@ -346,11 +346,11 @@ class Settings(BaseSettings):
 
 
 def load_settings(**arguments: object) -> Settings:
-    """Make ``Settings`` from arguments whose names are only known at run time."""
+    """Make `Settings` from arguments whose names are only known at run time."""
     return Settings(**cast("dict[str, Any]", arguments))
 
 
 def _file_of(url: str | None) -> str | None:
-    """Return the path of the file in a URL of the form ``scheme:///path``; None: the URL names no file."""
+    """Return the path of the file in a URL of the form `scheme:///path`; None: the URL names no file."""
     _, _, path = re.split("[?#]", url or "")[0].partition(":///")
     return os.path.realpath(unquote(path)) if path else None

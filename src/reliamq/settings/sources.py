@@ -1,6 +1,6 @@
-"""Reads settings from variables of the environment and of ``.env``, and from TOML files.
+"""Reads settings from variables of the environment and of `.env`, and from TOML files.
 
-An unknown name that begins with ``RELIAMQ_`` is refused as probably misspelt.  Variables of other programs are ignored.
+An unknown name that begins with `RELIAMQ_` is refused as probably misspelt.  Variables of other programs are ignored.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ __all__ = ["DELIMITER", "PREFIX", "OurVariables", "PyprojectFile", "SettingsFile
 
 PREFIX, DELIMITER = "RELIAMQ_", "__"
 NO_SETTINGS = {"RELIAMQ_TRACEBACK", WORKER_NUMBER, "RELIAMQ_TEST_BROKER", "RELIAMQ_TEST_DATABASE"}
-"""The command line reads the first two variables, and :func:`reliamq.testing.run` reads the others."""
+"""The command line reads the first two variables, and `reliamq.testing.run` reads the others."""
 # Kubernetes and Docker set such variables for a service with the name reliamq
 _OF_A_SERVICE = re.compile(r"RELIAMQ_(?:\w+_)?(?:SERVICE_HOST|SERVICE_PORT(?:_\w+)?|PORT(?:_\d+_(?:TCP|UDP)\w*)?)")
 _LIKE_OUR_TABLE = re.compile(r"(?:tools?\.)?relia[-_]?mq", re.IGNORECASE)
 
 
 class OurVariables(PydanticBaseSettingsSource):
-    """Reads reliamq's settings from ``source``: the environment or ``.env``.  where: the source's name in errors."""
+    """Reads reliamq's settings from `source`: the environment or `.env`.  where: the source's name in errors."""
 
     def __init__(self, settings: type[BaseSettings], source: PydanticBaseSettingsSource, where: str) -> None:
         super().__init__(settings)
@@ -86,7 +86,7 @@ class _TomlFile:
 
 
 class SettingsFile(_TomlFile, TomlConfigSettingsSource):
-    """Reads settings from the file ``reliamq.toml``.  Raises ConfigurationError if it is no file but, say, a folder."""
+    """Reads settings from the file `reliamq.toml`.  Raises ConfigurationError if it is no file but, say, a folder."""
 
     def __init__(self, settings: type[BaseSettings]) -> None:
         path = Path(str(settings.model_config.get("toml_file")))
@@ -97,7 +97,7 @@ class SettingsFile(_TomlFile, TomlConfigSettingsSource):
 
 
 class PyprojectFile(_TomlFile, PyprojectTomlConfigSettingsSource):
-    """Reads settings from the file ``pyproject.toml``."""
+    """Reads settings from the file `pyproject.toml`."""
 
     def _read_file(self, file_path: Any) -> dict[str, Any]:
         document = super()._read_file(file_path)
@@ -139,7 +139,7 @@ def unreadable(file: str, error: ValueError) -> ConfigurationError:
 
 
 def variable(*path: str) -> str:
-    """Return the environment variable of a setting, such as ``RELIAMQ_WORKER__LEASE`` for ``worker``, ``lease``."""
+    """Return the environment variable of a setting, such as `RELIAMQ_WORKER__LEASE` for `worker`, `lease`."""
     return PREFIX + DELIMITER.join(path).upper()
 
 
@@ -151,7 +151,7 @@ def nearest(name: str, known: Collection[str]) -> str:
 
 
 def _sections(settings: type[BaseSettings]) -> dict[str, list[str]]:
-    """Return the variable of each section, such as ``RELIAMQ_WORKER``, with the variables of the settings in it."""
+    """Return the variable of each section, such as `RELIAMQ_WORKER`, with the variables of the settings in it."""
     found = {variable("backends"): [variable("backends", "embedded", "max_bytes")]}
     found[variable("brokers")] = [variable("brokers", "legacy")]
     for name, field in settings.model_fields.items():

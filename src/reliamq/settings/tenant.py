@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from dataclasses import KW_ONLY, dataclass
 
-from reliamq.settings.masking import masked
+from reliamq.runtime.masking import masked
 from reliamq.settings.tables import SCHEMA_FORM, is_schema
 from reliamq.spi import ConfigurationError
 from reliamq.spi.arguments import need

@@ -1,7 +1,7 @@
 """The contracts between reliamq and its backends, which each connect it to one kind of broker.
 
 Read the modules in this order: messages, outcomes, contracts, stores, durability, capabilities, errors, hooks, status,
-foreign.  Code that most backends need is in :mod:`reliamq.parts`.  This package loads only pluggy and the standard
+foreign.  Code that most backends need is in `reliamq.parts`.  This package loads only pluggy and the standard
 library.
 """
 

@@ -1,3 +1,3 @@
-"""The old name of :mod:`reliamq.parts.chains`, which still works."""
+"""The old name of `reliamq.parts.chains`, which still works."""
 
 from reliamq.parts.chains import *  # noqa: F403

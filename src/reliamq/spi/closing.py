@@ -1,3 +1,3 @@
-"""The old name of :mod:`reliamq.parts.closing`, which still works."""
+"""The old name of `reliamq.parts.closing`, which still works."""
 
 from reliamq.parts.closing import *  # noqa: F403

@@ -1,3 +1,3 @@
-"""The old name of :mod:`reliamq.parts.connecting`, which still works."""
+"""The old name of `reliamq.parts.connecting`, which still works."""
 
 from reliamq.parts.connecting import *  # noqa: F403

@@ -1,7 +1,7 @@
 """What an application requires of a broker, and what an audit found there.
 
-``Storage.declare`` creates topics from a :class:`TopicSpec`, and ``Storage.audit`` compares the live broker with it
-(S1, S2).  A :class:`Finding` is one difference, written for somebody who was woken at night.
+`Storage.declare` creates topics from a `TopicSpec`, and `Storage.audit` compares the live broker with it
+(S1, S2).  A `Finding` is one difference, written for somebody who was woken at night.
 """
 
 from __future__ import annotations
@@ -60,9 +60,9 @@ class TopicSpec:
     """Describes a topic that the application needs.
 
     retention: how long messages that all groups have finished are kept for new groups.  Others are always kept.
-    max_message_bytes: the largest :attr:`~reliamq.spi.Message.size` that is accepted (P6).
+    max_message_bytes: the largest `reliamq.spi.Message.size` that is accepted (P6).
     keyed: messages have keys, so their order matters.
-    foreign: how to use the topic, if another program made it (C13).  Only a :class:`JoinsForeign` gets such topics.
+    foreign: how to use the topic, if another program made it (C13).  Only a `JoinsForeign` gets such topics.
     """
 
     name: str
@@ -91,7 +91,7 @@ class Severity(StrEnum):
 class Finding:
     """One result of an audit: a value on the broker that is not as it should be (S2).
 
-    subject: the thing that was audited, such as ``topic orders`` or ``/var/lib/orders.db``.
+    subject: the thing that was audited, such as `topic orders` or `/var/lib/orders.db`.
     setting: the name of the unsafe value.
     found, required: the live value, and the least value that is safe.
     why: how messages get lost.  fix: what to do.

@@ -14,10 +14,10 @@
     ├─ StoreUnavailable        leases or locks cannot be reached; the request may have been carried out
     └─ BrokerUnavailable       nothing was published; it is safe to wait and try again
 
-``Rejected`` and ``Unconfirmed`` are different classes, because only a rejected message may be forgotten (P2).
+`Rejected` and `Unconfirmed` are different classes, because only a rejected message may be forgotten (P2).
 
-``RetryAfter`` and ``DeadLetter``, which a handler raises on purpose, are no errors: a user's ``except ReliamqError``
-must not catch them.  They are in :mod:`reliamq.handlers`.
+`RetryAfter` and `DeadLetter`, which a handler raises on purpose, are no errors: a user's `except ReliamqError`
+must not catch them.  They are in `reliamq.handlers`.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class ConfigurationError(ReliamqError):
 
 
 class UnknownScheme(ConfigurationError):
-    """No installed backend serves this kind of URL, such as ``kafka://``."""
+    """No installed backend serves this kind of URL, such as `kafka://`."""
 
     def __init__(self, scheme: str, known: Sequence[str]) -> None:
         self.scheme, self.known = scheme, tuple(known)
@@ -57,7 +57,7 @@ class MissingExtra(ConfigurationError):
 
 
 class BrokenPlugin(ConfigurationError):
-    """An installed backend cannot be loaded, or does not do what :class:`~reliamq.spi.BackendHooks` asks."""
+    """An installed backend cannot be loaded, or does not do what `reliamq.spi.BackendHooks` asks."""
 
     def __init__(self, plugin: str, fault: str) -> None:
         self.plugin, self.fault = plugin, fault
@@ -70,7 +70,7 @@ class NotPermitted(ConfigurationError):
     When a process starts, this error ends it at once, because waiting does not help.  When the process has worked
     before, a backend raises BrokerUnavailable instead and tries again, because somebody may give the right back.
     url: the URL of the server, without secrets.
-    right: the missing right in the words of the server, such as ``Write on topic 'orders'``.
+    right: the missing right in the words of the server, such as `Write on topic 'orders'`.
     remedy: the command that grants the right, or where to read about it.
     """
 
@@ -158,7 +158,7 @@ class DeliveryError(ReliamqError):
 
 
 class LeaseLost(DeliveryError):
-    """The lease of an effect or a lock ran out; another worker may have it.  For a lock, ``message_id`` is its name."""
+    """The lease of an effect or a lock ran out; another worker may have it.  For a lock, `message_id` is its name."""
 
 
 class Undecodable(DeliveryError):

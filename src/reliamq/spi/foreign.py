@@ -67,9 +67,9 @@ def redirected(batch: Sequence[Message], foreign: Container[str]) -> Sequence[Me
 
 @runtime_checkable
 class JoinsForeign(Protocol):
-    """A backend that can use topics of other programs.  Its storage and its status know them by ``TopicSpec.foreign``.
+    """A backend that can use topics of other programs.  Its storage and its status know them by `TopicSpec.foreign`.
 
-    ``declare`` changes no setting of such a topic and removes nothing from it.  ``audit`` has a finding with the
+    `declare` changes no setting of such a topic and removes nothing from it.  `audit` has a finding with the
     promise C13 for everything that cannot be promised there, such as a retention that removes unread messages.
     """
 

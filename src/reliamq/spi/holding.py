@@ -1,3 +1,3 @@
-"""The old name of :mod:`reliamq.parts.holding`, which still works."""
+"""The old name of `reliamq.parts.holding`, which still works."""
 
 from reliamq.parts.holding import *  # noqa: F403

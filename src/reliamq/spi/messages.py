@@ -1,7 +1,7 @@
 """A message, as it is published, and a delivery, as a group receives it.
 
 Messages carry the attributes of CloudEvents 1.0 (id, source, type, time), so that programs in other languages can read
-them.  Each backend adds the prefix that its broker uses, such as ``ce_id`` or ``cloudEvents:id``.
+them.  Each backend adds the prefix that its broker uses, such as `ce_id` or `cloudEvents:id`.
 """
 
 from __future__ import annotations
@@ -75,13 +75,13 @@ class Delivery:
     """One hand-over of a message to one member of a group.
 
     message: the message as it was published.  group: the subscriber that gets it.
-    failures: how many attempts ended in a :class:`~reliamq.spi.Retry` that counts (C4).
-    crashes: how many attempts were begun (:meth:`~reliamq.spi.Subscription.begin`) and never settled, because the
+    failures: how many attempts ended in a `reliamq.spi.Retry` that counts (C4).
+    crashes: how many attempts were begun (`reliamq.spi.Subscription.begin`) and never settled, because the
         process died or the lease ended.
-    redelivered: an earlier delivery was not settled, so reliamq calls ``begin`` before the handler starts.
+    redelivered: an earlier delivery was not settled, so reliamq calls `begin` before the handler starts.
     position: where the broker keeps the message, for people.
     receipt: identifies this delivery.  Only the backend knows what it means.
-    A backend gives the first four fields.  Their defaults are for tests that call a handler: ``Delivery(failures=2)``.
+    A backend gives the first four fields.  Their defaults are for tests that call a handler: `Delivery(failures=2)`.
     """
 
     message: Message = field(default_factory=_blank_message)
@@ -99,7 +99,7 @@ class Delivery:
 
 
 def rfc3339(time: datetime) -> str:
-    """Return ``time.isoformat()``, the form that CloudEvents need, in a quarter of the time."""
+    """Return `time.isoformat()`, the form that CloudEvents need, in a quarter of the time."""
     global _second
     microsecond = time.microsecond
     if time.tzinfo is not UTC or not microsecond:
@@ -138,7 +138,7 @@ def structured_content_type(headers: Mapping[str, str]) -> str | None:
 def cloudevent_attributes(message: Message) -> dict[str, str]:
     """Return the CloudEvents attributes of a message, without a prefix (CloudEvents 1.0, binary mode).
 
-    The key becomes the attribute ``partitionkey``.  A key that is not UTF-8 is left out, because attributes are text;
+    The key becomes the attribute `partitionkey`.  A key that is not UTF-8 is left out, because attributes are text;
     the broker carries it in its own field.
     """
     attributes = {
@@ -167,7 +167,7 @@ def message_from_attributes(
     Other programs choose ids that are unique only within their source, so the source is put before such an id.  A UUID
     stays as it is, and so does every id in a message that has the form of reliamq's own.
     Raises KeyError with the name of a missing attribute, and ValueError for a wrong one.  The backend then delivers the
-    message as it is (C11), and :func:`why_unreadable` explains the fault to people.
+    message as it is (C11), and `why_unreadable` explains the fault to people.
     """
     message_id, message_type, source = attributes["id"], attributes["type"], attributes["source"]
     time, sequence = attributes.get("time"), attributes.get("sequence")
@@ -221,7 +221,7 @@ def _time_of(text: str) -> datetime:
 
 
 def why_unreadable(headers: Mapping[str, str]) -> str:
-    """Explain to people why :func:`message_from_attributes` could not read a message.
+    """Explain to people why `message_from_attributes` could not read a message.
 
     headers: all headers of the message; the attributes are among them, with the prefix of the broker.
     """

@@ -93,7 +93,7 @@ class Retry:
 
     delay: how long the message waits.  It is no time of day, because the clocks of worker and broker may differ (O8).
     keep_order: True: later messages of the key wait for this one.  False: they go first, because this one gives way.
-    counts: True: ``failures`` grows by one.  False: it does not, for example because the handler could not start while
+    counts: True: `failures` grows by one.  False: it does not, for example because the handler could not start while
         another worker had the lease of the effect.
     reason: one sentence for people, stored if the broker has a place for it.
     """

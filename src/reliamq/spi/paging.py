@@ -12,7 +12,7 @@ __all__ = ["PagedDeadLetters"]
 
 @runtime_checkable
 class PagedDeadLetters(Protocol):
-    """A :class:`DeadLetters` that reads and removes page by page.  Without it, reliamq reads all through ``find``."""
+    """A `DeadLetters` that reads and removes page by page.  Without it, reliamq reads all through `find`."""
 
     def scan(
         self, *, topic: str | None = None, group: str | None = None
@@ -27,7 +27,7 @@ class PagedDeadLetters(Protocol):
         ...
 
     async def remove(self, records: Sequence[DeadLetterRecord], *, progress: Callable[[int], None] = ...) -> int:
-        """Remove any number of dead letters, as :meth:`DeadLetters.remove` does, in a time linear in their number.
+        """Remove any number of dead letters, as `DeadLetters.remove` does, in a time linear in their number.
 
         progress: is called after each page with the number of records in that page, whether they existed or not.
         After an error or a cancellation, some of the dead letters may be removed.

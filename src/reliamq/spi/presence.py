@@ -1,3 +1,3 @@
-"""The old name of :mod:`reliamq.parts.presence`, which still works."""
+"""The old name of `reliamq.parts.presence`, which still works."""
 
 from reliamq.parts.presence import *  # noqa: F403

@@ -1,3 +1,3 @@
-"""The old name of :mod:`reliamq.parts.shares`, which still works."""
+"""The old name of `reliamq.parts.shares`, which still works."""
 
 from reliamq.parts.shares import *  # noqa: F403

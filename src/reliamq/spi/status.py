@@ -1,6 +1,6 @@
 """Defines the optional contracts through which a backend reports how far behind its groups are.
 
-If a backend lacks them, ``reliamq status`` and the metrics show only the outbox and the workers' own counts.
+If a backend lacks them, `reliamq status` and the metrics show only the outbox and the workers' own counts.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class GroupStatus:
     unfinished: the number of messages that are waiting, are being handled, or are waiting for a retry.
     oldest_seconds: how long the oldest unfinished message has been on the broker.  If the broker records no time, the
         age counts from the message's creation.  A message that gave way may be left out until its retry is due.  The
-        value is None if there is no message to measure.  It is also None if the age is unknown, and then ``estimates``
+        value is None if there is no message to measure.  It is also None if the age is unknown, and then `estimates`
         names this field.
     retrying: the number of unfinished messages that are waiting for a retry that is not due yet.
     dead_letters: the number of messages that the group gave up; None if this user may not count them.
@@ -64,16 +64,16 @@ class StatusReader(Protocol):
 
 @runtime_checkable
 class TellsStatus(Protocol):
-    """A :class:`~reliamq.spi.Backend` implements this if it can report how far behind its groups are."""
+    """A `reliamq.spi.Backend` implements this if it can report how far behind its groups are."""
 
     def status(self) -> AbstractAsyncContextManager[StatusReader]:
-        """Open a :class:`StatusReader`.  Entering the context may raise BrokerUnavailable and NotPermitted."""
+        """Open a `StatusReader`.  Entering the context may raise BrokerUnavailable and NotPermitted."""
         ...
 
 
 @runtime_checkable
 class TellsJoined(Protocol):
-    """A :class:`~reliamq.spi.Subscription` implements this if it may be open without being in its group.
+    """A `reliamq.spi.Subscription` implements this if it may be open without being in its group.
 
     For example, the subscription may join some time after it was opened, or drop out later.
     """

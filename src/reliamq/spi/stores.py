@@ -1,6 +1,6 @@
 """Contracts for what is stored beside the broker: the outbox, and the processed ids, leases and locks of handlers.
 
-They do not depend on a broker.  Sessions of the user's database have the type ``Any`` here, because this package does
+They do not depend on a broker.  Sessions of the user's database have the type `Any` here, because this package does
 not import SQLAlchemy.
 """
 
@@ -26,7 +26,7 @@ CLAIM_BYTES = 4 * 2**20
 class OutboxRow:
     """A row of the outbox that a relay has claimed.
 
-    position: the row's number, also ``Message.sequence``.  It grows within a key in the order of commits (O3).
+    position: the row's number, also `Message.sequence`.  It grows within a key in the order of commits (O3).
     attempts: how often a broker has rejected the message (O5).
     replays: identifies the outbox's last replay when the row was claimed, or is 0.  If there was another one since, a
         confirmation of this claim does not count, because the broker may have lost the message (O7).
@@ -80,7 +80,7 @@ class KeptTopic:
 class KeptWindow:
     """The sent rows of a period that the outbox still keeps, so that they can be sent again (O7).
 
-    since, until: the beginning and the end of the period.  If ``until`` is None, it has no end.
+    since, until: the beginning and the end of the period.  If `until` is None, it has no end.
     complete_from: rows that were sent before this moment may be gone, because they are kept for a limited time.
     oldest_sent_at: when the oldest kept row was sent, of any topic and period; None: no rows are kept.
     topics: the rows of the period, by topic.
@@ -120,7 +120,7 @@ class OutboxClaims(Protocol):
     async def settle(
         self, relay: str, *, confirmed: Sequence[OutboxRow], rejected: Sequence[tuple[OutboxRow, Rejection]]
     ) -> None:
-        """Store in one transaction what the broker answered, and end the claim of ``relay``.
+        """Store in one transaction what the broker answered, and end the claim of `relay`.
 
         A confirmed row leaves the table, even if the claim was lost (O2).  If sent rows are kept, it can be replayed
         from then on.  There is one exception: a row that was claimed before the last replay stays and is sent again
@@ -131,7 +131,7 @@ class OutboxClaims(Protocol):
         ...
 
     async def clean(self, *, limit: int) -> int:
-        """Remove up to ``limit`` sent rows that were kept long enough, oldest first.  Return how many were removed."""
+        """Remove up to `limit` sent rows that were kept long enough, oldest first.  Return how many were removed."""
         ...
 
 
@@ -143,7 +143,7 @@ class OutboxStore(OutboxClaims, Protocol):
         ...
 
     async def parked(self, *, limit: int) -> Sequence[ParkedRow]:
-        """Return up to ``limit`` parked rows, oldest first."""
+        """Return up to `limit` parked rows, oldest first."""
         ...
 
     async def requeue(self, message_ids: Sequence[str] | None, *, topics: Collection[str] | None = None) -> int:
@@ -154,19 +154,19 @@ class OutboxStore(OutboxClaims, Protocol):
         ...
 
     async def purge(self, message_ids: Sequence[str] | None, *, topics: Collection[str] | None = None) -> int:
-        """Remove parked rows for good, unsent, and return how many.  The arguments are those of :meth:`requeue`."""
+        """Remove parked rows for good, unsent, and return how many.  The arguments are those of `requeue`."""
         ...
 
     async def kept(
         self, *, since: datetime | timedelta, until: datetime | timedelta | None = None, topic: str | None = None
     ) -> KeptWindow:
-        """Count the rows that :meth:`replay` would send again with the same arguments.  Raises the same errors."""
+        """Count the rows that `replay` would send again with the same arguments.  Raises the same errors."""
         ...
 
     async def replay(
         self, *, since: datetime | timedelta, until: datetime | timedelta | None = None, topic: str | None = None
     ) -> int:
-        """Let the relay send again the kept rows that were sent from ``since`` until ``until``.  Return how many (O7).
+        """Let the relay send again the kept rows that were sent from `since` until `until`.  Return how many (O7).
 
         The messages have their old ids and sequence numbers.  The rows of a key go in their old order, before its
         waiting rows.  A row is left out if a row with the same id is waiting already.
@@ -208,7 +208,7 @@ class FencingToken:
 class EffectBusy(Exception):
     """A message cannot take effect now: another attempt is working on it, or the store cannot be reached.
 
-    The message is tried again after ``retry_after``, and no attempt counts.
+    The message is tried again after `retry_after`, and no attempt counts.
     """
 
     def __init__(self, retry_after: timedelta, why: str = "in progress elsewhere") -> None:
@@ -217,14 +217,14 @@ class EffectBusy(Exception):
 
 
 class EffectGuard(Protocol):
-    """Runs handlers' effects.  Each value of ``effects=`` has its guard; that of "repeatable" remembers nothing."""
+    """Runs handlers' effects.  Each value of `effects=` has its guard; that of "repeatable" remembers nothing."""
 
     async def apply(self, identity: ProcessedId, effect: Callable[[Any], Awaitable[None]]) -> bool:
-        """Run ``effect`` unless it has happened before.  Return whether it ran; then it is durable, and marked as done.
+        """Run `effect` unless it has happened before.  Return whether it ran; then it is durable, and marked as done.
 
-        The argument of ``effect`` depends on the guard: a FencingToken, None, or a database session whose transaction
+        The argument of `effect` depends on the guard: a FencingToken, None, or a database session whose transaction
         also stores the mark.  The mark is never stored before the effect (I1).
-        Raises EffectBusy if the effect cannot start yet, and whatever ``effect`` raises.  Then nothing is marked, and
+        Raises EffectBusy if the effect cannot start yet, and whatever `effect` raises.  Then nothing is marked, and
         the transaction is rolled back.  Raises LeaseLost if another worker has taken the lease meanwhile.
         Cancelled: the transaction is rolled back.  But if a cancellation or an outage comes during the commit, only the
         next delivery shows whether the effect is marked.
@@ -232,7 +232,7 @@ class EffectGuard(Protocol):
         ...
 
     async def apply_in_thread(self, identity: ProcessedId, effect: Callable[[Any], None]) -> bool:
-        """Do what :meth:`apply` does, but run a plain function in a thread.  If it gets a session, that is synchronous.
+        """Do what `apply` does, but run a plain function in a thread.  If it gets a session, that is synchronous.
 
         Cancelled: a function that has started runs on in its thread, and may still take effect.
         """
@@ -250,9 +250,9 @@ class LeaseGrant:
 
 @dataclass(frozen=True, slots=True)
 class LeaseState:
-    """Why there is no lease: the effect is done, or another worker has the lease for ``busy_seconds`` more.
+    """Why there is no lease: the effect is done, or another worker has the lease for `busy_seconds` more.
 
-    result: the bytes that :meth:`IdempotencyStore.complete` stored for a finished effect.
+    result: the bytes that `IdempotencyStore.complete` stored for a finished effect.
     """
 
     done: bool
@@ -276,10 +276,10 @@ class IdempotencyStore(Protocol):
         ...
 
     async def complete(self, grant: LeaseGrant, *, result: bytes | None, keep: timedelta) -> bool:
-        """Mark an effect as done, for the time ``keep``.  Return False if another worker has taken the lease (I3).
+        """Mark an effect as done, for the time `keep`.  Return False if another worker has taken the lease (I3).
 
         If a call set the mark and its answer was lost, the same call again returns True, too.
-        result: bytes to store with the mark, for :class:`LeaseState`.  reliamq itself stores none.
+        result: bytes to store with the mark, for `LeaseState`.  reliamq itself stores none.
         """
         ...
 
@@ -288,7 +288,7 @@ class IdempotencyStore(Protocol):
         ...
 
     async def clean(self, *, limit: int) -> int:
-        """Remove up to ``limit`` marks that were kept long enough, and return how many were removed (I5)."""
+        """Remove up to `limit` marks that were kept long enough, and return how many were removed (I5)."""
         ...
 
 
@@ -296,11 +296,11 @@ class DistributedLock(Protocol):
     """Locks between processes.  Each has a fencing token, because its lease can run out while its owner works (I4)."""
 
     def hold(self, name: str, *, lease: timedelta, wait: timedelta) -> AbstractAsyncContextManager[FencingToken]:
-        """Hold the lock ``name`` while the ``with`` block runs, and renew its lease.
+        """Hold the lock `name` while the `with` block runs, and renew its lease.
 
-        Raises TimeoutError if another owner has the lock for longer than ``wait``.  If the lease is lost, the block is
+        Raises TimeoutError if another owner has the lock for longer than `wait`.  If the lease is lost, the block is
         cancelled and raises LeaseLost.  If the store cannot be reached, entering raises StoreUnavailable, OSError or an
-        error of SQLAlchemy.  Then the lock may be taken all the same, until ``lease`` has passed.
+        error of SQLAlchemy.  Then the lock may be taken all the same, until `lease` has passed.
         """
         ...
 

@@ -1,6 +1,6 @@
-"""A decorator for the small classes whose objects are made for every message, such as :class:`~reliamq.spi.Message`.
+"""A decorator for the small classes whose objects are made for every message, such as `reliamq.spi.Message`.
 
-Type checkers treat the objects as frozen; at run time nothing stops a change.  With ``frozen=True`` making a message
+Type checkers treat the objects as frozen; at run time nothing stops a change.  With `frozen=True` making a message
 would take 2.2 µs instead of 0.5, and publishing one takes 20 µs in all.
 """
 

@@ -1,3 +1,3 @@
-"""The old name of :mod:`reliamq.parts.watermark`, which still works."""
+"""The old name of `reliamq.parts.watermark`, which still works."""
 
 from reliamq.parts.watermark import *  # noqa: F403

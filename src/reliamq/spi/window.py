@@ -1,3 +1,3 @@
-"""The old name of :mod:`reliamq.parts.window`, which still works."""
+"""The old name of `reliamq.parts.window`, which still works."""
 
 from reliamq.parts.window import *  # noqa: F403

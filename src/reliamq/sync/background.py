@@ -12,7 +12,7 @@ from contextlib import closing
 from typing import Any, TypeVar
 from weakref import WeakSet
 
-from reliamq.parts.closing import end_tasks
+from reliamq.runtime.tasks import end_tasks
 from reliamq.sync.opened import Opened
 
 __all__ = ["Background"]
@@ -34,7 +34,7 @@ class Background:
         self._running: _Running | None = None
 
     def call(self, work: Callable[[Opened], Coroutine[Any, Any, T]]) -> T:
-        """Run ``work`` in the loop, and return its result.  Interrupted: the work runs on."""
+        """Run `work` in the loop, and return its result.  Interrupted: the work runs on."""
         with self._lock:
             self._running = self._running or _Running()
             result = asyncio.run_coroutine_threadsafe(self._running.counted(work), self._running.loop)
@@ -47,7 +47,7 @@ class Background:
                 self._end()
 
     def pause(self) -> None:
-        """Close, and let new calls wait until :meth:`resume`."""
+        """Close, and let new calls wait until `resume`."""
         if not self._is_own_thread():
             self._lock.acquire()
             self._end()
@@ -58,7 +58,7 @@ class Background:
             self._lock.release()
 
     def is_foreign_greenlet(self, loop: asyncio.AbstractEventLoop) -> bool:
-        """Return whether ``loop`` is the background loop, although the caller is not running in it.
+        """Return whether `loop` is the background loop, although the caller is not running in it.
 
         Under gevent all "threads" are greenlets of one native thread, so each of them sees that loop as running.
         """
@@ -75,7 +75,7 @@ class Background:
 
 
 class _Running(threading.Thread):
-    """The thread of the loop.  It is a daemon, because Python waits for other threads before it calls ``atexit``."""
+    """The thread of the loop.  It is a daemon, because Python waits for other threads before it calls `atexit`."""
 
     def __init__(self) -> None:
         super().__init__(name="reliamq.sync", daemon=True)

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, TypeVar
 from pydantic import BaseModel
 
 from reliamq.app import Reliamq
-from reliamq.app.sessions import sync_transaction
+from reliamq.app.transactions import sync_transaction
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Confirmation, Rejected
 from reliamq.spi.arguments import check_time, need
 from reliamq.spi.messages import NO_HEADERS
@@ -48,11 +48,11 @@ def publish(
     tenant: str | None = None,
     delay: timedelta | None = None,
 ) -> Confirmation:
-    """Publish as :meth:`reliamq.topics.Topic.publish` does, and block until the outcome is known.
+    """Publish as `reliamq.topics.Topic.publish` does, and block until the outcome is known.
 
-    If ``app`` is closed, it is opened first, and stays open until :func:`close`.  That counts towards ``deadline``.
-    Raises Rejected (certainly not stored), also if the broker is away while ``app`` opens; Unconfirmed (perhaps
-    stored); the other errors of ``async with app``; and ConfigurationError in a thread in which an event loop runs.
+    If `app` is closed, it is opened first, and stays open until `close`.  That counts towards `deadline`.
+    Raises Rejected (certainly not stored), also if the broker is away while `app` opens; Unconfirmed (perhaps
+    stored); the other errors of `async with app`; and ConfigurationError in a thread in which an event loop runs.
     Interrupted: the message may be stored.
     """
     _check_call(app, "publish", "await topic.publish(…)")
@@ -72,9 +72,9 @@ def publish(
 
 @contextmanager
 def transaction(app: Reliamq, *, tenant: str | None = None) -> Iterator[Session]:
-    """Open a plain session as :meth:`reliamq.Reliamq.transaction` does, for ``outbox.add(session, …)``.
+    """Open a plain session as `reliamq.Reliamq.transaction` does, for `outbox.add(session, …)`.
 
-    The broker is not asked (O1).  If ``app`` is closed, the first call creates missing tables.
+    The broker is not asked (O1).  If `app` is closed, the first call creates missing tables.
     Raises the errors of that method, and ConfigurationError in a thread in which an event loop runs.
     """
     _check_call(app, "transaction", "async with app.transaction()")

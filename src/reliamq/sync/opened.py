@@ -11,8 +11,8 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from reliamq.app import Reliamq
-from reliamq.app.sessions import Sessions, sessions_of
-from reliamq.app.tenants.listing import in_one_line
+from reliamq.app.transactions import Sessions, sessions_of
+from reliamq.runtime.errors import summarize_error
 from reliamq.settings import masked
 from reliamq.spi import BrokerUnavailable
 
@@ -37,7 +37,7 @@ class Opened:
     async def wait_until_open(self, app: Reliamq, deadline: timedelta) -> timedelta:
         """Open an application unless it is open, and return how long that took.
 
-        Raises the errors of ``async with app``, and BrokerUnavailable at the deadline; then the opening goes on.
+        Raises the errors of `async with app`, and BrokerUnavailable at the deadline; then the opening goes on.
         """
         if app.is_open:
             return timedelta(0)
@@ -52,7 +52,7 @@ class Opened:
         return timedelta(seconds=time.monotonic() - began)
 
     async def sync_engine(self, app: Reliamq, tenant: str | None) -> Engine:
-        """Return the engine for a transaction.  Raises TimeoutError if the database or the loop of ``app`` hangs."""
+        """Return the engine for a transaction.  Raises TimeoutError if the database or the loop of `app` hangs."""
         async with asyncio.timeout(ENGINE_SECONDS):
             sessions = sessions_of(app) if app.is_open else await self._own_sessions(app)
             return await asyncio.wrap_future(
@@ -100,4 +100,4 @@ class _Visit:
 def _log_failure(task: asyncio.Task[None]) -> None:
     # No caller may be waiting any more
     if not task.cancelled() and (error := task.exception()) is not None:
-        logger.error("the application could not be opened or closed: %s", in_one_line(error))
+        logger.error("the application could not be opened or closed: %s", summarize_error(error))

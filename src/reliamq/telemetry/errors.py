@@ -9,13 +9,13 @@ from collections.abc import Iterator
 from contextvars import ContextVar
 from types import TracebackType
 
-from reliamq.parts.text import visible
+from reliamq.runtime.text import visible
 from reliamq.spi import EffectBusy
 
 __all__ = ["describe", "format_traceback", "is_sensitive"]
 
 is_sensitive: ContextVar[bool] = ContextVar("reliamq.is_sensitive", default=False)
-"""True while a topic with ``sensitive=True`` is consumed. The text of exceptions is omitted then."""
+"""True while a topic with `sensitive=True` is consumed. The text of exceptions is omitted then."""
 
 # Matching the text also covers exceptions that quote an error of SQLAlchemy
 SQL_PARAMETERS = re.compile(r"\[parameters: .*")

@@ -50,7 +50,7 @@ class Pulse:
 
     patience: how many seconds the part may have work without finishing any.
     trouble: why the part cannot work now, or None.  The text quotes no error, because anybody may read it in a probe.
-    ended: a text saying that the part is stopping or has stopped, or None.  It takes precedence over ``trouble``.
+    ended: a text saying that the part is stopping or has stopped, or None.  It takes precedence over `trouble`.
     not_live: why only a restart of the process lets the part work again, or None.
     """
 

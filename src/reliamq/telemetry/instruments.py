@@ -9,7 +9,7 @@ from importlib.metadata import version
 from opentelemetry.metrics import CallbackOptions, Histogram, Observation, get_meter
 
 from reliamq.telemetry.names import METRICS, Metric
-from reliamq.telemetry.tally import Labels, tally
+from reliamq.telemetry.registry import Labels, tally
 
 __all__ = ["connect_once"]
 

@@ -8,7 +8,7 @@ from contextvars import ContextVar
 from copy import copy
 from datetime import UTC, datetime
 
-from reliamq.parts.text import visible
+from reliamq.runtime.text import visible
 from reliamq.spi import Delivery
 from reliamq.telemetry import otel
 from reliamq.telemetry.errors import format_traceback, is_sensitive
@@ -17,7 +17,7 @@ from reliamq.telemetry.traceparent import trace_id_of
 __all__ = ["JsonFormatter", "MessageFilter", "TextFormatter", "enable_loggers", "handling"]
 
 handling: ContextVar[Delivery | None] = ContextVar("reliamq.handling", default=None)
-"""Holds the delivery of the running attempt.  Tasks that a handler starts inherit it, as do ``to_thread`` threads."""
+"""Holds the delivery of the running attempt.  Tasks that a handler starts inherit it, as do `to_thread` threads."""
 FIELDS = ("message_id", "topic", "group", "attempt", "trace_id")
 _OF_LOGGING = {*vars(logging.makeLogRecord({})), "message", "asctime"}
 LOGGER_NAMES = (
@@ -81,16 +81,16 @@ for _name in LOGGER_NAMES:
 
 
 def enable_loggers() -> None:
-    """Enable reliamq's loggers, which ``dictConfig`` disables by default because they exist before it is called."""
+    """Enable reliamq's loggers, which `dictConfig` disables by default because they exist before it is called."""
     for name in LOGGER_NAMES:
         logging.getLogger(name).disabled = False
 
 
 class MessageFilter(logging.Filter):
-    """Gives log records the attributes ``message_id``, ``topic``, ``group``, ``attempt`` and ``trace_id``.
+    """Gives log records the attributes `message_id`, `topic`, `group`, `attempt` and `trace_id`.
 
-    Add the filter to a ``logging.Handler``.  It drops no record.  Outside a message handler the attributes are None,
-    except that ``trace_id`` names the current trace, if any.  An attribute that was set with ``extra=`` is not changed.
+    Add the filter to a `logging.Handler`.  It drops no record.  Outside a message handler the attributes are None,
+    except that `trace_id` names the current trace, if any.  An attribute that was set with `extra=` is not changed.
     """
 
     def filter(self, record: logging.LogRecord) -> bool:
@@ -109,7 +109,7 @@ def _values() -> tuple[object, ...]:
 
 
 class TextFormatter(logging.Formatter):
-    """Writes a record's time, level, logger and text, followed by the fields of :class:`MessageFilter` in brackets.
+    """Writes a record's time, level, logger and text, followed by the fields of `MessageFilter` in brackets.
 
     Line breaks and other control characters in the text of a record or of an exception are escaped.
     """
@@ -134,8 +134,8 @@ class TextFormatter(logging.Formatter):
 class JsonFormatter(logging.Formatter):
     """Writes a record as one line of JSON.
 
-    The line has ``time``, ``level``, ``logger``, ``pid`` and ``message``, and any traceback as ``exception``.  It also
-    has each attribute that :class:`MessageFilter` or ``extra=`` has added, unless the value is None.
+    The line has `time`, `level`, `logger`, `pid` and `message`, and any traceback as `exception`.  It also
+    has each attribute that `MessageFilter` or `extra=` has added, unless the value is None.
     """
 
     def format(self, record: logging.LogRecord) -> str:

@@ -1,6 +1,6 @@
 """Defines the names of all metrics, labels and span attributes.
 
-Names that begin with ``messaging.`` or ``error.`` come from OpenTelemetry's semantic conventions 1.44, which have no
+Names that begin with `messaging.` or `error.` come from OpenTelemetry's semantic conventions 1.44, which have no
 names for backlogs and ages.  To keep the number of series small, no label holds a message's id, key or text.
 """
 
@@ -31,7 +31,7 @@ LONGER = (*SECONDS, 30.0, 60.0, 300.0, 1800.0, 3600.0)
 
 @dataclass(frozen=True, slots=True)
 class Metric:
-    """Describes a metric.  unit: ``s``, or the counted thing in braces.  buckets: the upper bounds of a histogram."""
+    """Describes a metric.  unit: `s`, or the counted thing in braces.  buckets: the upper bounds of a histogram."""
 
     name: str
     kind: Literal["counter", "gauge", "histogram"]

@@ -20,7 +20,7 @@ OLDEST = (1, 30)
 OUTBOX = "reliamq"
 """The span of adding a message to the outbox names this messaging system, because only the relay knows the broker."""
 spans: Spans | None = None
-"""Holds the result of :func:`find_spans`, for code that runs for each message and cannot afford the call."""
+"""Holds the result of `find_spans`, for code that runs for each message and cannot afford the call."""
 
 
 def find_spans() -> Spans | None:
@@ -40,7 +40,7 @@ def quiet() -> AbstractContextManager[None]:
 
 
 def with_trace(message: Message, most_bytes: int) -> Message:
-    """Return a new outbox message with the current trace added, if the message then still fits in ``most_bytes``."""
+    """Return a new outbox message with the current trace added, if the message then still fits in `most_bytes`."""
     found = find_spans()
     if found is not None and (span := found.begin("create", message, OUTBOX, most_bytes)) is not None:
         span.end()

@@ -21,7 +21,7 @@ Pages = Mapping[str, Callable[[], Page]]
 
 
 def health_pages(health: Callable[[], Health]) -> Pages:
-    """Return ``/livez`` and ``/readyz``, which answer 200 and ``ok``, or 503 and a line for each reason."""
+    """Return `/livez` and `/readyz`, which answer 200 and `ok`, or 503 and a line for each reason."""
 
     def verdict(reasons: tuple[str, ...]) -> Page:
         return Page(503 if reasons else 200, "".join(f"{line}\n" for line in reasons or ["ok"]).encode())
@@ -30,7 +30,7 @@ def health_pages(health: Callable[[], Health]) -> Pages:
 
 
 def metrics_pages() -> Pages:
-    """Return ``/metrics``, and start counting.  Raises ConfigurationError if the extra ``prometheus`` is missing."""
+    """Return `/metrics`, and start counting.  Raises ConfigurationError if the extra `prometheus` is missing."""
     from reliamq.telemetry import prometheus
 
     collector = prometheus.ReliamqCollector()
@@ -38,7 +38,7 @@ def metrics_pages() -> Pages:
 
 
 def answer(pages: Pages, method: str, path: str) -> Page:
-    """Return the answer to a request.  ``path`` must not include the query string."""
+    """Return the answer to a request.  `path` must not include the query string."""
     if method not in ("GET", "HEAD"):
         return Page(405, b"only GET\n")
     page = pages.get(path.removesuffix("/"))

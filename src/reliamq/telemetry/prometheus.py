@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from reliamq.spi import ConfigurationError
 from reliamq.telemetry.names import METRICS
-from reliamq.telemetry.tally import tally
+from reliamq.telemetry.registry import tally
 
 try:
     from prometheus_client import Metric as Family, generate_latest
@@ -22,7 +22,7 @@ CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 
 class ReliamqCollector(Collector):
-    """Gives reliamq's metrics to a ``prometheus_client`` registry.  Create the collector before opening the app."""
+    """Gives reliamq's metrics to a `prometheus_client` registry.  Create the collector before opening the app."""
 
     def __init__(self) -> None:
         tally.wanted = True

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from reliamq.spi import Confirmation, InDoubt, Message, Outcome, Publisher, Rejection
 from reliamq.telemetry import names
 from reliamq.telemetry.otel import find_spans
-from reliamq.telemetry.tally import Labels, tally
+from reliamq.telemetry.registry import Labels, tally
 
 if TYPE_CHECKING:
     from reliamq.telemetry.spans import Spans

@@ -62,7 +62,7 @@ _DROPS_UNSAMPLED = re.compile(
 class Spans:
     """Makes spans.
 
-    In the methods, ``system`` is the backend's name, and ``continues`` is True if the setting ``traces`` is "continue".
+    In the methods, `system` is the backend's name, and `continues` is True if the setting `traces` is "continue".
     """
 
     def __init__(self) -> None:
@@ -76,7 +76,7 @@ class Spans:
 
     @contextmanager
     def quiet(self) -> Iterator[None]:
-        """Keep instrumented clients from making spans in the ``with`` block and in the tasks that the block starts."""
+        """Keep instrumented clients from making spans in the `with` block and in the tasks that the block starts."""
         token = context.attach(QUIET)
         try:
             yield
@@ -89,9 +89,9 @@ class Spans:
         """Start a span in the current trace, and put its context into the message.  Return the span if it needs ending.
 
         The message is not changed if it already has a trace, as a replayed dead letter does, or if the headers would
-        make it larger than ``most_bytes``.
+        make it larger than `most_bytes`.
         """
-        present: Any = context.get_current().get(SPAN, INVALID_SPAN)  # ``get_current_span`` takes three times as long
+        present: Any = context.get_current().get(SPAN, INVALID_SPAN)  # `get_current_span` takes three times as long
         trace_id, span_id, _, flags, state, in_trace = present.get_span_context()[:6]
         if in_trace and not flags & TraceFlags.SAMPLED and (self._drops_unsampled or present is QUIET[SPAN]):
             _put_into(message, trace_id, span_id, flags, state, most_bytes)
@@ -131,7 +131,7 @@ class Spans:
         return self._follow("send", SpanKind.CLIENT, message, _attributes("send", message, system), continues)
 
     def enter_attempt(self, delivery: Delivery, system: str, continues: bool) -> Traced:
-        """Make an attempt's trace the current trace, until the caller passes the returned token to ``leave``."""
+        """Make an attempt's trace the current trace, until the caller passes the returned token to `leave`."""
         if self._drops_unsampled and is_unsampled(delivery.message):
             return None, context.attach(Context({SPAN: _Unsampled(delivery.message)}))
 
@@ -146,7 +146,7 @@ class Spans:
     def _follow(
         self, operation: str, kind: SpanKind, message: Message, attributes: Mapping[str, Any], continues: bool
     ) -> Span:
-        """Start a span that links to the message's context.  With ``continues``, the span is also its child."""
+        """Start a span that links to the message's context.  With `continues`, the span is also its child."""
         own = _context_of(message)
         parent, links = _below(own) if continues else NOTHING, [Link(own)] if own.is_valid else None
         span = self._tracer.start_span(f"{operation} {message.topic}", parent, kind, attributes, links)
@@ -166,7 +166,7 @@ class Spans:
     def trace_id(self) -> str | None:
         """Return the id of the current trace, or None."""
         known = trace.get_current_span().get_span_context()
-        return f"{known.trace_id:032x}" if known.trace_id > 1 else None  # 1 is the trace id of ``QUIET``
+        return f"{known.trace_id:032x}" if known.trace_id > 1 else None  # 1 is the trace id of `QUIET`
 
 
 class _Unsampled(NonRecordingSpan):
@@ -228,7 +228,7 @@ def _below(parent: SpanContext) -> Context:
 
 
 def _fail(span: Span, kind: str) -> None:
-    """Mark a span as failed with the error class ``kind``.  The error's text is left out: it may quote a message."""
+    """Mark a span as failed with the error class `kind`.  The error's text is left out: it may quote a message."""
     span.set_attribute(names.ERROR, kind)
     span.set_status(StatusCode.ERROR)
 

@@ -1,6 +1,6 @@
 """Runs an application in its tests, and holds the tests that every backend must pass.
 
-Needs pytest, which the extra ``reliamq[testing]`` installs.
+Needs pytest, which the extra `reliamq[testing]` installs.
 """
 
 from importlib import import_module

@@ -53,7 +53,7 @@ MARKER = "promise(*numbers): the numbered promises that a test checks"
 
 
 def promise(*numbers: str) -> Callable[[F], F]:
-    """Mark an async test with the promises that it checks, such as ``C4``, and run it on the event loop."""
+    """Mark an async test with the promises that it checks, such as `C4`, and run it on the event loop."""
     config = getattr(pytest.mark, "_config", None)  # without the plugin, pytest offers no public way to its settings
     if config and MARKER not in config.getini("markers"):
         config.addinivalue_line("markers", MARKER)
@@ -83,22 +83,22 @@ class Stage:
         self.url = self.url or self.backend.url
 
     def require(self, capability: str) -> None:
-        """Skip the test if the backend lacks a capability.  capability: the name of a field of ``Capabilities``."""
+        """Skip the test if the backend lacks a capability.  capability: the name of a field of `Capabilities`."""
         if not getattr(self.backend.capabilities, capability):
             pytest.skip(f"{self.backend.name} has no capability '{capability}'")
 
     def message(self, body: bytes = b"{}", **fields: Any) -> Message:
-        """Return a new message for the topic, without publishing it.  fields: more fields of :class:`Message`."""
+        """Return a new message for the topic, without publishing it.  fields: more fields of `Message`."""
         values: dict[str, Any] = {"topic": self.topic, "id": str(uuid.uuid4()), "type": "Thing"}
         values |= {"source": "conformance", "time": datetime.now(UTC)} | fields
         return Message(body=body, **values)
 
     def numbered(self, count: int, *, key: bytes | None = None) -> list[Message]:
-        """Return ``count`` new messages with the bodies 0, 1, 2 and so on.  key: the key of all of them."""
+        """Return `count` new messages with the bodies 0, 1, 2 and so on.  key: the key of all of them."""
         return [self.message(str(number).encode(), key=key) for number in range(count)]
 
     async def declare(self, *groups: str | GroupSpec, **fields: Any) -> Sequence[Finding]:
-        """Declare the topic with these groups (``g`` if none is given).  fields: more fields of :class:`TopicSpec`.
+        """Declare the topic with these groups (`g` if none is given).  fields: more fields of `TopicSpec`.
 
         Returns a finding for each thing that already exists on the broker with other settings.
         """
@@ -106,7 +106,7 @@ class Stage:
             return await storage.declare([self.spec(*groups, **fields)])
 
     def spec(self, *groups: str | GroupSpec, **fields: Any) -> TopicSpec:
-        """Return the description of the topic that :meth:`declare` would declare with the same arguments."""
+        """Return the description of the topic that `declare` would declare with the same arguments."""
         named = tuple(one if isinstance(one, GroupSpec) else GroupSpec(one) for one in groups or ("g",))
         values: dict[str, Any] = {"durability": min(self.backend.capabilities.durability, Durability.REPLICATED)}
         return TopicSpec(self.topic, named, **(values | fields))
@@ -126,11 +126,11 @@ class Stage:
         assert [type(one) for one in outcomes] == [Confirmation] * len(messages), outcomes
 
     async def publish_by_a_process_that_is_killed(self, count: int) -> None:
-        """Send ``count`` messages of one key from another process, which is killed as soon as they are confirmed."""
+        """Send `count` messages of one key from another process, which is killed as soon as they are confirmed."""
         await self._run_until_killed(str(count))
 
     async def consume_by_a_process_that_is_killed(self, *orders: bytes) -> None:
-        """Publish a message for each order of :func:`reliamq.testing.process.consume`, and let a process run that."""
+        """Publish a message for each order of `reliamq.testing.process.consume`, and let a process run that."""
         self.require("shared_between_processes")
         self.require("survives_restart")
         await self.declare()
@@ -143,12 +143,12 @@ class Stage:
         assert done.returncode == -signal.SIGKILL, done.stderr.decode()
 
     async def handle(self, count: int, group: str = "g") -> list[Delivery]:
-        """Let a new member of a group receive and acknowledge ``count`` deliveries, and return them."""
+        """Let a new member of a group receive and acknowledge `count` deliveries, and return them."""
         async with self.member(group) as member:
             return await member.handle(count)
 
     async def drain(self, member: Member) -> list[Delivery]:
-        """Publish a last message of the key ``k``, let a member handle all up to it, and return the earlier ones."""
+        """Publish a last message of the key `k`, let a member handle all up to it, and return the earlier ones."""
         await self.publish(last := self.message(key=b"k"))
         came = await member.handle(1)
         while came[-1].message.id != last.id:
@@ -157,7 +157,7 @@ class Stage:
 
     @asynccontextmanager
     async def member(self, group: str = "g", *, lease: timedelta = timedelta(seconds=30)) -> AsyncIterator[Member]:
-        """Join a group as a new member until the ``with`` block ends.  lease: how long it may keep a delivery."""
+        """Join a group as a new member until the `with` block ends.  lease: how long it may keep a delivery."""
         async with self.make_backend().subscription(self.topic, group, lease=lease) as subscription:
             yield Member(subscription)
 
@@ -183,9 +183,9 @@ class Member:
     subscription: Subscription
 
     async def take(self, count: int, *, limit: int | None = None, acknowledge: bool = False) -> list[Delivery]:
-        """Receive ``count`` deliveries, and settle none unless ``acknowledge`` is True.  Fails if too few come.
+        """Receive `count` deliveries, and settle none unless `acknowledge` is True.  Fails if too few come.
 
-        limit: the most that one call of :meth:`receive` may bring; None: all that are missing.
+        limit: the most that one call of `receive` may bring; None: all that are missing.
         """
         taken: list[Delivery] = []
         with anyio.move_on_after(PATIENCE.total_seconds()):
@@ -198,16 +198,16 @@ class Member:
         return taken
 
     async def receive(self, limit: int = 100, *, wait: timedelta = timedelta(seconds=1)) -> Sequence[Delivery]:
-        """Receive once: up to ``limit`` deliveries.  wait: how long to wait for the first one."""
+        """Receive once: up to `limit` deliveries.  wait: how long to wait for the first one."""
         return await self.subscription.receive(limit, max_bytes=NO_LIMIT, wait=wait)
 
     async def nothing_comes(self, *, during: timedelta = MOMENT) -> None:
-        """Fail the test if a message is delivered within the time ``during``."""
+        """Fail the test if a message is delivered within the time `during`."""
         came = await self.receive(wait=during)
         assert not came, f"unexpected: {bodies(came)}"
 
     async def handle(self, count: int) -> list[Delivery]:
-        """Receive ``count`` deliveries, and acknowledge each as it comes.  Fails if too few come."""
+        """Receive `count` deliveries, and acknowledge each as it comes.  Fails if too few come."""
         return await self.take(count, acknowledge=True)
 
     async def settle(self, *settlements: Settlement) -> Sequence[Settlement]:

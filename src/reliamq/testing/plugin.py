@@ -1,7 +1,7 @@
 """A pytest plugin for tests of a backend: fixtures, and a marker for the promises that a test checks.
 
-``from reliamq.testing.conformance import *`` loads the fixtures and the marker, ``promise``.  They are there for all
-tests if a conftest has ``pytest_plugins = ["reliamq.testing.plugin"]``.
+`from reliamq.testing.conformance import *` loads the fixtures and the marker, `promise`.  They are there for all
+tests if a conftest has `pytest_plugins = ["reliamq.testing.plugin"]`.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ __all__ = [
 
 
 class RestorableBroker(Protocol):
-    """A broker of a test's own that can go back in time. Both methods return when it answers again at ``url``."""
+    """A broker of a test's own that can go back in time. Both methods return when it answers again at `url`."""
 
     url: str
 
@@ -53,7 +53,7 @@ def backend_url(make_backend: MakeBackend) -> str:
 
 @pytest.fixture
 def stage(make_backend: MakeBackend, backend_url: str) -> Stage:
-    """Return a :class:`Stage`: a new topic for one test, on the backend that your fixture ``make_backend`` makes."""
+    """Return a `Stage`: a new topic for one test, on the backend that your fixture `make_backend` makes."""
     return Stage(make_backend, url=backend_url)
 
 
@@ -66,17 +66,17 @@ def kit_proxy(stage: Stage) -> Proxy:
 
 @pytest.fixture
 def make_small_backend(stage: Stage) -> MakeBackend:
-    """Override this fixture with one like ``make_backend``, but for a broker that has room for 1 to 20 MB."""
+    """Override this fixture with one like `make_backend`, but for a broker that has room for 1 to 20 MB."""
     stage.require("drains_when_full")
     pytest.skip("'drains_when_full' is tested only if your test module has the fixture make_small_backend")
 
 
 @pytest.fixture
 def restorable_broker() -> RestorableBroker:
-    """Override this fixture to test a restore of your broker; see :class:`RestorableBroker`."""
+    """Override this fixture to test a restore of your broker; see `RestorableBroker`."""
     pytest.skip("a restore is tested only if your test module has the fixture restorable_broker")
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    """Register the marker ``promise``."""
+    """Register the marker `promise`."""
     config.addinivalue_line("markers", MARKER)

@@ -1,4 +1,4 @@
-"""Publishes or consumes, and then kills its own process: ``python -m reliamq.testing.process TOPIC COUNT [consume]``.
+"""Publishes or consumes, and then kills its own process: `python -m reliamq.testing.process TOPIC COUNT [consume]`.
 
 The process dies as soon as the backend says that all is stored, without closing anything.  So its exit code says
 whether that happened.  It reads the URL of the broker from standard input, because the URL may hold secrets.
@@ -20,7 +20,7 @@ from reliamq.testing.harness import HOUR, LEASE, MOMENT, PATIENCE, Stage
 
 
 async def publish(url: str, topic: str, count: int) -> Sequence[Outcome]:
-    """Publish ``count`` messages of one key, and kill this process if all are confirmed."""
+    """Publish `count` messages of one key, and kill this process if all are confirmed."""
     stage = Stage(lambda: open_backend(url), topic)
     async with stage.backend.publisher() as publisher:
         deadline = time.monotonic() + PATIENCE.total_seconds()
@@ -31,7 +31,7 @@ async def publish(url: str, topic: str, count: int) -> Sequence[Outcome]:
 
 
 async def consume(url: str, topic: str, count: int) -> None:
-    """Receive ``count`` messages, do with each what its body says, and kill this process."""
+    """Receive `count` messages, do with each what its body says, and kill this process."""
     async with Stage(lambda: open_backend(url), topic).member(lease=5 * LEASE) as member:
         for one in await member.take(count):
             retries = {b"retry": Retry(one, MOMENT), b"wait": Retry(one, HOUR), b"give way": Retry(one, HOUR, False)}

@@ -17,9 +17,9 @@ __all__ = ["Proxy"]
 
 
 class Proxy:
-    """Forwards connections from 127.0.0.1 to each ``host:port`` of a broker's URL.
+    """Forwards connections from 127.0.0.1 to each `host:port` of a broker's URL.
 
-    routes: by the port to listen on, the broker's ``host:port``.  If they are given, ``url`` must lead to these ports.
+    routes: by the port to listen on, the broker's `host:port`.  If they are given, `url` must lead to these ports.
     """
 
     def __init__(self, url: str, routes: Mapping[int, str] | None = None) -> None:
@@ -28,7 +28,7 @@ class Proxy:
 
     @asynccontextmanager
     async def backend(self) -> AsyncIterator[Backend]:
-        """Run the proxy while the ``with`` block runs, and give the block a backend that connects through it."""
+        """Run the proxy while the `with` block runs, and give the block a backend that connects through it."""
         hosts = urlsplit(self._url).netloc.rpartition("@")[2]
         routes = self._routes.items() or [(0, target) for target in re.findall(r"[^,\s]+:\d+(?=,|$)", hosts)]
         servers = [await asyncio.start_server(partial(self._serve, to), "127.0.0.1", port) for port, to in routes]

@@ -3,8 +3,8 @@
 A topic can be made without an application, so that modules with topics need not import the application.
 """
 
-from reliamq.topics.foreign import CloudEvents as CloudEvents, InBody as InBody, InHeader as InHeader, Plain as Plain
-from reliamq.topics.kinds import type_name as type_name
+from reliamq.topics.external import CloudEvents as CloudEvents, InBody as InBody, InHeader as InHeader, Plain as Plain
+from reliamq.topics.json import type_name as type_name
 from reliamq.topics.topic import (
     DEFAULT_DEADLINE as DEFAULT_DEADLINE,
     DEFAULT_MAX_MESSAGE_BYTES as DEFAULT_MAX_MESSAGE_BYTES,

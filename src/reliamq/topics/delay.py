@@ -19,7 +19,7 @@ LONGEST = timedelta(days=7)
 
 
 def due_header(topic: str, delay: timedelta, now: float) -> dict[str, str]:
-    """Return the header of a message that waits for ``delay``.  Raises ConfigurationError if that is too long."""
+    """Return the header of a message that waits for `delay`.  Raises ConfigurationError if that is too long."""
     check_time(f"topic '{topic}': delay", delay, may_be_zero=True)
     need(delay <= LONGEST, f"topic '{topic}': delay", "7 days at most; outbox.add(…, at=…) has no limit", delay)
     return {DUE_HEADER: (datetime.fromtimestamp(now, UTC) + delay).isoformat()}

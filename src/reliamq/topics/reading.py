@@ -14,8 +14,8 @@ from reliamq.spi import ConfigurationError, Foreign, Message, Undecodable
 from reliamq.spi.arguments import need, shown
 from reliamq.spi.messages import is_structured, with_source
 from reliamq.topics.bodies import as_utf8, structured_event
-from reliamq.topics.foreign import CloudEvents, Plain, key_of
-from reliamq.topics.kinds import Kind
+from reliamq.topics.external import CloudEvents, Plain, key_of
+from reliamq.topics.json import JsonSerializer
 from reliamq.topics.versions import Upcasts
 
 __all__ = ["Reader"]
@@ -26,11 +26,11 @@ NO_KEY = "topic '%s': its key function fails, so messages such as %s may be hand
 
 
 class Reader:
-    """Reads the messages of one topic, in three steps: :meth:`identify`, :meth:`update` and :meth:`read`.
+    """Reads the messages of one topic, in three steps: `identify`, `update` and `read`.
 
-    by_model, by_type: what writes and reads each model.  Of several models of one type, ``by_type`` has the first.
+    by_model, by_type: what writes and reads each model.  Of several models of one type, `by_type` has the first.
     key: the topic's function that returns the key of a model, if it has one.
-    Raises ConfigurationError if a model or ``foreign`` is wrong.
+    Raises ConfigurationError if a model or `foreign` is wrong.
     """
 
     def __init__(
@@ -42,7 +42,7 @@ class Reader:
     ) -> None:
         self._topic, self._foreign, self._key, self.upcasts = topic, foreign, key, Upcasts()
         self._logs_at = 0.0
-        self.by_model, self.by_type = dict[type[BaseModel], Kind](), dict[str, Kind]()
+        self.by_model, self.by_type = dict[type[BaseModel], JsonSerializer](), dict[str, JsonSerializer]()
         for model in models:
             self._register(model)
         if not models:
@@ -55,7 +55,7 @@ class Reader:
     def _register(self, model: Any) -> None:
         if not (isinstance(model, type) and issubclass(model, BaseModel)):
             raise ConfigurationError(f"topic '{self._topic}': {shown(model)} is not a pydantic model class")
-        kind = Kind(model)
+        kind = JsonSerializer(model)
         # A type that a class has by its name, or from its parent, is shared by accident
         same = [one for one in self.by_model if self.by_model[one].name == kind.name]
         if same and (model in same or not all("__message_type__" in vars(one) for one in (*same, model))):
@@ -110,7 +110,7 @@ class Reader:
         return shared
 
     def _read_for_backend(self, message: Message) -> Message:
-        """Return a message with as much of type, id and key as can be found; see :class:`reliamq.spi.Foreign`."""
+        """Return a message with as much of type, id and key as can be found; see `reliamq.spi.Foreign`."""
         try:
             message = self._with_source(self.identify(message))
             says_key = isinstance(self._foreign, Plain) and self._foreign.key is not None

@@ -11,7 +11,7 @@ from pydantic import BaseModel, Secret, SecretBytes, SecretStr
 __all__ = ["Traits", "first_loss", "schema_nodes"]
 
 RISKY_TYPES = frozenset({"json", "generator", "callable", "union"})
-"""``Json`` does not read what it writes, and a union may read a value as another of its members."""
+"""`Json` does not read what it writes, and a union may read a value as another of its members."""
 RISKY_SETTINGS = frozenset({"serialization_exclude", "ser_json_bytes", "ser_json_temporal", "ser_json_timedelta"})
 MUST_BE_EQUAL = (bytes, Secret, SecretBytes, SecretStr)
 """Values of other types may change, because the serializer of a field may round or shorten them on purpose."""
@@ -73,7 +73,7 @@ def _names_clash(named: object) -> bool:
 def first_loss(sent: object, got: object) -> str | None:
     """Compare a value with what was read from its JSON, and return the path of the first loss; None: nothing is lost.
 
-    A path looks like ``lines.0.price``.  It is empty if the whole value is lost.  A rounded number is not lost.
+    A path looks like `lines.0.price`.  It is empty if the whole value is lost.  A rounded number is not lost.
     """
     if isinstance(sent, MUST_BE_EQUAL):
         return None if sent == got else ""

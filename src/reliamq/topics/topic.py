@@ -27,10 +27,10 @@ from reliamq.spi import (
 )
 from reliamq.spi.arguments import check_name, check_time, check_whole_number, need, shown
 from reliamq.spi.messages import JSON, MAX_ID_CHARACTERS, NO_HEADERS
+from reliamq.topics.binding import TopicBinding
 from reliamq.topics.delay import due_header
-from reliamq.topics.foreign import CloudEvents, Plain, key_of
-from reliamq.topics.home import Home
-from reliamq.topics.kinds import check_type, type_name
+from reliamq.topics.external import CloudEvents, Plain, key_of
+from reliamq.topics.json import check_type, type_name
 from reliamq.topics.reading import Reader
 from reliamq.topics.tenant import TENANT_BYTES, TENANT_HEADER, of_tenant
 from reliamq.topics.typed import A, B, C, D, E, Key, Unknown as Unknown, WithSource
@@ -71,16 +71,16 @@ class Topic(Generic[M]):
     models: the pydantic models of its messages.  Messages of one key are handled in order, whatever their models are.
     key: a function that returns the key of a model: text, bytes, an integer or a UUID; None: order does not matter.
     groups: subscribers that must exist before anybody publishes.  Groups that have handlers need not be named here.
-    durability: what a confirmed message survives, as a ``Durability`` or its name; None: the application decides.
+    durability: what a confirmed message survives, as a `Durability` or its name; None: the application decides.
     retention: how long a message is kept for new groups after all groups have finished it.
     max_message_bytes: larger messages are rejected before they are sent (P6).
-    source: a URI reference that names the publisher (CloudEvents ``source``); by default the application's setting.
-    foreign: says that another program made the topic, and how its messages look: ``CloudEvents()`` or ``Plain(…)``.
-        reliamq then changes nothing on it, and ``retention`` has no meaning (C13).
-    unknown: what becomes of a message whose type is none of the topic's (C14).  ``"wait"``: it waits, with the later
-        messages of its key, for a version that knows the type, and is a dead letter after ``worker.unknown_patience``.
-        ``"give way"``: the same, but its key goes on.  ``"pass"``: it is passed over for good.
-    broker: the name of the topic's broker in the setting ``brokers``; None: the one in the setting ``broker``.
+    source: a URI reference that names the publisher (CloudEvents `source`); by default the application's setting.
+    foreign: says that another program made the topic, and how its messages look: `CloudEvents()` or `Plain(…)`.
+        reliamq then changes nothing on it, and `retention` has no meaning (C13).
+    unknown: what becomes of a message whose type is none of the topic's (C14).  `"wait"`: it waits, with the later
+        messages of its key, for a version that knows the type, and is a dead letter after `worker.unknown_patience`.
+        `"give way"`: the same, but its key goes on.  `"pass"`: it is passed over for good.
+    broker: the name of the topic's broker in the setting `brokers`; None: the one in the setting `broker`.
     sensitive: whether the dashboard and the commands hide the bodies of its messages until an operator asks for one,
         and whether logs and dead letters omit the text of its handlers' errors.
     Raises ConfigurationError that names the wrong parameter.
@@ -139,7 +139,7 @@ class Topic(Generic[M]):
         self._by_model, self._by_name = self.reader.by_model, self.reader.by_type
         self._plain = foreign if isinstance(foreign, Plain) else None
         self._publish: PublishCall | None = None
-        self.home: Home | None = None
+        self.home: TopicBinding | None = None
         self.has_tenants = False
 
     def __repr__(self) -> str:
@@ -200,8 +200,8 @@ class Topic(Generic[M]):
         tenant: the name of the tenant to which the message belongs.  It is put before the id and the key.
         Raises TooLarge, and InvalidMessage if the model, its key, the id, the tenant or a header cannot be sent.
         If a program changed the model after its validation, two mistakes are not noticed: a value that breaks a rule of
-        its field (``gt=0``, ``Literal``), and None inside a field's value, such as a list.  Such a message becomes a
-        dead letter.  Pydantic's setting ``validate_assignment`` prevents both mistakes.
+        its field (`gt=0`, `Literal`), and None inside a field's value, such as a list.  Such a message becomes a
+        dead letter.  Pydantic's setting `validate_assignment` prevents both mistakes.
         """
         message_id = new_message_id() if id is None else self._checked_id(id)
         kind = self._by_model.get(type(model))
@@ -295,7 +295,7 @@ class Topic(Generic[M]):
 
         type: its name, which no model needs to have any more, or its model.
         The function gets the JSON of every such message, old or new, as a dict.  It returns the dict for the model, or
-        another type and a dict: ``return OrderPaid, body``.  If it raises, the message becomes a dead letter.
+        another type and a dict: `return OrderPaid, body`.  If it raises, the message becomes a dead letter.
         Raises ConfigurationError if the type has an upcast already.
         """
         name = type_name(type) if inspect.isclass(type) else type
@@ -311,7 +311,7 @@ class Topic(Generic[M]):
         """Read a model from JSON that is not a message, such as a line of a file.
 
         message_type: the type that messages of the model have.  It may be None if the topic has only one model.
-        Raises ValueError that names the wrong field, or the topic's types if ``message_type`` is none of them.
+        Raises ValueError that names the wrong field, or the topic's types if `message_type` is none of them.
         """
         if message_type is None and len(self._by_name) > 1:
             raise ValueError(f"topic '{self.name}' has several types, name one of {list(self._by_name)}")
@@ -337,7 +337,7 @@ class Topic(Generic[M]):
             keyed=self.key is not None,
         )
 
-    def bind(self, publish: PublishCall, home: Home | None = None) -> None:
+    def bind(self, publish: PublishCall, home: TopicBinding | None = None) -> None:
         """Set the function that publishes for the topic.  Raises ConfigurationError if another application did so."""
         if self._publish is not None and self._publish != publish:
             raise ConfigurationError(f"topic '{self.name}' belongs to another application already")
@@ -356,7 +356,7 @@ class Topic(Generic[M]):
     ) -> Confirmation:
         """Publish a message.  Return when it is stored to the durability of the topic (P1).
 
-        id: None makes a new id.  After Unconfirmed, publish again with the error's ``message_id`` (P4).  Your own ids
+        id: None makes a new id.  After Unconfirmed, publish again with the error's `message_id` (P4).  Your own ids
             must be unique in the topic, because a broker that deduplicates stores only the first message with an id.
         deadline: how long to wait for the confirmation.
         tenant: the name of the tenant to which the message belongs.  It is put before the id and the key.

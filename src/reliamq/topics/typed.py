@@ -1,6 +1,6 @@
 """Lets type checkers see a topic of several models as a topic of their union.
 
-From ``*models: type[M]`` mypy infers their common base, and so lets any model be published.  So up to five models have
+From `*models: type[M]` mypy infers their common base, and so lets any model be published.  So up to five models have
 an overload for their number.  Optional parameters would need only one, but pyright does not solve their variables.
 """
 
@@ -14,7 +14,7 @@ from uuid import UUID
 from pydantic import BaseModel
 
 from reliamq.spi import Durability, GroupSpec
-from reliamq.topics.foreign import CloudEvents, Plain
+from reliamq.topics.external import CloudEvents, Plain
 
 __all__ = ["A", "B", "C", "D", "E", "Key", "TopicOptions", "Unknown", "WithSource"]
 
@@ -28,7 +28,7 @@ Unknown = Literal["wait", "give way", "pass"]
 
 
 class TopicOptions(TypedDict, total=False):
-    """The keyword arguments of :meth:`reliamq.Reliamq.topic` that do not depend on the models."""
+    """The keyword arguments of `reliamq.Reliamq.topic` that do not depend on the models."""
 
     groups: Sequence[str | GroupSpec]
     durability: Durability | str | None
@@ -41,6 +41,6 @@ class TopicOptions(TypedDict, total=False):
 
 
 class WithSource(TopicOptions, total=False):
-    """The keyword arguments of :class:`reliamq.Topic` that do not depend on the models."""
+    """The keyword arguments of `reliamq.Topic` that do not depend on the models."""
 
     source: str | None

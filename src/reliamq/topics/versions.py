@@ -14,7 +14,7 @@ from reliamq.spi import ConfigurationError, Message
 from reliamq.spi.arguments import need, shown
 from reliamq.topics.bodies import json_in
 from reliamq.topics.exact_json import dump_exact
-from reliamq.topics.kinds import check_type, type_name
+from reliamq.topics.json import check_type, type_name
 
 __all__ = ["Upcast", "Upcasts", "message"]
 
@@ -67,7 +67,7 @@ class Upcasts(dict[str, Upcast]):
 
 
 def _type_and_body(name: str, result: object) -> tuple[str, dict[str, Any]]:
-    """Return what an upcast for the type ``name`` has made.  Raises TypeError if it returned something else."""
+    """Return what an upcast for the type `name` has made.  Raises TypeError if it returned something else."""
     match result:
         case dict(body):
             return name, body

@@ -11,8 +11,8 @@ from typing import Any, TypeVar
 
 import anyio
 
-from reliamq.app.tenants.listing import in_one_line
-from reliamq.parts.closing import end_tasks, to_its_end
+from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.tasks import end_tasks, run_shielded
 
 __all__ = ["Background", "in_time", "in_words", "unhurried"]
 
@@ -57,12 +57,12 @@ async def unhurried(work: Awaitable[T]) -> T:
         return await asyncio.shield(task)
     except asyncio.CancelledError:
         with suppress(Exception):  # the caller gets its cancellation, and wants neither the answer nor the error
-            await to_its_end(asyncio.wait_for(task, GRACE_SECONDS))
+            await run_shielded(asyncio.wait_for(task, GRACE_SECONDS))
         raise
 
 
 async def in_time(work: Awaitable[T]) -> T:
-    """Do what :func:`unhurried` does, but raise TimeoutError after a minute, because a server may be silent."""
+    """Do what `unhurried` does, but raise TimeoutError after a minute, because a server may be silent."""
     with anyio.move_on_after(PATIENCE_SECONDS):
         return await unhurried(work)
     raise TimeoutError(f"there was no answer in {PATIENCE_SECONDS:g} s")
@@ -70,4 +70,4 @@ async def in_time(work: Awaitable[T]) -> T:
 
 def in_words(error: BaseException) -> str:
     """Return the first cause of an error in one line, for a page."""
-    return in_words(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else in_one_line(error)
+    return in_words(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else summarize_error(error)

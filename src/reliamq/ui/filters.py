@@ -10,7 +10,7 @@ from datetime import datetime
 from pydantic import BaseModel, ConfigDict, Field
 
 from reliamq.spi import Message
-from reliamq.ui.shelves import Failed, Place
+from reliamq.ui.failed_messages import Failed, Place
 from reliamq.ui.text import key_text, reference
 
 __all__ = ["Failure", "Filter", "Question", "has_text", "ref_of"]
@@ -28,7 +28,7 @@ class Question(BaseModel):
 class Failure:
     """A failed message, without its body.
 
-    ref: names it in ``only``.  kind: names all failures with its topic, group, handler and error.
+    ref: names it in `only`.  kind: names all failures with its topic, group, handler and error.
     error: the class of the exception.  reason: the beginning of its text.
     """
 

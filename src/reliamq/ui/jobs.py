@@ -21,9 +21,9 @@ from starlette.exceptions import HTTPException
 from reliamq.app import Reliamq
 from reliamq.spi import ReliamqError
 from reliamq.ui.background import Background, in_words
+from reliamq.ui.failed_messages import Failed, shelf_at
 from reliamq.ui.filters import Failure, Filter, has_text
 from reliamq.ui.readings import Reading, plain_topics
-from reliamq.ui.shelves import Failed, shelf_at
 from reliamq.ui.text import as_json
 
 __all__ = ["Count", "Job", "Jobs", "Order", "count_in"]
@@ -37,7 +37,7 @@ ROUND_BYTES, OVERHEAD_BYTES = 256 * 2**20, 1000
 
 
 class Order(Filter):
-    """Says what to do with which messages.  Without ``until`` they are only counted."""
+    """Says what to do with which messages.  Without `until` they are only counted."""
 
     action: Action = Field(description="replay is for dead letters, and requeue for parked rows.")
     scope: Literal["all", "only"] = Field(description="All that match, or of these only those in 'only'.")
@@ -60,7 +60,7 @@ class Order(Filter):
 
 @dataclass(frozen=True, slots=True)
 class Count:
-    """How many messages an order would change.  To start it, send it again with this ``count`` and ``until``."""
+    """How many messages an order would change.  To start it, send it again with this `count` and `until`."""
 
     count: int
     until: datetime | None
@@ -170,7 +170,7 @@ class Jobs:
 
 
 class _Oldest:
-    """Keeps the oldest messages that an order covers, up to ``ROUND_BYTES``.  refs: those of all that it covers."""
+    """Keeps the oldest messages that an order covers, up to `ROUND_BYTES`.  refs: those of all that it covers."""
 
     def __init__(self, order: Order, plain: Collection[str], among: Collection[str] | None) -> None:
         self._order, self._plain, self._among, self._bytes = order, plain, among, 0

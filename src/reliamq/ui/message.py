@@ -14,15 +14,15 @@ from pydantic import Field
 from starlette.exceptions import HTTPException
 
 from reliamq.app import Reliamq
-from reliamq.app.databases import open_database
 from reliamq.outbox.finding import FoundRow, find_rows
 from reliamq.spi import DeadLetterRecord, Message
+from reliamq.stores.database import open_database
 from reliamq.telemetry.traceparent import trace_id_of
 from reliamq.ui.access import User
 from reliamq.ui.background import in_time, in_words
+from reliamq.ui.failed_messages import DeadLetterShelf, tenant_names
 from reliamq.ui.filters import Question, ref_of
 from reliamq.ui.readings import plain_topics
-from reliamq.ui.shelves import DeadLetterShelf, tenant_names
 from reliamq.ui.text import as_json, key_text
 
 __all__ = ["Whereabouts", "WhichMessage", "whereabouts"]

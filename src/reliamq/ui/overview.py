@@ -14,9 +14,9 @@ from typing import Any
 import anyio
 
 from reliamq.app import Reliamq
-from reliamq.app.auditing import audit_all
-from reliamq.app.lookout import OUTBOX_FACTOR, TENANTS_FACTOR, each_broker, keep_asking
-from reliamq.app.status import asking_broker, asking_outbox, asking_tenants, sum_of
+from reliamq.monitoring.gauges import OUTBOX_FACTOR, TENANTS_FACTOR, each_broker, keep_asking
+from reliamq.monitoring.status import asking_broker, asking_outbox, asking_tenants, sum_of
+from reliamq.operations.audit import audit_all
 from reliamq.spi import Finding, GroupStatus, OutboxStatus, Severity
 from reliamq.telemetry import otel
 from reliamq.ui.background import Background, in_words, unhurried

@@ -49,7 +49,7 @@ class Page:
 
     It begins to watch at the server's start, or at the first request if it is mounted.  Jobs and history are in the
     memory of this process.
-    settings: used instead of ``app.settings.ui``.
+    settings: used instead of `app.settings.ui`.
     open_on_loopback: whether people on this machine may read without a login; None: only if no login is set.
     """
 

@@ -13,8 +13,8 @@ from math import inf
 
 from reliamq.app import Reliamq
 from reliamq.ui.background import Background, in_words
+from reliamq.ui.failed_messages import Place, shelf_at
 from reliamq.ui.filters import Failure, Filter, has_text
-from reliamq.ui.shelves import Place, shelf_at
 
 __all__ = ["Kind", "Reading", "Readings", "hour_of", "plain_topics"]
 

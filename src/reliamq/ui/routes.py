@@ -73,7 +73,7 @@ class Answers:
         return await whereabouts(self._app, which, user)
 
     async def order(self, order: Order, user: User) -> Count | Job:
-        """Count the messages to replay, requeue or drop; with ``until``, start a job that does it."""
+        """Count the messages to replay, requeue or drop; with `until`, start a job that does it."""
         return await self._count(order) if order.until is None else self._jobs.start(order, user.name)
 
     async def _count(self, order: Order) -> Count:
@@ -114,7 +114,7 @@ class Answers:
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """One address.  Every POST changes something.  answer: the method of :class:`Answers` that takes the question."""
+    """One address.  Every POST changes something.  answer: the method of `Answers` that takes the question."""
 
     method: Literal["GET", "POST"]
     path: str

@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 from jinja2 import Environment, PackageLoader, StrictUndefined
 from markupsafe import Markup, escape
 
-from reliamq.parts.text import visible
+from reliamq.runtime.text import visible
 from reliamq.ui.bodies import hex_lines, tree_of
 
 __all__ = ["Problem", "html_of"]

@@ -11,7 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from reliamq.app import Reliamq
-from reliamq.app.sessions import sessions_of
+from reliamq.app.transactions import sessions_of
 from reliamq.spi import ConfigurationError
 from reliamq.spi.arguments import need
 
@@ -31,7 +31,7 @@ NOT_OPEN = (
 
 
 class Requests:
-    """Opens the transactions of requests.  Its methods take the request of any framework that has a ``scope``."""
+    """Opens the transactions of requests.  Its methods take the request of any framework that has a `scope`."""
 
     def __init__(self, app: Reliamq, tenant: TenantOf | None) -> None:
         need(tenant is None or callable(tenant), "tenant", "a function that takes the request", tenant)
@@ -45,7 +45,7 @@ class Requests:
 
     @asynccontextmanager
     async def transaction(self, request: Any) -> AsyncIterator[AsyncSession]:
-        """See :meth:`reliamq.Reliamq.transaction`."""
+        """See `reliamq.Reliamq.transaction`."""
         self._check(request, AsyncSession)
         async with self._app.transaction(tenant=await self.tenant_of(request)) as session:
             yield session

@@ -40,24 +40,24 @@ class _Adding:  # these are no dataclasses, because Litestar would validate thei
 
 
 class Outbox(_Adding):
-    """Has ``add``, ``add_all`` and ``cancel`` of :mod:`reliamq.outbox` for the transaction of one session."""
+    """Has `add`, `add_all` and `cancel` of `reliamq.outbox` for the transaction of one session."""
 
     def __init__(self, session: AsyncSession) -> None:
         self.session: AsyncSession = session
 
     async def cancel(self, topic: Topic[Any], id: str) -> bool:
-        """See :func:`reliamq.outbox.cancel`."""
+        """See `reliamq.outbox.cancel`."""
         return await outbox.cancel(self.session, topic, id)
 
 
 class SyncOutbox(_Adding):
-    """The same as :class:`Outbox`, for a plain session."""
+    """The same as `Outbox`, for a plain session."""
 
     def __init__(self, session: Session) -> None:
         self.session: Session = session
 
     def cancel(self, topic: Topic[Any], id: str) -> bool:
-        """See :func:`reliamq.outbox.cancel`."""
+        """See `reliamq.outbox.cancel`."""
         return outbox.cancel(self.session, topic, id)
 
 
@@ -77,5 +77,5 @@ class Publisher:
         deadline: timedelta = DEFAULT_DEADLINE,
         delay: timedelta | None = None,
     ) -> Confirmation:
-        """Publish a message.  :meth:`reliamq.topics.Topic.publish` explains the parameters and the errors."""
+        """Publish a message.  `reliamq.topics.Topic.publish` explains the parameters and the errors."""
         return await topic.publish(model, id=id, headers=headers, deadline=deadline, delay=delay, tenant=self.tenant)

@@ -17,8 +17,8 @@ import anyio
 
 from reliamq.app import Reliamq
 from reliamq.app.deferred import broker_optional
-from reliamq.parts.closing import end_tasks
-from reliamq.parts.pause import Pause
+from reliamq.runtime.backoff import RetryDelay
+from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import ConfigurationError
 from reliamq.spi.arguments import need
 from reliamq.telemetry.logs import enable_loggers
@@ -72,9 +72,9 @@ class Serving:
 
     @asynccontextmanager
     async def working(self) -> AsyncIterator[None]:
-        """Run what is to run here during the block, if :meth:`opened` has opened the application.
+        """Run what is to run here during the block, if `opened` has opened the application.
 
-        At the end, running handlers have ``worker.stop_deadline`` to finish (C8).  Cancelled: they are cancelled.
+        At the end, running handlers have `worker.stop_deadline` to finish (C8).  Cancelled: they are cancelled.
         """
         enable_loggers()  # the web application's lifespan may have configured logging
         app = self._app
@@ -86,7 +86,7 @@ class Serving:
             yield
 
     def provide_state(self, kind: type[T], state: Callable[[], AbstractAsyncContextManager[T]]) -> None:
-        """Give handlers the state of the web application's lifespan, as parameters of type ``kind``.
+        """Give handlers the state of the web application's lifespan, as parameters of type `kind`.
 
         state: is entered by each worker, but only if a handler has such a parameter, because a lifespan may cost much.
         """
@@ -121,8 +121,8 @@ async def _running(name: str, work: Work) -> AsyncIterator[None]:
 
 
 async def _keep_running(name: str, work: Work, stop: anyio.Event) -> None:
-    """Start the work again whenever it dies, as ``reliamq run`` does with a process, until ``stop`` is set."""
-    pause = Pause(first=1.0, ceiling=30.0)
+    """Start the work again whenever it dies, as `reliamq run` does with a process, until `stop` is set."""
+    pause = RetryDelay(first=1.0, ceiling=30.0)
     while not stop.is_set():
         began = time.monotonic()
         try:

@@ -73,7 +73,7 @@ class _Questions:
     async def _answer(
         self, question: Awaitable[T], subject: str, setting: str, operation: str = "Describe", *, alone: bool = False
     ) -> T | None:
-        """Return what ``question`` reads from the cluster.  If it cannot be read, add a finding and return None.
+        """Return what `question` reads from the cluster.  If it cannot be read, add a finding and return None.
 
         subject, setting: whose value is read, and which, for the finding.  operation: the right that reading needs.
         alone: if the broker does not answer, add a finding for that too, instead of raising BrokerUnavailable.

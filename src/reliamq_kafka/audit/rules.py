@@ -72,7 +72,7 @@ def topic_rules(min_insync_replicas: int, policy: str | None = LOG) -> tuple[Rul
     """Return the rules for the settings of a topic.
 
     min_insync_replicas: the value in reliamq's settings.
-    policy: the ``cleanup.policy`` that the topic needs; None: another program decides what the topic keeps.
+    policy: the `cleanup.policy` that the topic needs; None: another program decides what the topic keeps.
     """
     least = max(IN_SYNC, min_insync_replicas)
     in_sync = Rule(

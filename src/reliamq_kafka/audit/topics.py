@@ -29,7 +29,7 @@ def judge_topic(
 
     values: the topic's effective settings; empty if they could not be read.
     durability: how safe the topic must be.
-    policy: the ``cleanup.policy`` that it needs; None: another program decides what it keeps.
+    policy: the `cleanup.policy` that it needs; None: another program decides what it keeps.
     """
     racks = {broker.number: broker.rack for broker in brokers}
     audit = Audit(durability, topic=name, spread=", ".join(map(str, _spread(racks))), **words_of(settings))

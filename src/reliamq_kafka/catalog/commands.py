@@ -10,7 +10,7 @@ __all__ = ["allow", "words_of"]
 def words_of(settings: KafkaSettings) -> dict[str, str]:
     """Return the texts for the placeholders in the commands that the audit suggests.
 
-    ``{at}``: options with which Kafka's scripts find this cluster.  ``{at_as_producer}``: those for scripts that write.
+    `{at}`: options with which Kafka's scripts find this cluster.  `{at_as_producer}`: those for scripts that write.
     """
     servers = f"--bootstrap-server {','.join(settings.servers)}"
     is_secured = bool(settings.tls or settings.username)
@@ -21,6 +21,6 @@ def words_of(settings: KafkaSettings) -> dict[str, str]:
 
 
 def allow(settings: KafkaSettings, operation: str, of: str) -> str:
-    """Return the command that grants a right to reliamq's user.  of: on what, such as ``--topic orders``."""
+    """Return the command that grants a right to reliamq's user.  of: on what, such as `--topic orders`."""
     who = f"--allow-principal User:{settings.username or 'ANONYMOUS'}"
     return f"kafka-acls.sh {words_of(settings)['at']} --add {who} --operation {operation} {of}"

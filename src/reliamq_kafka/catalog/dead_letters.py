@@ -55,13 +55,13 @@ class Name(NamedTuple):
 
 
 class KafkaDeadLetters:
-    """Stores, finds and removes the dead letters of all topics; see :class:`~reliamq.spi.DeadLetters`."""
+    """Stores, finds and removes the dead letters of all topics; see `reliamq.spi.DeadLetters`."""
 
     def __init__(self, table: Table, writer: TableWriter) -> None:
         self._table, self._writer = table, writer
 
     async def add(self, records: Sequence[DeadLetterRecord], *, deadline: float) -> Sequence[Outcome]:
-        """Store dead letters; see :meth:`reliamq.spi.DeadLetters.add`."""
+        """Store dead letters; see `reliamq.spi.DeadLetters.add`."""
         rows, outcomes = encode_each(records, _row, "a text of it cannot be stored")
         names = [records[index].message.id for index in rows]
         stored = await self._writer.write(list(rows.values()), names=names, deadline=deadline)
@@ -71,7 +71,7 @@ class KafkaDeadLetters:
     async def find(
         self, *, topic: str | None = None, group: str | None = None, message_id: str | None = None, limit: int = 100
     ) -> Sequence[DeadLetterRecord]:
-        """Return the dead letters that match, in the order of storing; see :meth:`reliamq.spi.DeadLetters.find`."""
+        """Return the dead letters that match, in the order of storing; see `reliamq.spi.DeadLetters.find`."""
         oldest = deque[DeadLetterRecord](maxlen=max(0, limit))
         async with aclosing(self._latest(topic, group, message_id)) as pages:
             async for rows in pages:
@@ -81,7 +81,7 @@ class KafkaDeadLetters:
     async def scan(
         self, *, topic: str | None = None, group: str | None = None
     ) -> AsyncGenerator[Sequence[DeadLetterRecord], None]:
-        """Yield the dead letters that match, newest first; see :meth:`reliamq.spi.PagedDeadLetters.scan`."""
+        """Yield the dead letters that match, newest first; see `reliamq.spi.PagedDeadLetters.scan`."""
         async with aclosing(self._latest(topic, group, None)) as pages:
             async for rows in pages:
                 for page in filter(None, map(_records, pages_of(rows))):
@@ -103,7 +103,7 @@ class KafkaDeadLetters:
                 yield page
 
     async def remove(self, records: Sequence[DeadLetterRecord], *, progress: Callable[[int], None] = unheard) -> int:
-        """Remove dead letters; see :meth:`reliamq.spi.PagedDeadLetters.remove`."""
+        """Remove dead letters; see `reliamq.spi.PagedDeadLetters.remove`."""
         deaths, removed = await self._deaths() if records else {}, 0
         for page in pages_of(records, ROWS_AT_ONCE):
             asked = [name for name in dict.fromkeys(map(Name.of, page)) if deaths.get(name.identity, [])[:1] == [name]]
@@ -141,7 +141,7 @@ def _records(rows: Iterable[Row]) -> Sequence[DeadLetterRecord]:
 
 @contextmanager
 def _leaving_foreign_rows_alone(offset: int) -> Iterator[None]:
-    """Log the error instead of raising it if the ``with`` block reads a row that reliamq did not write."""
+    """Log the error instead of raising it if the `with` block reads a row that reliamq did not write."""
     try:
         yield
     except (KeyError, ValueError, AttributeError) as error:  # a header is missing, wrong, or without a value
@@ -174,7 +174,7 @@ def dead_letters_table(admin: Admin, settings: KafkaSettings) -> Table:
 
 @asynccontextmanager
 async def open_dead_letters(settings: KafkaSettings) -> AsyncIterator[KafkaDeadLetters]:
-    """Open the dead letters for the ``with`` block, and create their table if it is missing.
+    """Open the dead letters for the `with` block, and create their table if it is missing.
 
     Raises BrokerUnavailable, NotPermitted.
     """

@@ -40,7 +40,7 @@ class Declarations:
         groups: The groups of each topic, including topics and groups that other applications have declared.
         table: The last known state of the table of groups.
         lost: The topics whose declaration the cluster has lost, until they are declared again.
-        needs_refresh: Whether ``groups`` may be outdated although ``table`` is current.
+        needs_refresh: Whether `groups` may be outdated although `table` is current.
     """
 
     topics: dict[str, DeclaredTopic] = field(default_factory=dict)

@@ -2,7 +2,7 @@
 
 The rows stay, also if somebody deletes the group's offsets.  So messages are still published (P3) and kept (C9) for it.
 
-reliamq removes records only from topics that it made, and from those that an operator named in ``reliamq adopt``.
+reliamq removes records only from topics that it made, and from those that an operator named in `reliamq adopt`.
 Other programs may need the records of the other topics.
 """
 
@@ -47,7 +47,7 @@ class DeclaredGroup:
         return group_id(self.topic, self.group)
 
     def begins_at(self, partition: int, start: int, end: int) -> int:
-        """Return the group's first offset in a partition whose log has the offsets from ``start`` to before ``end``."""
+        """Return the group's first offset in a partition whose log has the offsets from `start` to before `end`."""
         first = self.first[partition] if partition < len(self.first) else start  # the partition was added later
         return first if start <= first <= end else start  # for example because the topic was created anew
 
@@ -56,7 +56,7 @@ class Value(BaseModel):
     """What the table of groups stores about a group, or about a topic from which reliamq may remove records.
 
     topic_id: Kafka's id of the topic; None: it is about a group.
-    log_id: the id of the topic in which the group begins at ``first``; None: a version without this field stored it.
+    log_id: the id of the topic in which the group begins at `first`; None: a version without this field stored it.
     """
 
     # Older versions need these two in the row of a topic too; fields of later versions are ignored
@@ -145,7 +145,7 @@ class Groups:
             raise BrokerUnavailable(self._settings.url, f"{GROUPS_TOPIC}: cannot read '{name}': {error}") from error
 
     def _group(self, row: Row, log_id: str | None = None) -> DeclaredGroup:
-        """Return a row's group.  With ``log_id``, the topic's id now, ``first`` is empty if the topic was made anew."""
+        """Return a row's group.  With `log_id`, the topic's id now, `first` is empty if the topic was made anew."""
         value = self._value(row)
         group, _, topic = row.key.decode(errors="replace").rpartition("@")
         first = value.first if log_id in (None, value.log_id) or value.log_id is None else ()

@@ -43,7 +43,7 @@ DELAYS_TOPIC = "reliamq.delays"
 CHECKPOINTS_TOPIC = "reliamq.checkpoints"
 TABLE, LOG = "compact", "delete"
 POLICIES: Mapping[str, str] = {GROUPS_TOPIC: TABLE, DEAD_LETTERS_TOPIC: TABLE, DELAYS_TOPIC: LOG}
-"""The ``cleanup.policy`` of each own topic."""
+"""The `cleanup.policy` of each own topic."""
 KEPT: Mapping[str, str] = {"retention.ms": "-1", "retention.bytes": "-1", "message.timestamp.type": "LogAppendTime"}
 """With these settings Kafka removes nothing from a topic by itself."""
 DECLARED: Mapping[str, str] = {"cleanup.policy": LOG, **KEPT, "unclean.leader.election.enable": "false"}
@@ -59,7 +59,7 @@ LARGEST_CHECKPOINTS = 512 * 1024
 CHECKPOINT_SEGMENTS = {"segment.bytes": str(1024 * 1024), "segment.ms": str(3600 * 1000)}
 """Kafka does not compact the newest segment, and a starting worker reads the whole topic."""
 PERMITTED_BYTES = (20 * 1024 * 1024, 8 * 1024 * 1024)
-"""The largest ``max.message.bytes`` of hosted clusters (Confluent Cloud: dedicated ones, and all others)."""
+"""The largest `max.message.bytes` of hosted clusters (Confluent Cloud: dedicated ones, and all others)."""
 
 
 def check_topic_name(name: str) -> None:
@@ -97,7 +97,7 @@ async def create_own_topic(
 ) -> Sequence[Partition]:
     """Create one of reliamq's own topics if it does not exist, and return its partitions once it can be written.
 
-    configs: the topic's settings, without those that :func:`copies` returns.
+    configs: the topic's settings, without those that `copies` returns.
     may_have_fewer_copies: create it even if there are too few brokers for all its replicas.  False: return no
         partitions then.
     Raises NotPermitted, BrokerUnavailable, and KafkaError if the cluster refuses the topic.
@@ -121,7 +121,7 @@ async def create_delays(
 ) -> int:
     """Create the topic in which retries with long delays wait, and return how many partitions it has.
 
-    may_have_fewer_copies: as in :func:`create_own_topic`.
+    may_have_fewer_copies: as in `create_own_topic`.
     """
     configs = {
         "cleanup.policy": LOG,
@@ -139,7 +139,7 @@ async def create_delays(
 async def create_checkpoints(admin: Admin, settings: KafkaSettings, *, may_have_fewer_copies: bool) -> bool:
     """Create the topic of checkpoints if it is missing, and return whether it exists.
 
-    Arguments and errors are those of :func:`create_own_topic`.
+    Arguments and errors are those of `create_own_topic`.
     """
     create = partial(
         create_own_topic, admin, settings, CHECKPOINTS_TOPIC, 1, may_have_fewer_copies=may_have_fewer_copies

@@ -20,7 +20,7 @@ __all__ = ["Missing", "lacking", "lacking_to_use", "not_permitted"]
 class Missing(NamedTuple):
     """Operations that a user may not do.
 
-    of: on what, such as ``topic 'orders'`` or ``cluster``.  joined: " or " if one is enough, " and " if all are needed.
+    of: on what, such as `topic 'orders'` or `cluster`.  joined: " or " if one is enough, " and " if all are needed.
     """
 
     operations: Sequence[str]
@@ -36,7 +36,7 @@ def not_permitted(settings: KafkaSettings, missing: Sequence[Missing]) -> NotPer
 
 
 def lacking(name: str, seen: Seen, *needed: str) -> list[Missing]:
-    """Return which ``needed`` operations the user may not do on a topic.  seen: the topic as this user sees it."""
+    """Return which `needed` operations the user may not do on a topic.  seen: the topic as this user sees it."""
     operations = [one for one in needed if one not in seen.may]
     if "Describe" in operations:  # without it Kafka says nothing of the others
         operations = ["Describe"]
@@ -44,7 +44,7 @@ def lacking(name: str, seen: Seen, *needed: str) -> list[Missing]:
 
 
 def lacking_to_use(name: str, seen: Seen, cluster: Operations, *needed: str) -> list[Missing]:
-    """Return which rights a user lacks to do the ``needed`` operations on a topic, and to create it if it is missing.
+    """Return which rights a user lacks to do the `needed` operations on a topic, and to create it if it is missing.
 
     seen: the topic as this user sees it.  cluster: the operations that the user may do on the cluster.
     """

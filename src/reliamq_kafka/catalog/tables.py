@@ -79,7 +79,7 @@ class Table:
         return list(rows.values())
 
     async def read(self, take: Callable[[Row], None]) -> None:
-        """Call ``take`` with each row in the log up to its present end, also with replaced and removed rows.
+        """Call `take` with each row in the log up to its present end, also with replaced and removed rows.
 
         Raises BrokerUnavailable, also if reading makes no progress for a while.
         """
@@ -87,7 +87,7 @@ class Table:
             await self._read_between(consumer, first, end, take)
 
     async def newest_first(self) -> AsyncGenerator[Sequence[Row], None]:
-        """Yield the rows in pages, the last stored first.  Memory holds one page, and the keys.  Raises as ``read``."""
+        """Yield the rows in pages, the last stored first.  Memory holds one page, and the keys.  Raises as `read`."""
         # Backwards, the first record of a key decides.  So a row is known to exist before the whole log is read
         seen, length = set[bytes](), STRETCH
         # A fetch at the end of the log waits for news, and the next fetch waits for that one
@@ -117,7 +117,7 @@ class Table:
     async def _read_between(
         self, consumer: AIOKafkaConsumer, position: int, end: int, take: Callable[[Row], None]
     ) -> None:
-        """Call ``take`` with each record from the offset ``position`` on, and before the offset ``end``."""
+        """Call `take` with each record from the offset `position` on, and before the offset `end`."""
         part = TopicPartition(self.name, 0)
         if position < end:
             consumer.seek(part, position)
@@ -127,7 +127,7 @@ class Table:
     async def _read_on(
         self, consumer: AIOKafkaConsumer, part: TopicPartition, position: int, end: int, take: Callable[[Row], None]
     ) -> int:
-        """Call ``take`` with the next few rows, and return the offset at which to read on.
+        """Call `take` with the next few rows, and return the offset at which to read on.
 
         position, end: the offsets to begin at and to stop before.
         """
@@ -153,13 +153,13 @@ async def _bounds(consumer: AIOKafkaConsumer, name: str) -> tuple[int, int]:
 
 
 class TableWriter:
-    """Stores and removes rows of a :class:`Table`, in the order of the calls."""
+    """Stores and removes rows of a `Table`, in the order of the calls."""
 
     def __init__(self, queue: PartitionQueue, settings: KafkaSettings) -> None:
         self._queue, self._settings = queue, settings
 
     async def write(self, rows: Sequence[Row], *, names: Sequence[str] = (), deadline: float) -> Sequence[Outcome]:
-        """Store rows, and return an outcome for each row, as :meth:`reliamq.spi.Publisher.send` does for messages.
+        """Store rows, and return an outcome for each row, as `reliamq.spi.Publisher.send` does for messages.
 
         names: the message ids in the outcomes; by default the keys of the rows.  deadline: monotonic seconds.
         Cancelled: the rows may be stored.

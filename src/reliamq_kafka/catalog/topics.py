@@ -8,7 +8,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from math import inf
 
-from reliamq.parts.closing import end_tasks
+from reliamq.runtime.tasks import end_tasks
 from reliamq_kafka.catalog.declarations import Declarations
 from reliamq_kafka.catalog.groups import Groups
 from reliamq_kafka.settings import KafkaSettings
@@ -28,7 +28,7 @@ class TopicFacts:
     """What a publisher must know of a topic.
 
     partitions: how many the topic has.  largest: the most bytes of a record batch.  groups: the declared groups.
-    largest_message: the largest :attr:`~reliamq.spi.Message.size` that fits into a batch.
+    largest_message: the largest `reliamq.spi.Message.size` that fits into a batch.
     is_foreign: another program made the topic, so it has readers that reliamq does not know.
     """
 
@@ -86,7 +86,7 @@ class KnownTopics:
                 return facts  # else a group may have been declared since the question
 
     async def preload(self, declarations: Declarations) -> Mapping[str, int]:
-        """Return how many partitions each declared topic has, and add its groups to ``declarations``.
+        """Return how many partitions each declared topic has, and add its groups to `declarations`.
 
         Raises:
             BrokerUnavailable: The cluster did not answer.

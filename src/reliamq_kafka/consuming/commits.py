@@ -38,7 +38,7 @@ logger = logging.getLogger("reliamq.kafka")
 NONE = -2
 """A member's generation while it is in no group.  With -1 instead, Kafka lets anybody commit for an empty group."""
 PARTITIONS_AT_ONCE = 100
-"""The most partitions in one commit, because Kafka refuses one of more than a megabyte (``message.max.bytes``)."""
+"""The most partitions in one commit, because Kafka refuses one of more than a megabyte (`message.max.bytes`)."""
 
 
 class NoLongerMember(Exception):  # it is news, not an error: others get again what this member did not commit
@@ -120,7 +120,7 @@ class Commits:
         return None if connection is self._verified_connection else connection
 
     def wrote(self, partition: int, commit: tuple[int, str] | None) -> bool:
-        """Return whether this member's last commit for the partition was ``commit``, an offset and its metadata."""
+        """Return whether this member's last commit for the partition was `commit`, an offset and its metadata."""
         return commit is not None and self._written.get(partition) == commit
 
     def forget(self, partitions: Iterable[int]) -> None:

@@ -28,7 +28,7 @@ ANY_BYTES = "application/octet-stream"
 
 @dataclass(slots=True)
 class ForeignRecord:
-    """A record of another program with its message.  ``key`` and ``value`` are those of the message."""
+    """A record of another program with its message.  `key` and `value` are those of the message."""
 
     offset: int
     timestamp: int

@@ -20,11 +20,12 @@ from aiokafka import AIOKafkaConsumer, TopicPartition
 from aiokafka.coordinator.assignors.sticky.sticky_assignor import StickyPartitionAssignor
 from aiokafka.errors import IllegalStateError, KafkaError, OffsetOutOfRangeError
 
-from reliamq.parts.closing import close_in_time, to_its_end
+from reliamq.parts.closing import close_in_time
 from reliamq.parts.data_loss import report_data_loss
 from reliamq.parts.pause import wait_for_event
 from reliamq.parts.presence import Presence
 from reliamq.parts.window import Entry
+from reliamq.runtime.tasks import run_shielded
 from reliamq.spi import BrokerUnavailable
 from reliamq_kafka.catalog.groups import DeclaredGroup, Groups
 from reliamq_kafka.consuming.commits import Commits, NoLongerMember
@@ -148,7 +149,7 @@ class Membership(Presence):
     # --- in the group ----------------------------------------------------------------------------------------------
 
     async def join(self) -> None:
-        """Join the group, fetch records until :meth:`is_idle` says that the worker needs none, and leave the group."""
+        """Join the group, fetch records until `is_idle` says that the worker needs none, and leave the group."""
         consumer = self._new_consumer()
         listener = _Listener(self, consumer)
         try:
@@ -160,7 +161,7 @@ class Membership(Presence):
             await self._fetch_until_idle(consumer)
         finally:
             # Also when cancelled: others can then have the partitions at once (C8)
-            await to_its_end(self._leave(consumer, listener))
+            await run_shielded(self._leave(consumer, listener))
 
     def _new_consumer(self) -> AIOKafkaConsumer:
         # The client keeps state in the class, so no two consumers share it
@@ -232,7 +233,7 @@ class Membership(Presence):
         self.changed.set()
 
     def _begin_anew(self, number: int, offset: int) -> PartitionWindow:
-        """Begin again at ``offset`` in a partition that has lost its last records, and return the new window."""
+        """Begin again at `offset` in a partition that has lost its last records, and return the new window."""
         self._report_truncation(number, self.windows[number].position, offset)
         self._guard.follow(number, None)
         # The old window would skip the new records, up to the offset that it had come to
@@ -329,7 +330,7 @@ class Membership(Presence):
         self.changed.set()
 
     async def _found(self, numbers: Collection[int], commits: Mapping[int, tuple[int, str]]) -> dict[int, _Opened]:
-        """Return new windows for those partitions that have a leader, beginning where the group's ``commits`` say."""
+        """Return new windows for those partitions that have a leader, beginning where the group's `commits` say."""
         if not numbers:
             return {}
         logs = await self._admin.logs(self._topic, numbers)
@@ -416,7 +417,7 @@ class Membership(Presence):
         return replace(progress, limit=min(progress.limit, end))
 
     def _log_removed(self, partition: int, offset: int, start: int) -> None:
-        """Log that a partition's log begins at ``start``, although the group had come only to ``offset``."""
+        """Log that a partition's log begins at `start`, although the group had come only to `offset`."""
         logger.error(
             "group %s, partition %d: the records from %d to %d were removed before the group came to them",
             *(self._group, partition, offset, start - 1),

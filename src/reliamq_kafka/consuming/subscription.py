@@ -18,9 +18,9 @@ from typing import cast
 from aiokafka.errors import KafkaError
 
 from reliamq.parts.attempts import Attempts
-from reliamq.parts.closing import running_beside
 from reliamq.parts.shares import PostponingSubscription, foreign_message, present
 from reliamq.parts.window import Entry
+from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import (
     NO_FOREIGN,
     BrokerUnavailable,
@@ -228,5 +228,5 @@ async def open_subscription(
             trimming = [trim_for_ever(membership, admin, settings, topic)]
         work, name = (subscription.watch(), subscription.raise_limits(), *trimming), f"{group}@{topic}"
         # In this order: the last commit is made while the member leaves
-        async with running_beside(membership.commits.run(), name=name), present(membership, *work, name=name):
+        async with background_tasks(membership.commits.run(), name=name), present(membership, *work, name=name):
             yield subscription

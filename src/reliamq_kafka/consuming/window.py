@@ -1,6 +1,6 @@
 """What one member knows of one partition: which records it has, which of them are delivered, and which are finished.
 
-The window of :mod:`reliamq.parts.window` decides which record is delivered next.  The window here adds the offsets.  At
+The window of `reliamq.parts.window` decides which record is delivered next.  The window here adds the offsets.  At
 any moment it can tell the progress to commit, from which the next owner of the partition goes on.  Nothing here awaits,
 and the caller passes the time.
 """
@@ -50,7 +50,7 @@ def now() -> Times:
 
 
 def entry_of(topic: str, record: Record) -> Entry[Fetched]:
-    """Return a record of a topic as :meth:`PartitionWindow.fetched` takes it."""
+    """Return a record of a topic as `PartitionWindow.fetched` takes it."""
     if (message := usual_message(topic, record)) is not None:
         return Entry(record.offset, message.key, message.size, message)
     return Entry(record.offset, record.key, len(record.value or b"") + len(record.key or b""), record)
@@ -112,7 +112,7 @@ class PartitionWindow(Window[Fetched]):
                 self._restore(entry)
 
     def pass_over(self, position: int) -> None:
-        """Remember that no more records will come from below the offset ``position``."""
+        """Remember that no more records will come from below the offset `position`."""
         self.position = max(self.position, position)
 
     def _restore(self, entry: Entry[Fetched]) -> None:
@@ -200,7 +200,7 @@ class PartitionWindow(Window[Fetched]):
         return max(self.limit, known + STRIDE, alone + 1)
 
     def _suspicious(self, offset: int) -> int:
-        """Return the offset after the last record that a dead process may have delivered, but at least ``offset``."""
+        """Return the offset after the last record that a dead process may have delivered, but at least `offset`."""
         left = self._restored.limit if self.position < self._restored.limit else offset
         return max([offset, left, *(entry.position + 1 for entry in self.entries() if entry.redelivered)])
 

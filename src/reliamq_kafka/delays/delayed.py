@@ -41,7 +41,7 @@ class Delayed:
         return number, replace(self, left=max(0, self.left - (1 << number)))
 
     def late(self, seconds: float) -> Delayed:
-        """Shorten what is left to wait, if the last wait took ``seconds`` too long and that is a minute or more."""
+        """Shorten what is left to wait, if the last wait took `seconds` too long and that is a minute or more."""
         # Less than a minute is ignored, so that the record does not overtake others with an equal delay
         return self if seconds < LATE_SECONDS else replace(self, left=max(0, self.left - int(seconds)))
 
@@ -58,7 +58,7 @@ class Delayed:
 
 
 def first_wait(topic: str, group: str, attempts: Attempts, delay: timedelta) -> Delayed:
-    """Return what to note of a record that is postponed for ``delay``.  :meth:`Delayed.into` begins its first wait."""
+    """Return what to note of a record that is postponed for `delay`.  `Delayed.into` begins its first wait."""
     seconds = -(-delay // timedelta(seconds=1))  # rounded up
     return Delayed(topic, group, attempts.failures, attempts.crashes, max(1, seconds))
 

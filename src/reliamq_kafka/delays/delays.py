@@ -1,7 +1,7 @@
 """Long retries (C6): a message that gives way waits in the topic of delays, and then comes back to its own topic.
 
 The topic of delays has the record before the original is marked as finished.  A crash in between may double the
-message, but never loses it.  The mover brings it back.  :mod:`~reliamq_kafka.delays.delayed` says how a delay is cut
+message, but never loses it.  The mover brings it back.  `reliamq_kafka.delays.delayed` says how a delay is cut
 into waits.
 """
 
@@ -18,7 +18,7 @@ from math import inf
 from aiokafka.errors import KafkaError
 
 from reliamq.parts.attempts import Attempts
-from reliamq.parts.closing import running_beside
+from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import Confirmation, Outcome, Rejection, RejectionReason
 from reliamq_kafka.catalog.own_topics import DELAYS_TOPIC, create_delays
 from reliamq_kafka.catalog.topics import KnownTopics
@@ -38,7 +38,7 @@ ADDED_BYTES, HEADER_BYTES = 1024, 10
 
 @dataclass(frozen=True, slots=True)
 class Postponement:
-    """A record of ``topic`` that is to come back to ``group`` after ``delay``."""
+    """A record of `topic` that is to come back to `group` after `delay`."""
 
     topic: str
     group: str
@@ -126,7 +126,11 @@ async def open_delays(settings: KafkaSettings, name: str = DELAYS_TOPIC) -> Asyn
     """
     lines = Lines(settings)  # nothing here connects before it is needed
     mover = Mover(settings, lines, name)
-    async with aclosing(lines), running_beside(mover.move_for_ever(), name=f"moving {name}"), AsyncExitStack() as stack:
+    async with (
+        aclosing(lines),
+        background_tasks(mover.move_for_ever(), name=f"moving {name}"),
+        AsyncExitStack() as stack,
+    ):
         yield Delays(settings, name, mover, lines, stack)
 
 
@@ -139,7 +143,7 @@ class SharedDelays:
 
     @asynccontextmanager
     async def in_use(self) -> AsyncIterator[Delays]:
-        """Yield the :class:`Delays` of this process, which the first user opens and the last one closes."""
+        """Yield the `Delays` of this process, which the first user opens and the last one closes."""
         if not self._users:
             self._stack = AsyncExitStack()  # entering does not wait, so no other user comes between
             self._delays = await self._stack.enter_async_context(open_delays(self._settings, self._name))

@@ -65,7 +65,7 @@ class Levels:
 
 
 async def levels(admin: Admin, settings: KafkaSettings, looker: AIOKafkaConsumer, name: str) -> Levels | None:
-    """Return which delayed records in topic ``name`` were moved already; None if there is no topic or no leader.
+    """Return which delayed records in topic `name` were moved already; None if there is no topic or no leader.
 
     looker: a consumer that is in no group.  Raises BrokerUnavailable.
     """
@@ -142,7 +142,7 @@ class Mover:
         return found
 
     async def _trim(self, admin: Admin, below: dict[int, int]) -> None:
-        """Delete records that were moved: in each partition those ``below`` an offset."""
+        """Delete records that were moved: in each partition those `below` an offset."""
         self._trimmed_at = time.monotonic()
         try:
             async with bounded(self._settings, f"trimming {self._name}"):

@@ -142,7 +142,7 @@ class Shift(aiokafka.ConsumerRebalanceListener):  # type: ignore[misc]  # the cl
         self._held = {}
 
     async def on_partitions_assigned(self, assigned: Collection[TopicPartition]) -> None:
-        """Remember the new partitions for :meth:`work`."""
+        """Remember the new partitions for `work`."""
         # They are opened there, because heartbeats wait for this callback.  Until then nothing is fetched, because the
         # broker answers questions about a log only after a fetch on the same connection
         self._consumer.pause(*assigned)

@@ -11,8 +11,8 @@ from dataclasses import replace
 
 from aiokafka.errors import KafkaError
 
-from reliamq.parts.closing import running_beside
 from reliamq.parts.data_loss import report_data_loss
+from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import BrokerUnavailable, ConfigurationError, GroupSpec, NotPermitted, Severity
 from reliamq_kafka.catalog.declarations import Declarations, DeclaredTopic, TableVersion, read_table_version
 from reliamq_kafka.catalog.groups import Groups
@@ -157,7 +157,7 @@ class Recovery:
 
 
 class SharedRecovery:
-    """Runs one :class:`Recovery` in each event loop in which a backend has an open publisher or subscription."""
+    """Runs one `Recovery` in each event loop in which a backend has an open publisher or subscription."""
 
     def __init__(self, settings: KafkaSettings, declarations: Declarations) -> None:
         self._settings = settings
@@ -173,7 +173,7 @@ class SharedRecovery:
         try:
             if loop not in self._stacks:
                 self._stacks[loop] = AsyncExitStack()
-                await self._stacks[loop].enter_async_context(running_beside(self._run(), name="Kafka recovery"))
+                await self._stacks[loop].enter_async_context(background_tasks(self._run(), name="Kafka recovery"))
             yield
         finally:
             self._users[loop] -= 1

@@ -1,7 +1,7 @@
 """Removes old messages that every group has finished.
 
 Kafka's own retention would also remove unfinished messages, so topics are created without it (C9).  Records are removed
-only from topics that reliamq made or that an operator named in ``reliamq adopt``, and only if no consumer group, also
+only from topics that reliamq made or that an operator named in `reliamq adopt`, and only if no consumer group, also
 of other programs, may still need them.
 """
 

@@ -70,7 +70,7 @@ SHARED = "So many workers of a group can share it.", "Ask for what is there: add
 
 
 class KafkaStorage:
-    """Declares and audits topics on one cluster; see :class:`~reliamq.spi.Storage`."""
+    """Declares and audits topics on one cluster; see `reliamq.spi.Storage`."""
 
     def __init__(self, admin: Admin, settings: KafkaSettings, declarations: Declarations) -> None:
         self._admin, self._settings = admin, settings
@@ -78,7 +78,7 @@ class KafkaStorage:
         self._groups = Groups(admin, settings)
 
     async def declare(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
-        """Create the missing topics and groups; see :meth:`reliamq.spi.Storage.declare`.
+        """Create the missing topics and groups; see `reliamq.spi.Storage.declare`.
 
         Raises ConfigurationError for a name that Kafka does not allow, or if a foreign topic is missing, and
         NotPermitted if this user lacks a right.
@@ -105,7 +105,7 @@ class KafkaStorage:
         return findings
 
     async def audit(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
-        """Read the live settings and return what is unsafe; see :meth:`reliamq.spi.Storage.audit`."""
+        """Read the live settings and return what is unsafe; see `reliamq.spi.Storage.audit`."""
         return await audit(self._admin, self._settings, topics)
 
     async def adopt(self, topic: str) -> None:
@@ -303,7 +303,7 @@ def _differences(
 
 
 def _too_few_brokers(copies: int) -> Finding:
-    """Return the finding that nothing was created, because the table of groups needs at least ``copies`` brokers."""
+    """Return the finding that nothing was created, because the table of groups needs at least `copies` brokers."""
     why = "It says which groups there are, so it must be as safe as their topics."
     fix = f"Start {copies} brokers, or require 'development' where messages may be lost."
     return _not_created(GROUPS_TOPIC, "missing, because there are too few brokers", f"{copies} replicas", why, fix)
@@ -317,6 +317,6 @@ def _not_created(topic: str, found: str, required: str, why: str, fix: str) -> F
 async def open_storage(
     settings: KafkaSettings, *, declarations: Declarations | None = None
 ) -> AsyncIterator[KafkaStorage]:
-    """Open the storage, and close it at the end of the ``with`` block.  Raises BrokerUnavailable."""
+    """Open the storage, and close it at the end of the `with` block.  Raises BrokerUnavailable."""
     async with open_admin(settings) as admin:
         yield KafkaStorage(admin, settings, declarations or Declarations())

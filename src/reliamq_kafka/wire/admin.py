@@ -52,9 +52,9 @@ SET_ON_TOPIC = 1
 
 
 def group_id(topic: str, group: str) -> str:
-    """Return Kafka's name for one group on one topic: ``group@topic``."""
+    """Return Kafka's name for one group on one topic: `group@topic`."""
     # On each topic a group is a Kafka group of its own.  So a rebalance on one topic does not stop the others, and the
-    # group's first offsets on a new topic can be stored while it works on others.  No topic's name can contain ``@``
+    # group's first offsets on a new topic can be stored while it works on others.  No topic's name can contain `@`
     return f"{group}@{topic}"
 
 
@@ -70,7 +70,7 @@ class Partition:
 
 @dataclass(frozen=True, slots=True)
 class Log:
-    """The log of one partition, on the broker that leads it.  It has the offsets from ``first`` to before ``end``."""
+    """The log of one partition, on the broker that leads it.  It has the offsets from `first` to before `end`."""
 
     topic: str
     partition: int
@@ -88,7 +88,7 @@ class Broker:
 def _patiently(
     question: Callable[Concatenate[Admin, P], Awaitable[T]],
 ) -> Callable[Concatenate[Admin, P], Awaitable[T]]:
-    """Make a method of :class:`Admin` ask again until the cluster answers, for up to half a minute."""
+    """Make a method of `Admin` ask again until the cluster answers, for up to half a minute."""
 
     @wraps(question)
     async def answer(self: Admin, /, *about: P.args, **options: P.kwargs) -> T:
@@ -124,7 +124,7 @@ class Admin:
     # --- topics ----------------------------------------------------------------------------------------------------
 
     async def partitions(self, topic: str, *, patience: float = 0.0) -> Sequence[Partition] | None:
-        """Return a topic's partitions, sorted by number; None if it is still missing after ``patience`` seconds."""
+        """Return a topic's partitions, sorted by number; None if it is still missing after `patience` seconds."""
         # A broker hears late of a new topic, and one that has just started with ZooKeeper knows none for a moment
         deadline = time.monotonic() + patience
         while True:
@@ -227,14 +227,14 @@ class Admin:
         return {number: offset for number, *_, offset in partitions}
 
     async def peek(self, log: Log, offset: int, most_bytes: int) -> Page:
-        """Return the records of a log from an offset on: whole batches of about ``most_bytes``, and at least one.
+        """Return the records of a log from an offset on: whole batches of about `most_bytes`, and at least one.
 
         This asks only once, because another broker may lead the partition by now.
         """
         return page_in(await self.read_batches(log, offset, most_bytes), offset)
 
     async def read_batches(self, log: Log, offset: int, most_bytes: int) -> bytes:
-        """Return the undecoded batches that :meth:`peek` decodes."""
+        """Return the undecoded batches that `peek` decodes."""
         question = ask_for_records(log.topic, log.partition, offset, most_bytes)
         ((_, ((_, code, *_, data),)),) = (await ask(self._client, question, log.leader)).topics
         _check(code)
@@ -282,7 +282,7 @@ class Admin:
 
     @_patiently
     async def may_with_group(self, group: str) -> Operations:
-        """Return what this user may do with a consumer group.  group: its name on Kafka, from :func:`group_id`."""
+        """Return what this user may do with a consumer group.  group: its name on Kafka, from `group_id`."""
         try:
             coordinator = await self._client.find_coordinator(group)
             answer = await ask(self._client, AskGroup(group), coordinator)
@@ -302,7 +302,7 @@ class Admin:
 
     @_patiently
     async def members(self, group: str, topic: str) -> Sequence[MemberStatus]:
-        """Return the members of a group (its :func:`group_id`), each with its partitions of the topic."""
+        """Return the members of a group (its `group_id`), each with its partitions of the topic."""
         answer = await ask(self._client, AskGroup(group), await self._client.find_coordinator(group))
         code, *_, members, _ = answer.groups[0]
         _check(code)
@@ -310,7 +310,7 @@ class Admin:
 
     @_patiently
     async def commits(self, group: str, topic: str, partitions: Sequence[int]) -> dict[int, tuple[int, str]]:
-        """Return the offset and metadata that a group (its :func:`group_id`) committed for each partition, if any."""
+        """Return the offset and metadata that a group (its `group_id`) committed for each partition, if any."""
         coordinator = await self._client.find_coordinator(group)
         # The client's own method overlooks an error of the whole answer, which then looks like "no offsets"
         answer = await ask(self._client, OffsetFetchRequest(group, [(topic, list(partitions))]), coordinator)
@@ -321,7 +321,7 @@ class Admin:
         return {number: (at, note or "") for number, at, note, _ in chain.from_iterable(found) if at >= 0}
 
     async def committed(self, group: str, topic: str, partitions: Sequence[int]) -> dict[int, int]:
-        """Return the offset that a group (its :func:`group_id`) committed for each partition, if any."""
+        """Return the offset that a group (its `group_id`) committed for each partition, if any."""
         commits = await self.commits(group, topic, partitions)
         return {partition: offset for partition, (offset, _) in commits.items()}
 
@@ -347,5 +347,5 @@ async def open_admin(settings: KafkaSettings) -> AsyncIterator[Admin]:
 
 
 async def _close(client: AIOKafkaAdminClient) -> None:
-    connections = client_of(client)  # the client's own ``close`` misses those that a start makes afterwards
+    connections = client_of(client)  # the client's own `close` misses those that a start makes afterwards
     await close_whole(connections.close(), connections)

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from typing import TypeVar
 
-from reliamq.parts.closing import end_tasks
+from reliamq.runtime.tasks import end_tasks
 
 __all__ = ["map_concurrently"]
 

@@ -85,7 +85,7 @@ def _rank(error: Exception) -> int:
 
 
 async def _failure(settings: KafkaSettings, server: str) -> Exception | None:
-    """Return why a server (``host:port``) cannot be used; None if it can."""
+    """Return why a server (`host:port`) cannot be used; None if it can."""
     wanted = settings.connection()
     del wanted["bootstrap_servers"]
     host, _, port = server.rpartition(":")

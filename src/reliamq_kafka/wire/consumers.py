@@ -1,7 +1,7 @@
 """Consumers that are in no group: they look at a log, or write the first offsets of a group.
 
 Their partitions are assigned by hand, so they cause no rebalance.  Connecting and closing have a time limit here.  Use
-:func:`bounded` to limit the calls in between.
+`bounded` to limit the calls in between.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ WHOLE_LOG: Mapping[str, object] = {"isolation_level": "read_uncommitted"}
 
 @asynccontextmanager
 async def bounded(settings: KafkaSettings, what: str, seconds: float = ANSWER_SECONDS) -> AsyncIterator[None]:
-    """Raise BrokerUnavailable if the block takes longer than ``seconds``, or if the client raises an error in it.
+    """Raise BrokerUnavailable if the block takes longer than `seconds`, or if the client raises an error in it.
 
     what: what the block does, for the text of the error.
     """
@@ -65,7 +65,7 @@ async def log_bounds(consumer: AIOKafkaConsumer, topic: str, partitions: Iterabl
 
 
 async def start(consumer: AIOKafkaConsumer, what: str) -> None:
-    """Start a consumer.  After an error, the caller must stop it.  what: its name for the log, such as ``a member``."""
+    """Start a consumer.  After an error, the caller must stop it.  what: its name for the log, such as `a member`."""
     await start_whole(consumer.start(), partial(_stop_started, consumer), what)
     read_every_record(consumer)
     commit_for_years(consumer)

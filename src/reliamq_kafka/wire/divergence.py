@@ -27,7 +27,7 @@ class Divergence:
 
 
 async def anchor_before(admin: Admin, log: Log, offset: int) -> Anchor | None:
-    """Return the anchor for a consumer position, or None if the log has no record below ``offset``.
+    """Return the anchor for a consumer position, or None if the log has no record below `offset`.
 
     Raises:
         KafkaError: The leader did not answer.
@@ -74,7 +74,7 @@ async def _was_replaced_in_compacted_log(admin: Admin, log: Log, anchor: Anchor,
 
 
 async def find_divergence(admin: Admin, log: Log, anchor: Anchor | None) -> Divergence | None:
-    """Return where a log diverges from the one in which ``anchor`` was taken, or None if it does not.
+    """Return where a log diverges from the one in which `anchor` was taken, or None if it does not.
 
     The offset may be lower than necessary, which causes duplicates but skips nothing.
 

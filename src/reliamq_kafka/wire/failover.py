@@ -141,7 +141,7 @@ class Failover:
         return True
 
     async def _collect_answers(self, request: MetadataRequest) -> dict[int, Any]:
-        """Return up to ``ANSWERS`` metadata responses, by broker."""
+        """Return up to `ANSWERS` metadata responses, by broker."""
         # One broker that answered last time goes first. The others vary, because several may be cut off together.
         first = self._choose_broker()
         unasked = list(self._listed())
@@ -194,7 +194,7 @@ class Failover:
 
 
 class _Repeating:
-    """Calls a function every ``SLOW_SECONDS`` while the block runs."""
+    """Calls a function every `SLOW_SECONDS` while the block runs."""
 
     def __init__(self, function: Callable[[], object]) -> None:
         self._function = function

@@ -40,7 +40,7 @@ class _Partition:
 
 
 class FetchGuard:
-    """Checks the fetch responses for one topic. Install :meth:`screen` with ``screen_fetches``."""
+    """Checks the fetch responses for one topic. Install `screen` with `screen_fetches`."""
 
     def __init__(self, admin: Admin, topic: str) -> None:
         self._admin = admin
@@ -48,7 +48,7 @@ class FetchGuard:
         self._partitions: dict[int, _Partition] = {}
 
     def follow(self, number: int, anchor: Anchor | None) -> None:
-        """Start guarding a partition. ``anchor`` must cover all records below the consumer's position."""
+        """Start guarding a partition. `anchor` must cover all records below the consumer's position."""
         self._partitions[number] = _Partition(anchor)
 
     def forget_others(self, assigned: Collection[int]) -> None:
@@ -62,7 +62,7 @@ class FetchGuard:
         return None if partition is None else partition.anchor
 
     def diverged(self) -> set[int]:
-        """Return the partitions that have lost their anchor. They yield no records until :meth:`follow` is called."""
+        """Return the partitions that have lost their anchor. They yield no records until `follow` is called."""
         return {number for number, partition in self._partitions.items() if partition.has_diverged}
 
     async def screen(self, broker: int, connection: object, fetched: Sequence[FetchedPartition]) -> set[int]:

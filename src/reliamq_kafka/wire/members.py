@@ -27,7 +27,7 @@ NEWS_SECONDS = 10
 
 
 def new_member(settings: KafkaSettings, group: str, assignor: type, **options: object) -> AIOKafkaConsumer:
-    """Return a consumer that :func:`join_group` makes a member of its group.
+    """Return a consumer that `join_group` makes a member of its group.
 
     group: its name on Kafka.  assignor: the client's class that distributes the partitions.
     options: for the client's consumer.
@@ -75,9 +75,9 @@ async def leave(consumer: AIOKafkaConsumer) -> None:
 async def fetch(
     consumer: AIOKafkaConsumer, settings: KafkaSettings, group: str, seconds: float, limit: int | None = None
 ) -> Mapping[TopicPartition, Sequence[Any]]:
-    """Wait up to ``seconds`` for records, and return up to ``limit`` of them.  Raises KafkaError, BrokerUnavailable.
+    """Wait up to `seconds` for records, and return up to `limit` of them.  Raises KafkaError, BrokerUnavailable.
 
-    Each is a ``ConsumerRecord``, unless the consumer was made with ``WholeRecords``.
+    Each is a `ConsumerRecord`, unless the consumer was made with `WholeRecords`.
     While the group distributes its partitions, this waits longer.
     """
     check_fetching(consumer)
@@ -103,7 +103,7 @@ def fetch_only(consumer: AIOKafkaConsumer, topic: str, wanted: Mapping[int, bool
 
 
 async def answered_in_time(settings: KafkaSettings, group: str, call: Coroutine[Any, Any, T]) -> T:
-    """Return the result of ``call``, a call of a member's consumer.  Raises BrokerUnavailable if it takes too long.
+    """Return the result of `call`, a call of a member's consumer.  Raises BrokerUnavailable if it takes too long.
 
     After that error or a cancellation, the consumer must not be used any more.  group: for the text of the error.
     """

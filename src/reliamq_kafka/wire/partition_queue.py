@@ -15,8 +15,9 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from reliamq.parts.chains import Place, fail, held_back, is_behind
-from reliamq.parts.closing import CLOSE_SECONDS, to_its_end
-from reliamq.parts.pause import Pause
+from reliamq.parts.closing import CLOSE_SECONDS
+from reliamq.runtime.backoff import RetryDelay
+from reliamq.runtime.tasks import run_shielded
 from reliamq.spi import Confirmation, InDoubt, Message, Outcome, Rejection, RejectionReason
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.consumers import bounded
@@ -114,7 +115,7 @@ class Wire(Protocol):
         ...
 
     async def replace(self, generation: int) -> None:
-        """Replace producer number ``generation``, unless another caller has done so or no new one can connect."""
+        """Replace producer number `generation`, unless another caller has done so or no new one can connect."""
         ...
 
 
@@ -166,7 +167,7 @@ class PartitionQueue:
                 self._conclude_doubtful([one for one in packed if one.outcome is None], error)
 
     def _pack(self, packed: list[Sending]) -> Batch:
-        """Return a batch with the next records of the queue, and move these from the queue to ``packed``."""
+        """Return a batch with the next records of the queue, and move these from the queue to `packed`."""
         batch, now, waiting = Batch(self._limit, NO_COMPRESSION), int(time.time() * 1000), self._waiting
         while waiting:
             sending = waiting[0]
@@ -198,7 +199,7 @@ class PartitionQueue:
         return batch.put(NO_TIME if self._timeless else timestamp, sending.key, sending.value, headers)
 
     async def _deliver(self, batch: Batch, sendings: Sequence[Sending]) -> None:
-        pause = Pause(first=0.1, ceiling=0.8)
+        pause = RetryDelay(first=0.1, ceiling=0.8)
         for attempt in range(1, ATTEMPTS + 1):
             generation = self._wire.generation
             try:
@@ -328,7 +329,7 @@ class Lines:
     async def aclose(self) -> None:
         """Stop within a limited time, even in a cancelled task.  Records that are on their way may be stored."""
         try:
-            await to_its_end(self._queues.aclose())
+            await run_shielded(self._queues.aclose())
         finally:
             if self._producers.are_connected:
                 await self._producers.stop()

@@ -37,17 +37,17 @@ Page = tuple[Sequence[Peeked], int]
 
 
 def ask_for_offsets(topic: str, partitions: Sequence[int], which: int) -> OffsetRequest:
-    """Return a request for the offsets at which partitions begin or end.  ``which`` is ``FIRST`` or ``END``."""
+    """Return a request for the offsets at which partitions begin or end.  `which` is `FIRST` or `END`."""
     return OffsetRequest(NO_REPLICA, WHOLE_LOG, [(topic, [(number, which) for number in partitions])])
 
 
 def ask_for_records(topic: str, partition: int, offset: int, most_bytes: int) -> FetchRequest:
-    """Return a request for records starting at ``offset``.  The broker answers at once, with at least one batch."""
+    """Return a request for records starting at `offset`.  The broker answers at once, with at least one batch."""
     return FetchRequest(0, 0, most_bytes, WHOLE_LOG, [(topic, [(partition, offset, most_bytes)])])
 
 
 def page_in(data: bytes, offset: int) -> Page:
-    """Return the fetched records at or after ``offset``, without transaction markers, and the next offset to read."""
+    """Return the fetched records at or after `offset`, without transaction markers, and the next offset to read."""
     records, following = list[Peeked](), offset + 1
     for batch in batches_in(data):
         following = max(following, batch.next_offset)

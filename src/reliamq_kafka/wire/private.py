@@ -1,6 +1,6 @@
 """Everything that uses private parts of aiokafka, so that an upgrade of the client is checked in one place.
 
-``tests/kafka/test_private.py`` names each of these parts, and fails if the client does not have it any more.
+`tests/kafka/test_private.py` names each of these parts, and fails if the client does not have it any more.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ async def ask(admin: AIOKafkaAdminClient, request: Any, broker: int | None = Non
 
 
 async def close_whole(closing: Awaitable[None], client: AIOKafkaClient) -> None:
-    """Await ``closing``, which closes a consumer or an admin client, and then close the connections that are left."""
+    """Await `closing`, which closes a consumer or an admin client, and then close the connections that are left."""
     try:
         await closing
     finally:  # some were made meanwhile, or the event loop ends and cancels this
@@ -106,12 +106,12 @@ _ASK_FOR_NO_TOPIC = FunctionType(
 def intercept_metadata_updates(
     client: AIOKafkaClient, update: Callable[[ClusterMetadata, Collection[str] | None], Awaitable[bool]]
 ) -> None:
-    """Replace a client's metadata requests by ``update``, as soon as the client knows a broker.
+    """Replace a client's metadata requests by `update`, as soon as the client knows a broker.
 
-    ``update`` gets the metadata to update and the topics of interest, and returns whether it succeeded. It must not
+    `update` gets the metadata to update and the topics of interest, and returns whether it succeeded. It must not
     allow automatic topic creation.
     """
-    # A broker with ``auto.create.topics.enable`` would create a deleted topic anew, by default with one replica.
+    # A broker with `auto.create.topics.enable` would create a deleted topic anew, by default with one replica.
     # Messages would then be confirmed although there is a single copy
     ask_bootstrap_server = MethodType(_ASK_FOR_NO_TOPIC, client)
 
@@ -124,9 +124,9 @@ def intercept_metadata_updates(
 def intercept_connecting(
     client: AIOKafkaClient, connect: Callable[[int, Callable[[], Awaitable[object]]], Awaitable[object]]
 ) -> None:
-    """Make a client open its connections independently of each other, and through ``connect``.
+    """Make a client open its connections independently of each other, and through `connect`.
 
-    ``connect`` gets the broker's id and a function that connects. Both return the connection, or None after a failure.
+    `connect` gets the broker's id and a function that connects. Both return the connection, or None after a failure.
     """
     get_connection = client._get_conn
     locks = defaultdict[tuple[int, int], asyncio.Lock](asyncio.Lock)
@@ -147,7 +147,7 @@ def intercept_connecting(
 
 
 def intercept_bootstrap(client: AIOKafkaClient, connect: Callable[..., Awaitable[object]]) -> None:
-    """Make a client connect to its bootstrap servers with ``connect``, which has the signature of ``create_conn``."""
+    """Make a client connect to its bootstrap servers with `connect`, which has the signature of `create_conn`."""
     bootstrap = FunctionType(AIOKafkaClient.bootstrap.__code__, {**vars(aiokafka.client), "create_conn": connect})
     client.bootstrap = MethodType(bootstrap, client)
 
@@ -169,7 +169,7 @@ class Batch(BatchBuilder):  # type: ignore[misc]  # the client has no types
 
     def put(self, timestamp: int, key: bytes | None, value: bytes | None, headers: Headers) -> bool:
         """Add a record to the batch, and return whether it fits.  timestamp: milliseconds since 1970; -1: none."""
-        # This is twice as fast as the client's ``append``, which looks for serializers
+        # This is twice as fast as the client's `append`, which looks for serializers
         place = self._relative_offset
         if self._builder.append(place, timestamp, key, value, headers) is None:
             return False
@@ -210,7 +210,7 @@ def is_closed(producer: AIOKafkaProducer) -> bool:
 
 async def close_at_once(producer: AIOKafkaProducer) -> None:
     """Close a producer without waiting for its batches, which may be stored all the same."""
-    # The producer's own ``stop`` waits until all batches are stored.  If it were cancelled, its connections would stay
+    # The producer's own `stop` waits until all batches are stored.  If it were cancelled, its connections would stay
     # open, and write the batches when the replicas are back
     producer._closed = True
     try:
@@ -226,7 +226,7 @@ RECONNECT_SECONDS = 0.1
 
 
 def reopen(consumer: AIOKafkaConsumer) -> None:
-    """Make it possible to stop a consumer once more, after a ``stop`` that came while it was starting."""
+    """Make it possible to stop a consumer once more, after a `stop` that came while it was starting."""
     consumer._closed = False  # else it ignores that
 
 
@@ -241,14 +241,14 @@ async def subscribe(consumer: AIOKafkaConsumer, topic: str, listener: aiokafka.C
 
 async def leave_group(consumer: AIOKafkaConsumer) -> None:
     """Tell the group that a member leaves it, unless its place is kept for its return.  Raises KafkaError."""
-    # The consumer's own ``stop`` says it only when the group has distributed its partitions, which may take too long
+    # The consumer's own `stop` says it only when the group has distributed its partitions, which may take too long
     coordinator = consumer._coordinator
     if coordinator is None or coordinator.coordinator_id is None or coordinator._group_instance_id is not None:
         return
     if coordinator.member_id:
         leaving = LeaveGroupRequest(coordinator.group_id, coordinator.member_id)
         await consumer._client.send(coordinator.coordinator_id, leaving)
-        coordinator.generation = -1  # so that ``stop`` does not say it again
+        coordinator.generation = -1  # so that `stop` does not say it again
 
 
 def generation_of(consumer: AIOKafkaConsumer) -> int:
@@ -278,7 +278,7 @@ _running_commits = set[asyncio.Task[None]]()  # the event loop keeps only weak r
 
 
 async def _shield_commit(commit: Awaitable[None]) -> None:
-    """Like ``asyncio.shield``, but an error that comes after the caller was cancelled is logged."""
+    """Like `asyncio.shield`, but an error that comes after the caller was cancelled is logged."""
     task = asyncio.ensure_future(commit)
     _running_commits.add(task)
     task.add_done_callback(_running_commits.discard)
@@ -301,7 +301,7 @@ _COMMIT_WITH_RETRIES = FunctionType(
     GroupCoordinator.commit_offsets.__code__,
     {**vars(group_coordinator), "asyncio": SimpleNamespace(**{**vars(asyncio), "shield": _shield_commit})},
 )
-"""The client's retry loop around a commit, with ``asyncio.shield`` replaced."""
+"""The client's retry loop around a commit, with `asyncio.shield` replaced."""
 
 
 def log_abandoned_commits(consumer: AIOKafkaConsumer) -> None:
@@ -351,7 +351,7 @@ async def connect_to_coordinator(consumer: AIOKafkaConsumer) -> None:
 
 
 def commit_only_on(consumer: AIOKafkaConsumer, expected: Callable[[], object]) -> None:
-    """Make a member's commits raise CoordinatorReconnected unless they go out on the ``expected()`` connection."""
+    """Make a member's commits raise CoordinatorReconnected unless they go out on the `expected()` connection."""
     # The client would reconnect and repeat the commit, and so overwrite the offsets of a restored cluster.
     coordinator = consumer._coordinator
     commit = coordinator._do_commit_offsets
@@ -366,7 +366,7 @@ def commit_only_on(consumer: AIOKafkaConsumer, expected: Callable[[], object]) -
 
 
 class FetchedPartition(NamedTuple):
-    """One partition's part of a fetch response. ``data`` has the undecoded record batches."""
+    """One partition's part of a fetch response. `data` has the undecoded record batches."""
 
     number: int
     error_code: int
@@ -376,9 +376,9 @@ class FetchedPartition(NamedTuple):
 def screen_fetches(
     consumer: AIOKafkaConsumer, screen: Callable[[int, object, Sequence[FetchedPartition]], Awaitable[Collection[int]]]
 ) -> None:
-    """Pass each fetch response of a consumer of one topic to ``screen`` before the consumer sees it.
+    """Pass each fetch response of a consumer of one topic to `screen` before the consumer sees it.
 
-    ``screen`` gets the broker's id, the connection and the response, and returns the partitions to remove from the
+    `screen` gets the broker's id, the connection and the response, and returns the partitions to remove from the
     response. The consumer fetches them again.
     """
     client = consumer._client
@@ -398,7 +398,7 @@ def screen_fetches(
 
 
 def note_heartbeats(consumer: AIOKafkaConsumer, heard: Callable[[float], None]) -> None:
-    """Call ``heard`` for each heartbeat that the group answers, with the monotonic time at which it was sent."""
+    """Call `heard` for each heartbeat that the group answers, with the monotonic time at which it was sent."""
     # The client itself tells nobody when its heartbeats are not answered
     coordinator = consumer._coordinator
     beat = coordinator._do_heartbeat
@@ -414,7 +414,7 @@ def note_heartbeats(consumer: AIOKafkaConsumer, heard: Callable[[float], None]) 
 
 
 def note_resets(consumer: AIOKafkaConsumer, moved: Callable[[int, int], None]) -> None:
-    """Call ``moved`` with partition and offset when a started consumer goes on at the start of a log by itself."""
+    """Call `moved` with partition and offset when a started consumer goes on at the start of a log by itself."""
     # It does so if its position is no longer in the log.  The gap in the offsets does not tell that, because
     # transactions and compaction leave gaps too
     find_positions = consumer._fetcher._update_fetch_positions
@@ -509,7 +509,7 @@ class _LenientBatch(_DefaultRecordBatchPy):  # type: ignore[misc]  # the client 
     _pos: int
 
     def after(self, count: int) -> Self:
-        """Skip the first ``count`` records, and return this batch."""
+        """Skip the first `count` records, and return this batch."""
         self._maybe_uncompress()  # and go by the lengths, because reading the records would take seconds
         for _ in range(count):
             length, start = decode_varint(self._buffer, self._pos)
@@ -538,9 +538,9 @@ class _LenientBytes(bytearray):
 
 @dataclass(frozen=True, slots=True)
 class WholeRecords:
-    """A ``value_deserializer`` with which a consumer returns what ``read`` makes of each record, and nothing else.
+    """A `value_deserializer` with which a consumer returns what `read` makes of each record, and nothing else.
 
-    The client's ``ConsumerRecord`` would cost as much as reading the record.  It would also keep the headers until all
+    The client's `ConsumerRecord` would cost as much as reading the record.  It would also keep the headers until all
     records of a fetch are read, which makes much work for Python's garbage collector.
     """
 

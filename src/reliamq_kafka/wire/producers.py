@@ -1,6 +1,6 @@
 """Sends batches with the client's producer, and replaces the producer when it can no longer be used.
 
-Batches are written idempotently and with ``acks=all``.  A refused batch does not stop the others.  The queue of its
+Batches are written idempotently and with `acks=all`.  A refused batch does not stop the others.  The queue of its
 partition finds out which messages made the broker refuse it.
 """
 
@@ -17,7 +17,8 @@ from aiokafka import AIOKafkaProducer, TopicPartition
 from aiokafka.errors import KafkaTimeoutError, ProducerClosed
 from aiokafka.producer.message_accumulator import BatchBuilder
 
-from reliamq.parts.closing import CLOSE_SECONDS, keep_until_it_ends, start_whole, to_its_end
+from reliamq.parts.closing import CLOSE_SECONDS, start_whole
+from reliamq.runtime.tasks import keep_until_it_ends, run_shielded
 from reliamq.spi import BrokerUnavailable, NotPermitted
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.connecting import UNREACHABLE, unreachable
@@ -33,7 +34,7 @@ AT_ONCE_BYTES = 32 * 1024 * 1024
 """How much may be on the way to one broker.
 
 The client puts all of it into one request, and a broker hangs up on a request of more than 100 MiB
-(``socket.request.max.bytes``), however often it is repeated.  So there is room for three times as much: for batches of
+(`socket.request.max.bytes`), however often it is repeated.  So there is room for three times as much: for batches of
 brokers that have died, whose partitions this one leads now, and for batches that are stuck.
 """
 SAFE_SENDING: Mapping[str, object] = {"acks": "all", "enable_idempotence": True}
@@ -48,7 +49,7 @@ class Room:
 
     @asynccontextmanager
     async def taken(self, size: int) -> AsyncIterator[None]:
-        """Wait until ``size`` more bytes may be on the way to the broker, and count them while the block runs."""
+        """Wait until `size` more bytes may be on the way to the broker, and count them while the block runs."""
         async with self._turn:  # small batches do not overtake a large one for ever
             while self._is_full(size):
                 self._freed.clear()
@@ -66,7 +67,7 @@ class Room:
 
     @contextmanager
     def stuck(self, size: int) -> Iterator[None]:
-        """Let other batches pass a stuck one of ``size`` bytes while the block runs."""
+        """Let other batches pass a stuck one of `size` bytes while the block runs."""
         self._taken, self._stuck = self._taken - size, self._stuck + size
         self._freed.set()
         try:
@@ -111,7 +112,7 @@ class Producers:  # fulfils partition_queue.Wire
         return -1 if stored is None or stored.offset is None else int(stored.offset)
 
     async def replace(self, generation: int) -> None:
-        """Replace producer number ``generation``, unless another caller has done so or no new one can connect."""
+        """Replace producer number `generation`, unless another caller has done so or no new one can connect."""
         # After one refused batch, aiokafka's idempotent producer never recovers its numbering of that partition
         # (aio-libs/aiokafka#1017).  The old producer finishes the batches that it has
         async with self._lock:
@@ -131,7 +132,7 @@ class Producers:  # fulfils partition_queue.Wire
     async def stop(self) -> None:
         """Close all producers within a limited time.  Batches that are on their way may be stored."""
         # The client would wait for replicas for ever
-        await to_its_end(self._stop_all())
+        await run_shielded(self._stop_all())
 
     async def _stop_all(self) -> None:
         retiring = dict(self._retired)

@@ -22,7 +22,7 @@ from reliamq_kafka.wire.anchors import Anchor
 __all__ = ["MAX_CHARACTERS", "MAX_MARKS", "Progress", "anchor_of", "decode", "encode", "reach"]
 
 MAX_CHARACTERS = 4_000
-"""A broker refuses metadata over ``offset.metadata.max.bytes``, which is 4096 by default."""
+"""A broker refuses metadata over `offset.metadata.max.bytes`, which is 4096 by default."""
 MAX_MARKS = 400
 """The attempts at so many records always fit into the metadata."""
 COMPRESSED = "z"
@@ -38,16 +38,16 @@ class Progress:
     """How far one group is on one partition."""
 
     offset: int  # all records below it are finished
-    known: int  # below it only the ``unfinished`` records are not finished; from it on, no record is finished
+    known: int  # below it only the `unfinished` records are not finished; from it on, no record is finished
     limit: int  # records at and above this offset were certainly never delivered
-    unfinished: Sequence[int] = ()  # the offsets of the unfinished records below ``known``, in order
+    unfinished: Sequence[int] = ()  # the offsets of the unfinished records below `known`, in order
     attempts: Mapping[int, Attempts] = field(default_factory=dict)  # by the offset of their record
     at: float = 0.0  # Unix time at which this was written; 0 if no record waits for its retry
-    anchor: Anchor | None = None  # a batch that was read, and ends at or after the last record below ``known``
+    anchor: Anchor | None = None  # a batch that was read, and ends at or after the last record below `known`
 
 
 def encode(progress: Progress, longest: int = MAX_CHARACTERS) -> str:
-    """Return the progress as text for a commit, with at most ``longest`` characters.  If not all of it fits, the next
+    """Return the progress as text for a commit, with at most `longest` characters.  If not all of it fits, the next
     member gets some finished records again, and perhaps waiting records before their delay is over.
     """
     runs = _runs(progress.unfinished)
@@ -124,7 +124,7 @@ def _flat_marks(offset: int, attempts: Mapping[int, Attempts], base: int) -> lis
 
 
 def decode(offset: int, metadata: str) -> Progress | None:
-    """Return the progress that :func:`encode` wrote for this offset; None for any other text."""
+    """Return the progress that `encode` wrote for this offset; None for any other text."""
     try:
         if metadata.startswith(COMPRESSED):
             metadata = zlib.decompress(base64.b85decode(metadata[1:])).decode()

@@ -1,7 +1,7 @@
 """Turns messages into Kafka records and back, as CloudEvents 1.0 defines it (Kafka binding, binary mode).
 
-Attributes are headers with the prefix ``ce_``, and the media type is ``content-type``.  The message's key is the key of
-the record, and no attribute repeats it.  reliamq's own notes have the prefix ``reliamq_``.  A user's header with such a
+Attributes are headers with the prefix `ce_`, and the media type is `content-type`.  The message's key is the key of
+the record, and no attribute repeats it.  reliamq's own notes have the prefix `reliamq_`.  A user's header with such a
 name is stored under an escaped name.  An attribute that reliamq does not know is a header like any other.
 """
 
@@ -42,7 +42,7 @@ ATTRIBUTE_OF = {
 """The attributes that are read, by the names of their headers."""
 ALSO_WRITTEN = "ce_specversion"
 ALWAYS_WRITTEN = (ALSO_WRITTEN, "ce_type", "ce_source", CONTENT_TYPE, "ce_id", "ce_time")
-"""The names of the headers with which :func:`headers_of` begins, in its order."""
+"""The names of the headers with which `headers_of` begins, in its order."""
 MIX, WORD = 0x5BD1E995, 0xFFFFFFFF
 LATEST = datetime(9999, 12, 31, tzinfo=UTC)
 
@@ -64,7 +64,7 @@ class Record(Protocol):
 
 @lru_cache(maxsize=10_000)
 def partition_of(key: bytes, count: int, partitioner: str) -> int:
-    """Return a key's partition, one of ``count``.  partitioner: ``murmur2`` (as Java) or ``crc32`` (librdkafka)."""
+    """Return a key's partition, one of `count`.  partitioner: `murmur2` (as Java) or `crc32` (librdkafka)."""
     return (hash_of(key) if partitioner == "murmur2" else crc32(key)) % count
 
 
@@ -133,9 +133,9 @@ def _escaped(name: str) -> str:
 
 
 def usual_message(topic: str, record: Record) -> Message | None:
-    """Return what :func:`message_of` returns, in half of the time, if reliamq wrote the record in the usual way.
+    """Return what `message_of` returns, in half of the time, if reliamq wrote the record in the usual way.
 
-    Such a message says all that the record says, so that :func:`record_of` can make the record again.
+    Such a message says all that the record says, so that `record_of` can make the record again.
     Returns None for any other record, such as one with headers of the user, or for a single group.
     """
     headers, sequence = record.headers, None

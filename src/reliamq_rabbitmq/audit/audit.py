@@ -41,7 +41,7 @@ WITHOUT_FLAG = (3, 12)
 async def audit(connection: Connection, settings: RabbitmqSettings, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
     """Return what is not safe about the cluster, this client, and these topics with their groups.
 
-    Raises the errors in ``wire.connection.FAILURES``, and ConfigurationError for names that RabbitMQ does not allow.
+    Raises the errors in `wire.connection.FAILURES`, and ConfigurationError for names that RabbitMQ does not allow.
     """
     names.check_specs(topics)
     async with open_management(settings) as management:
@@ -78,7 +78,7 @@ class _Audit:
     # --- the management API ----------------------------------------------------------------------------------------
 
     async def _seen(self, ask: Callable[[Management], Awaitable[T]], what: str) -> T | None:
-        """Return what ``ask`` gets from the management API; if it fails, report ``what`` as unseen and return None."""
+        """Return what `ask` gets from the management API; if it fails, report `what` as unseen and return None."""
         try:
             if isinstance(self._management, ManagementError):
                 raise self._management

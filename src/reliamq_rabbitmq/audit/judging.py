@@ -126,7 +126,7 @@ class Judge:
         table: Sequence[Rule],
         declared: Callable[[Declared, Sequence[Policy]], values.Values],
     ) -> None:
-        """Judge queues and their policies by the rules in ``table``.
+        """Judge queues and their policies by the rules in `table`.
 
         declared: a function that returns the settings of a queue that has these policies.
         """
@@ -148,7 +148,7 @@ class Judge:
 def _check_policy(
     audit: Audit, table: Sequence[Rule], policy: Policy, told: values.Values, those: Sequence[str]
 ) -> None:
-    """Judge the settings of a policy, ``told``, by the rules in ``table``.
+    """Judge the settings of a policy, `told`, by the rules in `table`.
 
     those: the names of the queues or exchanges on which the policy is in effect.
     """

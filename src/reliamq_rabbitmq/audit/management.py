@@ -115,11 +115,11 @@ class Management:
         return _read(list[Node], await self._ask("nodes", columns=NODE_COLUMNS))
 
     async def exchanges(self, parts: Sequence[str]) -> Mapping[str, Declared]:
-        """Return the exchanges of the virtual host whose names contain one of ``parts``, by name."""
+        """Return the exchanges of the virtual host whose names contain one of `parts`, by name."""
         return await self._named("exchanges", parts)
 
     async def queues(self, parts: Sequence[str]) -> Mapping[str, Declared]:
-        """Return the queues of the virtual host whose names contain one of ``parts``, by name."""
+        """Return the queues of the virtual host whose names contain one of `parts`, by name."""
         return await self._named("queues", parts)
 
     async def bindings(self, exchange: str) -> frozenset[tuple[str, str]]:
@@ -139,7 +139,7 @@ class Management:
         return any(flag.get("name") == name and flag.get("state") == "enabled" for flag in flags)
 
     async def _named(self, path: str, parts: Sequence[str]) -> Mapping[str, Declared]:
-        """Return the exchanges or queues whose names contain one of ``parts``.  path: ``exchanges`` or ``queues``."""
+        """Return the exchanges or queues whose names contain one of `parts`.  path: `exchanges` or `queues`."""
         found = dict[str, Declared]()
         for start in range(0, len(parts), NAMES_AT_ONCE):
             pattern = "|".join(map(re.escape, parts[start : start + NAMES_AT_ONCE]))
@@ -157,7 +157,7 @@ class Management:
         return found
 
     async def _ask(self, path: str, *, otherwise: Any = None, **query: str | int) -> Any:
-        """Return the answer to a GET request.  otherwise: what to return if ``path`` does not exist; None: an error."""
+        """Return the answer to a GET request.  otherwise: what to return if `path` does not exist; None: an error."""
         try:
             response = await self._client.get(f"{self._address}/api/{path}", params=query)
         except (httpx.HTTPError, httpx.InvalidURL) as error:
@@ -211,7 +211,7 @@ async def open_management(settings: RabbitmqSettings) -> AsyncIterator[Managemen
         trust_env=False,  # no proxy of the environment gets to see the password
     ) as client:
         # All at once: where a firewall swallows what is sent, each question would take its time
-        # Without ``management_url`` these are all nodes
+        # Without `management_url` these are all nodes
         asking = [Management(client, settings, address).greeted() for address in settings.management]
         answers = await asyncio.gather(*asking)
         refusals = [answer for answer in answers if isinstance(answer, ManagementError)]

@@ -33,10 +33,10 @@ DIFFERS = re.compile(r"inequivalent arg '([^']+)' .*current is (?:the value )?'?
 async def probe(
     connection: Connection, settings: RabbitmqSettings, name: str, arguments: Mapping[str, Any]
 ) -> Mapping[str, object]:
-    """Find out whether queue ``name`` was declared with ``arguments``.  Raises the client's exceptions.
+    """Find out whether queue `name` was declared with `arguments`.  Raises the client's exceptions.
 
-    Returns values for the audit's rules.  ``declaration`` says in words how the queue was declared.  ``members``, the
-    number of nodes that it was declared with, is given only if it differs from the number in ``arguments``.  If the
+    Returns values for the audit's rules.  `declaration` says in words how the queue was declared.  `members`, the
+    number of nodes that it was declared with, is given only if it differs from the number in `arguments`.  If the
     user lacks the right to ask, or the queue does not answer, there are no values.
     """
     seconds = settings.request_timeout_seconds

@@ -1,7 +1,7 @@
 """The rules of the audit: what must hold on RabbitMQ so that a confirmed message is not lost.
 
-The ``fix`` of a rule says what to do.  Besides the names in braces that :class:`~reliamq.parts.rules.Rule` explains, it
-may contain ``{host}``, which stands for the option that names the virtual host, and ``{grow}``, which stands for the
+The `fix` of a rule says what to do.  Besides the names in braces that `reliamq.parts.rules.Rule` explains, it
+may contain `{host}`, which stands for the option that names the virtual host, and `{grow}`, which stands for the
 command that adds members to the queues that are judged together.
 """
 
@@ -140,9 +140,9 @@ TAKEN_BACK = "The broker takes back what a slow handler holds, by closing the ch
 
 
 def limits(settings: RabbitmqSettings) -> Sequence[Rule]:
-    """Return the rules for settings that a queue gets from its arguments or a policy, such as ``max-length``."""
+    """Return the rules for settings that a queue gets from its arguments or a policy, such as `max-length`."""
     unlimited, held = f"at least {NO_DELIVERY_LIMIT}", int(settings.ack_timeout_seconds * 1000)
-    return (  # the arguments of a queue have an ``x-`` before these names
+    return (  # the arguments of a queue have an `x-` before these names
         always("single-active-consumer", "true", ANY_ORDER, REPLACE),
         always("message-ttl", "none", EXPIRES, REPLACE),
         always("expires", "none", DELETED, REPLACE),
@@ -160,7 +160,7 @@ def _is_no_limit(found: object) -> bool:
 
 
 def of_policy(rules: Iterable[Rule], *, operator: bool) -> Sequence[Rule]:
-    """Return the same rules with another ``fix``: to clear the policy.  operator: whether operators have set it."""
+    """Return the same rules with another `fix`: to clear the policy.  operator: whether operators have set it."""
     fix = f"rabbitmqctl clear_{'operator_' if operator else ''}policy {{host}} {{name}}"
     return [replace(rule, fix=fix) for rule in rules]
 
@@ -183,7 +183,7 @@ LIMIT_DISK = (
 
 
 def _is_not_in(first: str, mended: str) -> Callable[[str], bool]:
-    """Return a function that returns True for versions before ``first`` and from ``mended`` on, which lack a fault."""
+    """Return a function that returns True for versions before `first` and from `mended` on, which lack a fault."""
     return lambda found: not version_in(first) <= version_in(found) < version_in(mended)
 
 

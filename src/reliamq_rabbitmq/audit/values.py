@@ -19,7 +19,7 @@ LIMITED_BY_DEFAULT = (4,)
 
 
 def listed(those: Iterable[str]) -> str:
-    """Return names as one text, or the word ``none`` if there are no names."""
+    """Return names as one text, or the word `none` if there are no names."""
     return names_of(sorted(those)) or "none"
 
 
@@ -134,7 +134,7 @@ def member_values(queue: Declared) -> Values:
 
 
 def limit_values(queue: Declared, policies: Sequence[Policy], version: tuple[int, ...]) -> Values:
-    """Return a queue's own settings, and the defaults of this RabbitMQ version that none of ``policies`` replaces."""
+    """Return a queue's own settings, and the defaults of this RabbitMQ version that none of `policies` replaces."""
     defaults: dict[str, Any] = {"single-active-consumer": False, "overflow": "drop-head"}
     if version >= LIMITED_BY_DEFAULT:
         defaults["delivery-limit"] = "20 by default"
@@ -145,15 +145,15 @@ def limit_values(queue: Declared, policies: Sequence[Policy], version: tuple[int
 
 
 def policy_values(policy: Policy, queues: Iterable[tuple[Declared, Sequence[Policy]]]) -> Values:
-    """Return the settings of a policy, with a remark at each length limit if one of ``queues`` drops messages.
+    """Return the settings of a policy, with a remark at each length limit if one of `queues` drops messages.
 
-    queues: those on which the policy is in effect, each with all policies on it, because another may set ``overflow``.
+    queues: those on which the policy is in effect, each with all policies on it, because another may set `overflow`.
     """
     return _with_overflow(policy.definition, drops=any(_drops(queue, policies) for queue, policies in queues))
 
 
 def _with_overflow(limits: Values, *, drops: bool) -> Values:
-    """Return a copy of ``limits``.  If ``drops``, each length limit gets a warning that a full queue drops messages."""
+    """Return a copy of `limits`.  If `drops`, each length limit gets a warning that a full queue drops messages."""
     return {name: f"{limit}, {DROPPING}" if drops and name in LENGTHS else limit for name, limit in limits.items()}
 
 
@@ -165,7 +165,7 @@ def _drops(queue: Declared, policies: Sequence[Policy]) -> bool:
 
 
 def arguments_of(queue: Declared, expected: Mapping[str, Any]) -> str:
-    """Return as text how the arguments of a queue differ from the ``expected`` ones; ``AS_DECLARED`` if they do not."""
+    """Return as text how the arguments of a queue differ from the `expected` ones; `AS_DECLARED` if they do not."""
     arguments = (queue.arguments.keys() | expected.keys()) - {
         names.GROUP_SIZE
     }  # the members are judged as they are now

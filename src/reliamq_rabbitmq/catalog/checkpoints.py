@@ -118,7 +118,7 @@ def _value_of(record: Received) -> int:
 
 @asynccontextmanager
 async def open_checkpoints(settings: RabbitmqSettings) -> AsyncIterator[RabbitmqCheckpoints]:
-    """Open the checkpoints for the ``with`` block.  The first read or write connects."""
+    """Open the checkpoints for the `with` block.  The first read or write connects."""
     link = Link(settings, "checkpoints")
     try:
         yield RabbitmqCheckpoints(settings, link)

@@ -50,7 +50,7 @@ class _Name(NamedTuple):
 
     @property
     def identity(self) -> _Name:
-        """The name without ``died_at``, which is the same for all dead letters of one message in one group."""
+        """The name without `died_at`, which is the same for all dead letters of one message in one group."""
         return _Name(*self[:-1], "")
 
     def matches(self, topic: str | None, group: str | None, message_id: str | None = None) -> bool:
@@ -59,13 +59,13 @@ class _Name(NamedTuple):
 
 
 class RabbitmqDeadLetters:
-    """Stores, finds and removes the dead letters of one cluster; see :class:`reliamq.spi.DeadLetters`."""
+    """Stores, finds and removes the dead letters of one cluster; see `reliamq.spi.DeadLetters`."""
 
     def __init__(self, settings: RabbitmqSettings, link: Link) -> None:
         self._settings, self._link = settings, link
 
     async def add(self, records: Sequence[DeadLetterRecord], *, deadline: float) -> Sequence[Outcome]:
-        """Store dead letters; see :meth:`reliamq.spi.DeadLetters.add`."""
+        """Store dead letters; see `reliamq.spi.DeadLetters.add`."""
         channel = await self._link.get(deadline)
         room = channel.header_room
         outgoing, outcomes = encode_each(records, lambda one: _outgoing(one, room), "a text of it cannot be stored")
@@ -83,7 +83,7 @@ class RabbitmqDeadLetters:
     async def find(
         self, *, topic: str | None = None, group: str | None = None, message_id: str | None = None, limit: int = 100
     ) -> Sequence[DeadLetterRecord]:
-        """Return matching dead letters, oldest first; see :meth:`reliamq.spi.DeadLetters.find`."""
+        """Return matching dead letters, oldest first; see `reliamq.spi.DeadLetters.find`."""
         newest, bodies = dict[_Name, _Name](), dict[_Name, Received]()
 
         def note(name: _Name, received: Received) -> None:
@@ -101,14 +101,14 @@ class RabbitmqDeadLetters:
     async def scan(
         self, *, topic: str | None = None, group: str | None = None
     ) -> AsyncGenerator[Sequence[DeadLetterRecord], None]:
-        """Yield the dead letters that match; see :meth:`reliamq.spi.PagedDeadLetters.scan`."""
+        """Yield the dead letters that match; see `reliamq.spi.PagedDeadLetters.scan`."""
         async with self._reading() as journal, aclosing(_named(journal)) as pages:
             async for page in pages:
                 if records := [_record(received) for name, received in page if name.matches(topic, group)]:
                     yield records
 
     async def remove(self, records: Sequence[DeadLetterRecord], *, progress: Callable[[int], None] = unheard) -> int:
-        """Remove dead letters; see :meth:`reliamq.spi.PagedDeadLetters.remove`."""
+        """Remove dead letters; see `reliamq.spi.PagedDeadLetters.remove`."""
         if not records:
             return 0
         deaths = dict[_Name, list[tuple[_Name, int]]]()
@@ -129,7 +129,7 @@ class RabbitmqDeadLetters:
 
     @asynccontextmanager
     async def _reading(self) -> AsyncIterator[LongJournal]:
-        """Join the readers of the dead letters.  Once reading has begun, others wait until the ``with`` block ends."""
+        """Join the readers of the dead letters.  Once reading has begun, others wait until the `with` block ends."""
         channel = await self._link.get(time.monotonic() + self._settings.request_timeout_seconds)
         with reaching(self._settings, f"reading {DEAD_LETTERS}"):
             async with open_long_journal(channel.connection, self._settings, DEAD_LETTERS) as journal:
@@ -160,7 +160,7 @@ async def _take_all(journal: LongJournal, take: Callable[[_Name, Received], None
 async def _choose(
     deaths: dict[_Name, list[tuple[_Name, int]]], records: Sequence[DeadLetterRecord]
 ) -> Sequence[Sequence[int]]:
-    """Take the messages to remove out of ``deaths``, and return the tags of each, in the order of the queue."""
+    """Take the messages to remove out of `deaths`, and return the tags of each, in the order of the queue."""
     doomed: list[Sequence[int]] = []
     for page in pages_of(records):
         doomed += filter(None, [_pop_if_last(deaths, _name_of(record)) for record in page])
@@ -169,7 +169,7 @@ async def _choose(
 
 
 def _pop_if_last(deaths: dict[_Name, list[tuple[_Name, int]]], name: _Name) -> Sequence[int]:
-    """If ``name`` is the last death of its message, forget all deaths of the message and return their tags."""
+    """If `name` is the last death of its message, forget all deaths of the message and return their tags."""
     # The last death goes last: if the removal stops halfway, no former death comes to light again
     in_order = sorted(deaths.get(name.identity, ()), key=lambda one: _died(one[0]))
     if not in_order or in_order[-1][0] != name:
@@ -183,7 +183,7 @@ def _died(name: _Name) -> float:
 
 
 async def count_by_group(connection: Connection, settings: RabbitmqSettings, number: int) -> Counter[tuple[str, str]]:
-    """Read the first ``number`` messages in the queue of dead letters, and count them by topic and group.
+    """Read the first `number` messages in the queue of dead letters, and count them by topic and group.
 
     This writes nothing and leaves all in the queue.  It waits for ever if there are fewer, or another process reads.
     """
@@ -202,7 +202,7 @@ async def count_by_group(connection: Connection, settings: RabbitmqSettings, num
 
 
 def headers_of_dead(record: DeadLetterRecord, room: int, more: Iterable[tuple[str, str]] = ()) -> bytes:
-    """Encode the headers of a dead letter.  A long reason or traceback is cut to a tenth of ``room``.
+    """Encode the headers of a dead letter.  A long reason or traceback is cut to a tenth of `room`.
 
     room: how many bytes AMQP has for headers; the result may still be longer.  more: headers to add.
     """
@@ -252,7 +252,7 @@ async def _declare(connection: Connection, settings: RabbitmqSettings) -> None:
 
 @asynccontextmanager
 async def open_dead_letters(settings: RabbitmqSettings) -> AsyncIterator[RabbitmqDeadLetters]:
-    """Connect for the ``with`` block, to store and read dead letters.  Raises BrokerUnavailable, NotPermitted."""
+    """Connect for the `with` block, to store and read dead letters.  Raises BrokerUnavailable, NotPermitted."""
     async with open_link(settings, "dead letters") as link:
         with reaching(settings, f"declaring {DEAD_LETTERS}", starts=True):
             channel = await link.get(time.monotonic() + settings.request_timeout_seconds)

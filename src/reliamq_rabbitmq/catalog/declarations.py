@@ -9,7 +9,7 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 
 from reliamq.parts.data_loss import report_data_loss
-from reliamq.parts.outage_log import OutageLog
+from reliamq.runtime.outage_log import OutageLog
 from reliamq.spi import BrokerUnavailable, DurabilityError, Severity, Storage, TopicSpec
 
 __all__ = ["Declarations"]
@@ -57,7 +57,7 @@ class Declarations:
 
         Args:
             topic: The topic's name.
-            missing: What the caller found missing, such as ``group 'billing'``.
+            missing: What the caller found missing, such as `group 'billing'`.
 
         Raises:
             BrokerUnavailable: The topic is not complete yet; try again.

@@ -1,4 +1,4 @@
-"""Stores how large a topic's messages may be (:attr:`~reliamq.spi.Message.size`), as one message in a queue."""
+"""Stores how large a topic's messages may be (`reliamq.spi.Message.size`), as one message in a queue."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ async def read_limit(connection: Connection, settings: RabbitmqSettings, topic: 
 
 
 async def write_limit(connection: Connection, settings: RabbitmqSettings, topic: str, limit: int) -> int:
-    """Store ``limit``, the most bytes of a message, for a declared topic that has none.  Return the topic's limit."""
+    """Store `limit`, the most bytes of a message, for a declared topic that has none.  Return the topic's limit."""
     async with alone_with_facts(connection, settings, topic) as (journal, found):
         limit, before = _limit_in(found) or limit, [record.tag for record in found]
         # Always written anew: up to RabbitMQ 4.2 the broker frees no disk space that was used since the oldest record

@@ -15,7 +15,7 @@ __all__ = ["check_joinable", "check_wishes", "source_exists", "source_of"]
 
 
 def source_of(topic: str, foreign: Foreign) -> str:
-    """Return for people what a foreign topic is on the broker, such as ``exchange invoices``."""
+    """Return for people what a foreign topic is on the broker, such as `exchange invoices`."""
     return f"exchange {topic}" if foreign.queue is None else f"queue {foreign.queue}"
 
 

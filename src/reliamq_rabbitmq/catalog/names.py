@@ -1,7 +1,7 @@
 """Names the queues and exchanges that reliamq declares, and gives the arguments for declaring them.
 
 A topic is a fanout exchange with the topic's name.  Beside it is a queue with one message, which says how large the
-messages of the topic may be.  A group is an exchange ``group@topic``, bound to the exchange of the topic.  The messages
+messages of the topic may be.  A group is an exchange `group@topic`, bound to the exchange of the topic.  The messages
 of a group are divided into shares.  Each share is a quorum queue with a single active consumer.
 
 The routing key of a message is six binary digits of its key's hash.  The first few of these digits decide which share
@@ -25,13 +25,13 @@ DEAD_LETTERS = "reliamq.dead-letters"
 """The name of a queue, and of an exchange that leads to it."""
 DELAYS = "reliamq.delays"
 DELAYS_OVER = f"{DELAYS}/over"
-"""The exchange for messages whose wait is over.  The header :data:`WAITS_FOR` names the queue that gets a message."""
+"""The exchange for messages whose wait is over.  The header `WAITS_FOR` names the queue that gets a message."""
 DELAYS_RETURN = f"{DELAYS}/return"
-"""Like :data:`DELAYS_OVER`, but a message becomes a dead letter if its queue is gone.  Otherwise the broker would try
+"""Like `DELAYS_OVER`, but a message becomes a dead letter if its queue is gone.  Otherwise the broker would try
 again and again to hand it on, and it tries no more than 32 messages at a time for all topics together.
 """
 OR_DIES, YES = "reliamq-or-dies", "yes"
-"""The header of a message that goes through :data:`DELAYS_RETURN`, and its value."""
+"""The header of a message that goes through `DELAYS_RETURN`, and its value."""
 WAITS_FOR = "reliamq-lane"
 STEPS = 23
 """How many queues the ladder has; together they can hold a message for 97 days."""
@@ -106,7 +106,7 @@ def share_queue(topic: str, group: str, share: int) -> str:
 
 
 def source_queue(topic: str, group: str, share: int, foreign: Foreign | None) -> str:
-    """Return the name of the queue from which a share receives: another program's, or else :func:`share_queue`."""
+    """Return the name of the queue from which a share receives: another program's, or else `share_queue`."""
     return share_queue(topic, group, share) if foreign is None or foreign.queue is None else foreign.queue
 
 
@@ -126,7 +126,7 @@ def shares_mark(topic: str, group: str, shares: int) -> str:
 
 
 def sorting_exchange(topic: str, group: str) -> str:
-    """Return the name of the exchange that sends a message on to :func:`others_exchange` if no share would get it."""
+    """Return the name of the exchange that sends a message on to `others_exchange` if no share would get it."""
     return f"{group}@{topic}/sorting"
 
 
@@ -162,7 +162,7 @@ def own_queues(replicas: int) -> Mapping[str, Mapping[str, Any]]:
 
 
 def share_pattern(share: int, shares: int) -> str:
-    """Return the pattern for the routing keys of share number ``share``, from 0, in a group of ``shares`` shares."""
+    """Return the pattern for the routing keys of share number `share`, from 0, in a group of `shares` shares."""
     bits = shares.bit_length() - 1
     return ".".join([*f"{share:0{bits}b}", "#"]) if bits else "#"
 
@@ -173,7 +173,7 @@ def routing_key(key: bytes) -> str:
 
 
 def quorum_arguments(replicas: int, *, single_consumer: bool = True) -> Mapping[str, Any]:
-    """Return the arguments for declaring a queue that is stored on ``replicas`` nodes and never drops a message.
+    """Return the arguments for declaring a queue that is stored on `replicas` nodes and never drops a message.
 
     single_consumer: whether the queue delivers to only one consumer at a time.
     """

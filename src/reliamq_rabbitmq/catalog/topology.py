@@ -36,7 +36,7 @@ class Topology:
         await self.queue(names.facts_queue(topic))
 
     async def mark(self, topic: str, group: str, shares: int) -> None:
-        """Store on the broker how many shares a new group has; :func:`count_shares` reads it."""
+        """Store on the broker how many shares a new group has; `count_shares` reads it."""
         await self._exchange(names.shares_mark(topic, group, shares), "fanout")
 
     async def group(self, topic: str, group: str, shares: int) -> None:
@@ -109,7 +109,7 @@ class Topology:
         """Declare a quorum queue.  Raises ChannelPreconditionFailed if it exists with other arguments.
 
         If only its number of replicas differs, the queue stays as it is, and nothing is raised.
-        arguments: such as ``x-message-ttl``; None: those for the queue of a share.
+        arguments: such as `x-message-ttl`; None: those for the queue of a share.
         """
         wanted = dict(arguments or names.quorum_arguments(self._settings.replicas))
         try:
@@ -141,7 +141,7 @@ def _digit(step: int, digit: str) -> str:
 
 @asynccontextmanager
 async def open_topology(connection: Connection, settings: RabbitmqSettings) -> AsyncIterator[Topology]:
-    """Open a channel for the ``with`` block, to declare queues and exchanges."""
+    """Open a channel for the `with` block, to declare queues and exchanges."""
     topology = Topology(connection, settings, await new_channel(connection, settings))
     try:
         yield topology

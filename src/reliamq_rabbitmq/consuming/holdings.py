@@ -19,7 +19,7 @@ ANSWER_TO = "answer-to"
 
 
 def question(queue: str) -> bytes:
-    """Return the message that asks all members of a group to send their :class:`Answer` to a queue."""
+    """Return the message that asks all members of a group to send their `Answer` to a queue."""
     # Members of version 0.1 read this message as the farewell of an unknown member, and ignore it
     return json.dumps({"since": 0, "id": queue, "left": True, ANSWER_TO: queue}).encode()
 

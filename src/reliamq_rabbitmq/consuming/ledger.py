@@ -188,7 +188,7 @@ class Ledger:
             await self._write_open(journal)
 
     async def close(self, suspects: Mapping[str, Attempts], *, clean: bool) -> None:
-        """Write ``suspects`` to the ledger, and leave it to the next member that has the share.
+        """Write `suspects` to the ledger, and leave it to the next member that has the share.
 
         suspects: the attempts, by message id, at messages that an earlier delivery may have left unsettled.
         clean: whether there are no other such messages.

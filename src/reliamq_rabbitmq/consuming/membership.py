@@ -9,11 +9,11 @@ import time
 from aiormq.connection import Connection
 from aiormq.exceptions import ChannelNotFoundEntity
 
-from reliamq.parts.closing import end_tasks
 from reliamq.parts.data_loss import report_data_loss
-from reliamq.parts.outage_log import OutageLog
 from reliamq.parts.pause import wait_for_event
 from reliamq.parts.presence import REJOIN_SECONDS, Presence
+from reliamq.runtime.outage_log import OutageLog
+from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import BrokerUnavailable, Foreign
 from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.catalog.names import others_exchange
@@ -77,7 +77,7 @@ class Membership(Presence):
         return unavailable(self._settings, what, error)
 
     def fail(self, what: str, error: BaseException) -> None:
-        """Let ``receive`` raise an error instead of waiting for messages.  what: what failed, for the error's text."""
+        """Let `receive` raise an error instead of waiting for messages.  what: what failed, for the error's text."""
         # A missing right ends a worker that has had no share yet
         super().fail(what, lacking_right(self._settings, str(error)) or error)
 

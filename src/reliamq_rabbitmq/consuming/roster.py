@@ -165,9 +165,9 @@ class Roster:
 
 @asynccontextmanager
 async def open_roster(me: Identity, place: Place, holdings: Holdings) -> AsyncIterator[Roster]:
-    """Let a member hear the others in its group for the ``with`` block, and tell them when it leaves the group.
+    """Let a member hear the others in its group for the `with` block, and tell them when it leaves the group.
 
-    Only :meth:`Roster.run` tells them that it is there.  me: the member.  place: its topic, group and connections.
+    Only `Roster.run` tells them that it is there.  me: the member.  place: its topic, group and connections.
     """
     async with short_channel(place.connection, place.settings) as channel:
         roster = Roster(me, place, channel, holdings)

@@ -61,9 +61,9 @@ class Share:
     # --- its life --------------------------------------------------------------------------------------------------
 
     async def hold(self) -> None:
-        """Wait for the share, receive from it until :meth:`retire` is called, and leave it to the next member.
+        """Wait for the share, receive from it until `retire` is called, and leave it to the next member.
 
-        Raises NotWritten or one of ``FAILURES`` if the share is lost.
+        Raises NotWritten or one of `FAILURES` if the share is lost.
         """
         place = self._place
         queue, came = place.ledger(self.number), self._ledger.came
@@ -144,7 +144,7 @@ class Share:
             self.settled.set()
 
     def lose(self) -> None:
-        """Stop receiving from the share, which counts as lost unless :meth:`retire` was called."""
+        """Stop receiving from the share, which counts as lost unless `retire` was called."""
         self._ended.set()
         self._woken.set()
 
@@ -173,7 +173,7 @@ class Share:
     async def _look_for_queues(self) -> None:
         """Raise ChannelNotFoundEntity if the queue of the share or its ledger was deleted."""
         # The broker does not always tell the consumer of that.  It first lets the consumer try again (in its module
-        # ``rabbit_channel``), which may succeed while the queue is being deleted.
+        # `rabbit_channel`), which may succeed while the queue is being deleted.
         place = self._place
         try:
             async with short_channel(place.connection, place.settings) as channel:

@@ -35,7 +35,7 @@ MEMORY_TOLERANCE = 2
 
 
 class RabbitmqSubscription(PostponingSubscription[Share, Held]):
-    """Receives and settles the messages of a topic for one member of a group; see :class:`reliamq.spi.Subscription`."""
+    """Receives and settles the messages of a topic for one member of a group; see `reliamq.spi.Subscription`."""
 
     def __init__(self, membership: Membership, topic: str, group: str, lease: timedelta) -> None:
         super().__init__(membership, membership.shares, group, lease, logger)
@@ -44,17 +44,17 @@ class RabbitmqSubscription(PostponingSubscription[Share, Held]):
 
     @property
     def joined(self) -> bool:
-        """True while this member is in its group and the broker serves it; see :class:`reliamq.spi.TellsJoined`."""
+        """True while this member is in its group and the broker serves it; see `reliamq.spi.TellsJoined`."""
         return self._membership.joined and self._membership.probe.is_passing
 
     async def receive(self, limit: int, *, max_bytes: int, wait: timedelta) -> Sequence[Delivery]:
-        """Return deliveries; see :meth:`reliamq.spi.Subscription.receive`."""
-        # A worker that holds nothing asks for its whole ``prefetch_bytes``
+        """Return deliveries; see `reliamq.spi.Subscription.receive`."""
+        # A worker that holds nothing asks for its whole `prefetch_bytes`
         self._prefetch_bytes = max(self._prefetch_bytes, max_bytes)
         return await super().receive(limit, max_bytes=max_bytes, wait=wait)
 
     async def warn_about_memory(self) -> None:
-        """Wait until the prefetched messages exceed the worker's ``prefetch_bytes`` by far, and then warn once."""
+        """Wait until the prefetched messages exceed the worker's `prefetch_bytes` by far, and then warn once."""
         # Lowering the prefetch count automatically is not safe.  A quorum queue appends returned messages to those that
         # were returned earlier, so a consumer that takes only some of them and then ends changes their order.
         sizes: list[int] = []
@@ -130,7 +130,7 @@ async def open_subscription(
     foreign: Mapping[str, Foreign] = NO_FOREIGN,
     declarations: Declarations | None = None,
 ) -> AsyncIterator[RabbitmqSubscription]:
-    """Open a subscription for the ``with`` block, whose end releases the deliveries that are not settled."""
+    """Open a subscription for the `with` block, whose end releases the deliveries that are not settled."""
     membership = Membership(settings, topic, group, foreign.get(topic), declarations)
     subscription = RabbitmqSubscription(membership, topic, group, lease)
     async with present(membership, subscription.watch(), subscription.warn_about_memory(), name=f"{group}@{topic}"):

@@ -46,7 +46,7 @@ class ShareWindow(Window[Held]):
 
     def __init__(self, restored: dict[str, Attempts], *, suspicious: bool, wall_ahead: Callable[[], float]) -> None:
         super().__init__()
-        # The ledger adds to ``restored`` while it is still being read
+        # The ledger adds to `restored` while it is still being read
         self._restored, self.suspicious, self._wall_ahead = restored, suspicious, wall_ahead
         self._positions = itertools.count(1)
         self._watermark = Watermark()
@@ -164,7 +164,7 @@ class ShareWindow(Window[Held]):
         return kept, [name for name in ended if name not in kept]
 
     def not_written(self, changed: Iterable[str], ended: Sequence[str]) -> None:
-        """Let :meth:`changes` return again what could not be written to the ledger.  Both arguments: message ids."""
+        """Let `changes` return again what could not be written to the ledger.  Both arguments: message ids."""
         for name in changed:
             if name in self._by_name:
                 self._changed.setdefault(name, self._by_name[name][0])

@@ -39,7 +39,7 @@ def record_of_attempts(message_id: str, attempts: Attempts, *, member: str, writ
 
 
 def read_record(record: bytes, *, member: str) -> tuple[str, Attempts, str]:
-    """Return what :func:`record_of_attempts` stored in a record: a message's id, its attempts, and ``writer``.
+    """Return what `record_of_attempts` stored in a record: a message's id, its attempts, and `writer`.
 
     member: the id of the member that reads.  An attempt that another member began and did not end counts as a crash.
     Raises ValueError if the record holds something else.
@@ -65,7 +65,7 @@ def headers_of_attempts(attempts: Attempts, *, at: float) -> dict[str, str]:
 
 
 def attempts_in(headers: Mapping[str, object]) -> Attempts:
-    """Return the attempts that :func:`headers_of_attempts` wrote into headers, or ``NONE``."""
+    """Return the attempts that `headers_of_attempts` wrote into headers, or `NONE`."""
     if OURS + DUE not in headers:
         return NONE
     failures, crashes, due, at = (number_in(headers.get(OURS + name)) for name in (FAILURES, CRASHES, DUE, AT))
@@ -76,8 +76,8 @@ def _corrected(due: float, at: float) -> float:
     """Return when a message is due, in Unix time by the clock of this process.
 
     due: the same by the clock of another process, which may be wrong.
-    at: the time, by that clock, from which the message waits in its own queue until ``due``.
+    at: the time, by that clock, from which the message waits in its own queue until `due`.
     """
-    # The other clock may be wrong.  But from ``at`` on the message had to wait ``due - at`` seconds.  So it waits no
+    # The other clock may be wrong.  But from `at` on the message had to wait `due - at` seconds.  So it waits no
     # longer than that from now.
     return min(due, time.time() + max(0.0, due - at))

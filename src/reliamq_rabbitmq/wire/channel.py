@@ -46,7 +46,7 @@ FRAME_MAX = 131_072
 HEADER_OVERHEAD = 600
 """Bytes of a frame with headers besides the headers: its head and end, class, flags, media type, message id."""
 TIMEOUT = re.compile(r"acknowledgement .*timed out.* (\d+) ms")
-"""How the broker says that it takes back messages that were held for longer than its ``consumer_timeout``."""
+"""How the broker says that it takes back messages that were held for longer than its `consumer_timeout`."""
 ACK, NACK = 80, 120
 MULTIPLE, REQUEUE = 1, 2
 _settling = struct.Struct(">BHIHHQBB")
@@ -66,7 +66,7 @@ class Fate(Enum):
     """The broker could not store the message in every queue; it may be in some."""
     UNSENT = "unsent"
     UNKNOWN = "unknown"
-    """The message was written, and no answer came while :meth:`Channel.publish` waited."""
+    """The message was written, and no answer came while `Channel.publish` waited."""
 
 
 @dataclass(slots=True)
@@ -101,7 +101,7 @@ class _Batch:
         self.leave_out(1)
 
     def leave_out(self, count: int) -> None:
-        """Wait no longer for ``count`` of the messages."""
+        """Wait no longer for `count` of the messages."""
         self.left -= count
         if self.left <= 0 and not self.done.done():
             self.done.set_result(None)
@@ -194,7 +194,7 @@ class Channel(ClientChannel):
         return len(self._unconfirmed) < MOST_UNCONFIRMED and self._unconfirmed_bytes < MOST_UNCONFIRMED_BYTES
 
     def _piece(self, batch: Sequence[Outgoing], start: int) -> tuple[bytes, int]:
-        """Encode about 256 KiB of a batch from index ``start`` on, and also return the index of the next message."""
+        """Encode about 256 KiB of a batch from index `start` on, and also return the index of the next message."""
         frames, size, index = list[bytes](), 0, start
         while index < len(batch) and size < PIECE_BYTES:
             one = batch[index]
@@ -256,7 +256,7 @@ class Channel(ClientChannel):
         waiting.conclude(place, fate)
 
     async def idle(self, seconds: float) -> None:
-        """Wait until all messages sent here are confirmed or the channel has ended, but at most ``seconds``."""
+        """Wait until all messages sent here are confirmed or the channel has ended, but at most `seconds`."""
         if outstanding := {batch.done for batch, _, _ in self._unconfirmed.values()}:
             await asyncio.wait(outstanding, timeout=seconds)
 
@@ -289,7 +289,7 @@ class Channel(ClientChannel):
     async def consume(
         self, queue: str, *, prefetch: int | None, deliver: Callable[[Received], None], cancelled: Callable[[], None]
     ) -> None:
-        """Begin to receive from a queue.  From then on, ``deliver`` is called with each delivery, in order.
+        """Begin to receive from a queue.  From then on, `deliver` is called with each delivery, in order.
 
         cancelled: called when the broker stops delivering, or when the channel ends.
         prefetch: how many deliveries may be unacknowledged at once.  None: they are not acknowledged, and may be lost.
@@ -301,7 +301,7 @@ class Channel(ClientChannel):
         await self.rpc(commands.Basic.Consume(queue=queue, no_ack=prefetch is None, consumer_tag=tag))
 
     async def consume_more(self, queue: str, turn: int) -> None:
-        """Replace the queue's single active consumer, to receive ``prefetch`` more while all deliveries stay held.
+        """Replace the queue's single active consumer, to receive `prefetch` more while all deliveries stay held.
 
         turn: 1 for the first call on this channel, and so on.  Needs RabbitMQ 4.0, where the priority lets the new
         consumer pass other readers that wait.  They would get only the rest of the queue.
@@ -340,7 +340,7 @@ class Channel(ClientChannel):
         return Received(tag, redelivered, properties.content_type, headers, body, name, routing_key, properties)
 
     async def ack(self, tags: Sequence[int], *, up_to: int | None = None) -> None:
-        """Acknowledge the deliveries with these tags, and all up to ``up_to``."""
+        """Acknowledge the deliveries with these tags, and all up to `up_to`."""
         frames = [_settle(self.number, ACK, up_to, MULTIPLE)] if up_to is not None else []
         frames += [_settle(self.number, ACK, tag, 0) for tag in tags]
         await self._put(b"".join(frames))  # no answer comes, but flush() waits until the broker has read it
@@ -354,13 +354,13 @@ class Channel(ClientChannel):
         await self._put(_settle(self.number, NACK, tag, REQUEUE | MULTIPLE))
 
     async def flush(self, prefetch: int) -> None:
-        """Wait until the broker has read all that was sent on this channel.  prefetch: as given to :meth:`consume`."""
+        """Wait until the broker has read all that was sent on this channel.  prefetch: as given to `consume`."""
         await self.basic_qos(prefetch_count=prefetch)  # it changes nothing, and the broker answers in order
 
     # --- its end ---------------------------------------------------------------------------------------------------
 
     async def finish(self) -> None:
-        """Close the channel, and call none of the functions that were given to :meth:`consume`."""
+        """Close the channel, and call none of the functions that were given to `consume`."""
         self.lost, self._deliver, self._cancelled = self.lost or "closed", None, None
         await self.close(ConnectionLost("closed"))
 

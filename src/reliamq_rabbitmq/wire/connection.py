@@ -16,8 +16,9 @@ from aiormq.connection import Connection, TCPTransportFactory, TLSTransportFacto
 from aiormq.exceptions import AMQPError
 from yarl import URL
 
-from reliamq.parts.closing import close_in_time, end_tasks, keep_until_it_ends, to_its_end
+from reliamq.parts.closing import close_in_time
 from reliamq.parts.repeated_log import limit_repeats
+from reliamq.runtime.tasks import end_tasks, keep_until_it_ends, run_shielded
 from reliamq.spi import BrokerUnavailable, NotPermitted
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost, open_channel
@@ -59,7 +60,7 @@ T = TypeVar("T")
 async def answered(awaitable: Awaitable[T], seconds: float) -> T:
     """Return the broker's answer to a request of the client aiormq.
 
-    Raises TimeoutError after ``seconds``, ConnectionLost if the connection ends, and the errors of aiormq.
+    Raises TimeoutError after `seconds`, ConnectionLost if the connection ends, and the errors of aiormq.
     """
     # In a task of its own, because aiormq could otherwise hide a cancellation behind an error of the broker
     asking = asyncio.ensure_future(awaitable)
@@ -84,7 +85,7 @@ def _hear(asking: asyncio.Task[Any]) -> None:
 async def connect(settings: RabbitmqSettings, purpose: str, near: Connection | None = None) -> Connection:
     """Connect to the first server that answers.
 
-    A silent server delays the attempt at the next one by ``STAGGER_SECONDS``, and not by the whole request timeout.
+    A silent server delays the attempt at the next one by `STAGGER_SECONDS`, and not by the whole request timeout.
 
     Args:
         settings: The cluster.
@@ -183,10 +184,10 @@ async def close(connection: Connection) -> None:
 
 
 async def _close_quietly(closing: Awaitable[None]) -> None:
-    # Not ``close_in_time``, which would log a warning for each channel of a silent connection
+    # Not `close_in_time`, which would log a warning for each channel of a silent connection
     task = asyncio.create_task(_quietly(closing))
     keep_until_it_ends(task)
-    await to_its_end(asyncio.wait({task}, timeout=CLOSE_SECONDS))
+    await run_shielded(asyncio.wait({task}, timeout=CLOSE_SECONDS))
 
 
 async def _quietly(closing: Awaitable[None]) -> None:
@@ -196,7 +197,7 @@ async def _quietly(closing: Awaitable[None]) -> None:
 
 @asynccontextmanager
 async def open_connection(settings: RabbitmqSettings, purpose: str) -> AsyncIterator[Connection]:
-    """Keep a connection open for the ``with`` block.  purpose: its name on the broker.  Raises BrokerUnavailable."""
+    """Keep a connection open for the `with` block.  purpose: its name on the broker.  Raises BrokerUnavailable."""
     connection = await connect(settings, purpose)
     try:
         yield connection
@@ -219,7 +220,7 @@ async def new_channel(connection: Connection, settings: RabbitmqSettings, *, con
 async def short_channel(
     connection: Connection, settings: RabbitmqSettings, *, confirms: bool = False
 ) -> AsyncIterator[Channel]:
-    """Open a channel for the ``with`` block, for requests that the broker may refuse."""
+    """Open a channel for the `with` block, for requests that the broker may refuse."""
     # With its refusal the broker closes the channel, and only this one
     channel = await new_channel(connection, settings, confirms=confirms)
     try:
@@ -255,7 +256,7 @@ def lacking_right(settings: RabbitmqSettings, text: str) -> NotPermitted | None:
 
 @contextmanager
 def reaching(settings: RabbitmqSettings, what: str, *, starts: bool = False) -> Iterator[None]:
-    """Turn errors of the broker in the ``with`` block into BrokerUnavailable.
+    """Turn errors of the broker in the `with` block into BrokerUnavailable.
 
     what: the task that the block does, for the text of the error.
     starts: whether the application is just starting.  Then a refused user or a missing right raises NotPermitted.
@@ -272,12 +273,12 @@ def reaching(settings: RabbitmqSettings, what: str, *, starts: bool = False) -> 
 
 
 def version_of(connection: Connection) -> tuple[int, ...]:
-    """Return the RabbitMQ version of the connected node, such as ``(4, 0, 7)``; empty if it is unknown."""
+    """Return the RabbitMQ version of the connected node, such as `(4, 0, 7)`; empty if it is unknown."""
     text = connection.server_properties.get("version")
     return version_in(text.decode(errors="replace") if isinstance(text, bytes | bytearray) else str(text))
 
 
 def version_in(text: str) -> tuple[int, ...]:
-    """Return the numbers of a version, such as ``(4, 0, 7)`` for ``4.0.7-rc.1``; empty if there are none."""
+    """Return the numbers of a version, such as `(4, 0, 7)` for `4.0.7-rc.1`; empty if there are none."""
     found = re.match(r"\d+(\.\d+)*", text)
     return tuple(map(int, found[0].split("."))) if found else ()

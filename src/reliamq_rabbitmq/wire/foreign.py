@@ -1,6 +1,6 @@
 """Turns the AMQP messages on an exchange or a queue of another program into messages, and back (C13).
 
-A message has only headers, so the routing key and AMQP's properties are headers with names such as ``message-id``.
+A message has only headers, so the routing key and AMQP's properties are headers with names such as `message-id`.
 """
 
 from __future__ import annotations

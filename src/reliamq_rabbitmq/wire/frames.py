@@ -59,7 +59,7 @@ class Properties:
 
     @classmethod
     def of(cls, texts: Mapping[str, str]) -> Properties:
-        """Encode ``message-id`` and other ``TEXT_PROPERTIES``.  Raises ValueError for a text of over 255 bytes."""
+        """Encode `message-id` and other `TEXT_PROPERTIES`.  Raises ValueError for a text of over 255 bytes."""
         given = [name for name in TEXT_PROPERTIES if name in texts]
         flags = OUR_FLAGS | sum(TEXT_PROPERTIES[name] for name in given)
         return cls(texts["message-id"], flags, b"".join(_short(texts[name].encode()) for name in given))
@@ -108,7 +108,7 @@ def _method(channel: int, exchange: str, routing_key: str) -> bytes:
 
 @lru_cache(maxsize=1024)
 def media_type(text: str) -> bytes:
-    """Encode a media type such as ``application/json``.  Raises ValueError if it is longer than 255 bytes."""
+    """Encode a media type such as `application/json`.  Raises ValueError if it is longer than 255 bytes."""
     return _short(text.encode())
 
 

@@ -40,7 +40,7 @@ class Journal:
     """Reads, writes and removes the records of one queue, for one of the processes that take turns to read it.
 
     channel: receives the records.  writer: publishes them, with confirms.
-    came: called with each record in order, also with own ones, but not with those that :meth:`read_all` writes.
+    came: called with each record in order, also with own ones, but not with those that `read_all` writes.
     ack_timeout: after so many seconds the broker ends a reader that has not acknowledged a record.
     lost: an event that is set when this process can no longer read the queue.
     """
@@ -61,7 +61,7 @@ class Journal:
         await self._channel.consume(self._queue, prefetch=MOST_RECORDS, deliver=self._take, cancelled=self._end)
 
     async def read_all(self) -> None:
-        """Wait for this reader's turn, then read all records that exist by then, or the first ``MOST_RECORDS``."""
+        """Wait for this reader's turn, then read all records that exist by then, or the first `MOST_RECORDS`."""
         # When the first knock comes back, it is this reader's turn.  But an earlier reader may have written more
         # records after the knock.  So a second knock must come back after them.
         for _ in ("its turn", "all records"):
@@ -89,7 +89,7 @@ class Journal:
         return not self.is_full
 
     async def read_until_quiet(self, seconds: float) -> None:
-        """Read records until none has come for ``seconds``.  Call :meth:`read_all` before you remove any of them."""
+        """Read records until none has come for `seconds`.  Call `read_all` before you remove any of them."""
         # If another process is still the reader, none comes at all.  Nothing is written here that would show this.
         quiet_since = time.monotonic()
         while (left := quiet_since + seconds - time.monotonic()) > 0:
@@ -119,7 +119,7 @@ class Journal:
         await self._channel.ack(tags)
 
     async def tidy(self) -> None:
-        """Remove the records that :meth:`read_all` wrote in any process, unless that process still waits for them."""
+        """Remove the records that `read_all` wrote in any process, unless that process still waits for them."""
         before = time.monotonic() - STALE * self._knock_seconds
         stale = [tag for tag, since in self._knocks.items() if since < before]
         for tag in stale:
@@ -129,13 +129,13 @@ class Journal:
             await self.remove(done)
 
     async def flush(self) -> None:
-        """Wait until the broker has read which records to remove.  :meth:`settle` waits until they are gone."""
+        """Wait until the broker has read which records to remove.  `settle` waits until they are gone."""
         await self._channel.flush(MOST_RECORDS)  # the queue itself may learn it a moment later
 
     async def settle(self) -> None:
         """Wait until the removed records are gone from the queue."""
         # Inside the broker, a channel sends no more acknowledgements to a queue while 32 of them are unanswered, and
-        # forgets the rest when it closes (``rabbit_fifo_client``, SOFT_LIMIT).  So two records are written.  When the
+        # forgets the rest when it closes (`rabbit_fifo_client`, SOFT_LIMIT).  So two records are written.  When the
         # first is confirmed, the channel has sent all acknowledgements.  When the second is, they have arrived.
         await self.read_all()
         await self.flush()
@@ -177,7 +177,7 @@ async def open_journal(
     came: Callable[[Received], None],
     writer: Channel | None = None,
 ) -> AsyncIterator[Journal]:
-    """Join the processes that take turns to read the records of a queue, and leave them after the ``with`` block.
+    """Join the processes that take turns to read the records of a queue, and leave them after the `with` block.
 
     came: called with each record, as soon as it is this process's turn.
     writer: a channel for writing records; None: the same one as for reading.

@@ -27,7 +27,7 @@ UNREADABLE = "unreadable-properties"
 """The header that holds the bytes of properties that cannot be decoded."""
 DELIVER = struct.pack(">HH", 60, 60)
 CLOSE, CODE = struct.pack(">HH", 10, 50), 2
-"""How the broker's method ``connection.close`` begins, and the bytes of its reply code, which its reason follows."""
+"""How the broker's method `connection.close` begins, and the bytes of its reply code, which its reason follows."""
 CONSUMER_TAG, TAG_AND_BITS = 4, 9
 FLAGS, PROPERTIES = 12, 14
 """Where the flags and the properties begin in a content header (AMQP 0-9-1, section 4.2.6)."""

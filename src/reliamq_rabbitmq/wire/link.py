@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager
 
 from aiormq.connection import Connection
 
-from reliamq.parts.closing import keep_until_it_ends
+from reliamq.runtime.tasks import keep_until_it_ends
 from reliamq.spi import BrokerUnavailable
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel
@@ -78,7 +78,7 @@ class Link:
             raise
 
     async def open(self, near: Connection | None = None) -> None:
-        """Open the connection and all its channels, if possible on the node of ``near``.  Raises BrokerUnavailable."""
+        """Open the connection and all its channels, if possible on the node of `near`.  Raises BrokerUnavailable."""
         connection = await connect(self._settings, self._purpose, near)
         try:  # all of them now, because a broker that is short of memory or disk opens none
             await asyncio.gather(*[self._open_channel(connection, number) for number in range(self._channels)])
@@ -92,7 +92,7 @@ class Link:
             self._open[number] = await new_channel(connection, self._settings, confirms=True)
 
     def renew(self, number: int, channel: Channel) -> None:
-        """Let the next call of :meth:`get` replace a channel that refuses messages.  number: as it was given to get."""
+        """Let the next call of `get` replace a channel that refuses messages.  number: as it was given to get."""
         # A channel always sends to the node that first led a queue.  While this node is frozen, the channel refuses
         # everything, even if the queue has a new leader (RabbitMQ 3.10).
         if self._open.get(number) is channel:
@@ -116,7 +116,7 @@ async def _close_when_idle(channel: Channel) -> None:
 async def open_link(
     settings: RabbitmqSettings, purpose: str, *, channels: int = 1, near: Connection | None = None
 ) -> AsyncIterator[Link]:
-    """Open a :class:`Link` for the ``with`` block.  purpose: names the connection.  Raises BrokerUnavailable."""
+    """Open a `Link` for the `with` block.  purpose: names the connection.  Raises BrokerUnavailable."""
     link = Link(settings, purpose, channels=channels)
     await link.open(near)
     try:

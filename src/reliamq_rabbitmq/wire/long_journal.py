@@ -10,8 +10,8 @@ from contextlib import asynccontextmanager
 
 from aiormq.connection import Connection
 
-from reliamq.parts.closing import end_tasks, to_its_end
 from reliamq.parts.paging import PAGE
+from reliamq.runtime.tasks import end_tasks, run_shielded
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel, Fate, Received
 from reliamq_rabbitmq.wire.connection import answered, short_channel, version_of
@@ -32,7 +32,7 @@ WAIT_SECONDS = 600.0
 class LongJournal(Journal):
     """A journal whose reader makes a new consumer for each portion, because one consumer holds only 65,535 records.
 
-    Before RabbitMQ 4.0 that is not safe, and the reader gets only so many records; see :attr:`is_full`.
+    Before RabbitMQ 4.0 that is not safe, and the reader gets only so many records; see `is_full`.
     If a reader leaves early, the broker puts its records behind the others.  So their order is not that of writing.
     """
 
@@ -60,12 +60,12 @@ class LongJournal(Journal):
                 yield page
         finally:
             self._wanted.set()
-            await to_its_end(end_tasks({reading}))
+            await run_shielded(end_tasks({reading}))
             if not reading.cancelled():
                 reading.exception()  # a caller who has left needs no error
 
     async def _gather(self, reading: asyncio.Task[None]) -> bool:
-        """Wait for records, and return False if no more will come.  Raises the error of ``reading``."""
+        """Wait for records, and return False if no more will come.  Raises the error of `reading`."""
         await asyncio.sleep(0)
         if len(self._waiting) < PORTION:
             self._wanted.set()
@@ -126,7 +126,7 @@ class LongJournal(Journal):
 async def open_long_journal(
     connection: Connection, settings: RabbitmqSettings, queue: str
 ) -> AsyncIterator[LongJournal]:
-    """Join the processes that take turns to read a queue, and leave them after the ``with`` block."""
+    """Join the processes that take turns to read a queue, and leave them after the `with` block."""
     async with short_channel(connection, settings, confirms=True) as channel:
         journal = LongJournal(channel, queue, settings)
         await answered(journal.open(), settings.request_timeout_seconds)

@@ -1,9 +1,9 @@
 """Turns messages into AMQP messages and back, in the format of CloudEvents 1.0 (AMQP binding, binary mode).
 
-An attribute of CloudEvents is a header with the prefix ``cloudEvents:``, but the media type is the property
-``content-type``.  Headers of reliamq's own have the prefix ``reliamq-``.  A user's header gets an escaped name if it
+An attribute of CloudEvents is a header with the prefix `cloudEvents:`, but the media type is the property
+`content-type`.  Headers of reliamq's own have the prefix `reliamq-`.  A user's header gets an escaped name if it
 could be taken for one of these, or for a header that the broker writes or acts on.  An unknown attribute is treated as
-a user's header.  The AMQP ``message-id`` is the number of an attempt to publish.  It tells which message the broker
+a user's header.  The AMQP `message-id` is the number of an attempt to publish.  It tells which message the broker
 sends back because no queue receives it.
 
 Other programs, and plugins of the broker, write headers of any type.  Numbers, truth values and times become text.
@@ -44,7 +44,7 @@ ACTED_ON = frozenset({"CC", "BCC"})
 def headers_of(message: Message, more: Iterable[tuple[str, str | bytes]] = ()) -> bytes:
     """Encode the headers of a message.  Raises ValueError if the name of a header is longer than 255 bytes.
 
-    more: headers of reliamq's own to add; their names begin with ``reliamq-``.
+    more: headers of reliamq's own to add; their names begin with `reliamq-`.
     """
     # Spelt out instead of made from cloudevent_attributes, because every message pays for it
     parts: list[tuple[str, str | bytes]] = [("cloudEvents:id", message.id), ("cloudEvents:time", rfc3339(message.time))]
@@ -133,7 +133,7 @@ def number_in(text: object) -> float:
 
 
 def own_headers(headers: Mapping[str, object]) -> dict[str, object]:
-    """Return the headers whose names begin with ``reliamq-``, without this prefix."""
+    """Return the headers whose names begin with `reliamq-`, without this prefix."""
     return {name.removeprefix(OURS): value for name, value in headers.items() if name.startswith(OURS)}
 
 

@@ -19,7 +19,7 @@ _avoided_until: dict[tuple[str | None, int | None], float] = {}
 
 
 def address_of(server: str) -> tuple[str, int]:
-    """Return the host and the port in ``host:port``."""
+    """Return the host and the port in `host:port`."""
     host, _, port = server.rpartition(":")
     return host.strip("[]").lower(), int(port)
 
@@ -30,7 +30,7 @@ def avoid_node(connection: Connection) -> None:
 
 
 def order_servers(servers: Sequence[str], near: Connection | None = None) -> list[str]:
-    """Return the servers in random order, with the node of ``near`` first and the most recently avoided node last."""
+    """Return the servers in random order, with the node of `near` first and the most recently avoided node last."""
     now = time.monotonic()
     preferred = None if near is None else (near.url.host, near.url.port)
 

@@ -1,7 +1,7 @@
 """The audit of Redis: it asks the running servers about everything on which the safety of messages depends (S2).
 
 It changes nothing.  A value that cannot be read is a finding of its own, and never counts as safe.  The file
-``rules.py`` says what each value must be.
+`rules.py` says what each value must be.
 """
 
 from __future__ import annotations

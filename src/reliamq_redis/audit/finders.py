@@ -22,7 +22,7 @@ NO_FAILOVER = ("NOQUORUM", "No such master")
 
 
 async def audit_sentinels(audit: Audit, settings: RedisSettings, primary: Address) -> frozenset[Address]:
-    """Judge the answers of each Sentinel, and return all replicas of ``primary`` that any of them knows."""
+    """Judge the answers of each Sentinel, and return all replicas of `primary` that any of them knows."""
     like_servers = settings.for_sentinels()
     servers = Servers(like_servers)
     questions, told, replicas = Questions(servers, like_servers), dict[str, dict[str, object]](), set[Address]()
@@ -45,7 +45,7 @@ async def audit_sentinels(audit: Audit, settings: RedisSettings, primary: Addres
 
 async def _sentinel(questions: Questions, address: Address, name: str) -> dict[str, object]:
     """Ask one Sentinel which server is the primary, and whether enough Sentinels can agree on a new one.
-    name: the name under which the Sentinels watch the primary.  Returns the values ``primary`` and ``quorum``.
+    name: the name under which the Sentinels watch the primary.  Returns the values `primary` and `quorum`.
     """
     primary = await questions.of_server(address, "SENTINEL MASTER", name)
     quorum: str | None = "reachable"

@@ -35,7 +35,7 @@ class Questions:
             return await client.execute_command(*command, **options)
 
     async def of_server(self, address: Address, *command: Any, **options: Any) -> Any:
-        """Do the same as :meth:`ask`, but return None if the server refuses.  Raises redis-py's other errors."""
+        """Do the same as `ask`, but return None if the server refuses.  Raises redis-py's other errors."""
         try:
             return await self.ask(address, *command, **options)
         except ResponseError as error:
@@ -45,7 +45,7 @@ class Questions:
             return None
 
     async def of_key(self, key: str, *command: Any, **options: Any) -> Any:
-        """Return the answer of the server that holds ``key``; None if it refuses, or if no server holds the key."""
+        """Return the answer of the server that holds `key`; None if it refuses, or if no server holds the key."""
         try:
             address = await self._servers.holder(key)
         except BrokerUnavailable:

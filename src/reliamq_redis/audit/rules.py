@@ -29,9 +29,9 @@ ALL_THERE = "as many as there are"
 
 
 def words_of(settings: RedisSettings, holder: str = "") -> Mapping[str, str]:
-    """Return what replaces the names in braces in the rules' commands, such as ``{cli}``.
+    """Return what replaces the names in braces in the rules' commands, such as `{cli}`.
 
-    holder: ``host:port`` of the server to which commands about keys go; empty: there are no such commands.
+    holder: `host:port` of the server to which commands about keys go; empty: there are no such commands.
     """
     user = quote(settings.username or "default")
     options = f" --user {user} --askpass" if settings.password is not None else ""  # no text shows the password
@@ -49,7 +49,7 @@ def words_of(settings: RedisSettings, holder: str = "") -> Mapping[str, str]:
 
 
 def _set(change: str) -> str:
-    """Return the commands that change a server's setting now and for its next start.  change: ``setting value``."""
+    """Return the commands that change a server's setting now and for its next start.  change: `setting value`."""
     return f"{{cli}}{{name}} CONFIG SET {change} && {{cli}}{{name}} CONFIG REWRITE"
 
 
@@ -179,7 +179,7 @@ CLIENT = AlwaysRule(
 
 
 def rules_for_sentinels(primary: str) -> tuple[Rule, ...]:
-    """Return the rules for what each Sentinel says.  primary: ``host:port`` of the server that holds the data."""
+    """Return the rules for what each Sentinel says.  primary: `host:port` of the server that holds the data."""
     return (
         AlwaysRule(
             "primary",
@@ -229,7 +229,7 @@ CLUSTER = (
 
 
 def type_rule(required: str) -> Rule:
-    """Return the rule that a Redis key must have the type ``required``, such as ``stream``."""
+    """Return the rule that a Redis key must have the type `required`, such as `stream`."""
     return AlwaysRule(
         "type",
         required,
@@ -299,7 +299,7 @@ UNREAD = {
         RISKS,
     ),
 }
-"""The rule that is broken, by the text that :func:`reliamq_redis.audit.topic.unread_entries` returns."""
+"""The rule that is broken, by the text that `reliamq_redis.audit.topic.unread_entries` returns."""
 UNFINISHED = AlwaysRule(
     "unfinished entries",
     "kept until handled",

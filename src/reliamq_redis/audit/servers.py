@@ -15,9 +15,9 @@ from reliamq_redis.wire.servers import Address
 __all__ = ["Copies", "Server", "ask_server", "copies_of", "name_of", "states_of", "values_for_failover"]
 
 SETTINGS = ("appendfsync", "no-appendfsync-on-rewrite", "min-replicas-to-write", "min-replicas-max-lag")
-"""Asked one by one: before Redis 7 ``CONFIG GET`` takes one name, and all settings together would show passwords."""
+"""Asked one by one: before Redis 7 `CONFIG GET` takes one name, and all settings together would show passwords."""
 SILENT_SECONDS = 10
-"""A replica that was not heard of for so long is as good as away (Redis' own ``min-replicas-max-lag``).  After a
+"""A replica that was not heard of for so long is as good as away (Redis' own `min-replicas-max-lag`).  After a
 restart of the primary, a replica that is there connects to it in less time.
 """
 
@@ -26,8 +26,8 @@ restart of the primary, a replica that is there connects to it in less time.
 class Server:
     """What one server says about itself.
 
-    info, config: its answers to ``INFO`` and ``CONFIG GET``, without the values that it does not tell.
-    waits: which of the commands ``WAIT`` and ``WAITAOF`` it knows; None: it does not tell.
+    info, config: its answers to `INFO` and `CONFIG GET`, without the values that it does not tell.
+    waits: which of the commands `WAIT` and `WAITAOF` it knows; None: it does not tell.
     """
 
     address: Address
@@ -37,7 +37,7 @@ class Server:
 
     @property
     def waits_for_disk(self) -> bool:
-        """True if the server knows ``WAITAOF``, with which a confirmation can wait until messages are on disks."""
+        """True if the server knows `WAITAOF`, with which a confirmation can wait until messages are on disks."""
         # Redis has it since 7.2, and Valkey says that it is 7.2
         return "WAITAOF" in self.waits if self.waits is not None else self._version >= (7, 2)
 
@@ -83,7 +83,7 @@ async def ask_server(questions: Questions, address: Address) -> Server:
 
 
 def name_of(address: Address) -> str:
-    """Return the address as ``host:port``."""
+    """Return the address as `host:port`."""
     return f"{address[0]}:{address[1]}"
 
 
@@ -94,7 +94,7 @@ def name_of(address: Address) -> str:
 class Copies:
     """The replicas of one primary.
 
-    states: the state of each replica, by ``host:port``; ``online`` if it can confirm messages.
+    states: the state of each replica, by `host:port`; `online` if it can confirm messages.
     is_new: the primary was just started, and may not know its replicas yet.
     """
 
@@ -118,7 +118,7 @@ class Copies:
 
 def states_of(primary: Server, known: Collection[Address]) -> dict[Address, str]:
     """Return the state of each replica, as its primary tells it.
-    known: all replicas that the Sentinels or the Cluster know.  A replica that the primary does not name is ``away``.
+    known: all replicas that the Sentinels or the Cluster know.  A replica that the primary does not name is `away`.
     """
     told = [value for field, value in primary.info.items() if re.fullmatch(r"slave\d+", field)]
     states = {(str(one["ip"]), int(one["port"])): _state(one) for one in told}

@@ -1,7 +1,7 @@
 """The audit of one topic: its Redis keys, its streams and groups, and whether somebody removed unfinished entries.
 
-Workers remove an entry only after every group has finished it, so that a slow group loses nothing.  ``XINFO`` tells
-whether somebody else removed entries.  After ``XDEL`` it shows the highest id that was removed.  After ``XTRIM`` it
+Workers remove an entry only after every group has finished it, so that a slow group loses nothing.  `XINFO` tells
+whether somebody else removed entries.  After `XDEL` it shows the highest id that was removed.  After `XTRIM` it
 shows how many entries are missing.  If these are more than the group has fetched, unread ones are among them.
 """
 
@@ -24,7 +24,7 @@ from reliamq_redis.wire.records import order_of, pairs_of
 __all__ = ["GONE", "Stream", "audit_keys", "audit_topic", "read_stream", "unread_entries"]
 
 GONE, FOR_EVER = -2, -1
-"""Answers of ``PTTL`` for a key that is not there, and for one that never expires."""
+"""Answers of `PTTL` for a key that is not there, and for one that never expires."""
 MOST_SHOWN, MOST_CHECKED = 4, 100
 NOTHING = (0, 0)
 LAST_NUMBER = 2**64 - 1
@@ -60,10 +60,10 @@ async def audit_topic(audit: Audit, questions: Questions, settings: RedisSetting
 
 
 async def audit_keys(audit: Audit, questions: Questions, subject: str, kinds: Mapping[str, str]) -> Mapping[str, str]:
-    """Judge whether Redis keys have the right types and never expire.  Return ``there``, ``missing`` or ``odd`` by key.
+    """Judge whether Redis keys have the right types and never expire.  Return `there`, `missing` or `odd` by key.
 
-    subject: what the keys belong to.  kinds: the right type for each key.  A key of another type is ``odd``.  If the
-        server does not tell, the key counts as ``there``.
+    subject: what the keys belong to.  kinds: the right type for each key.  A key of another type is `odd`.  If the
+        server does not tell, the key counts as `there`.
     """
 
     async def look(key: str) -> tuple[int | None, bytes | None]:
@@ -89,7 +89,7 @@ async def audit_keys(audit: Audit, questions: Questions, subject: str, kinds: Ma
 
 @dataclass(frozen=True, slots=True)
 class Stream:
-    """The answers of ``XINFO`` about one stream.  info: about the stream itself.  groups: about each group, by name."""
+    """The answers of `XINFO` about one stream.  info: about the stream itself.  groups: about each group, by name."""
 
     name: str
     info: Mapping[str, Any]
@@ -115,7 +115,7 @@ class Stream:
 
     @property
     def deleted(self) -> tuple[int, int]:
-        """The highest id of an entry that ``XDEL`` removed."""
+        """The highest id of an entry that `XDEL` removed."""
         return order_of(self.info.get("max-deleted-entry-id", b"0-0"))
 
     def delivered(self, group: str) -> tuple[int, int]:
@@ -203,8 +203,8 @@ def _commands(audit: Audit, commands: Iterable[Sequence[str]]) -> str:
 
 
 def unread_entries(stream: Stream, group: str) -> str | None:
-    """Return ``kept`` if nobody removed entries that the group must still fetch; None if that is unknown.
-    Else return REMOVED or PERHAPS_OLDER from ``rules.py``: texts that say what happened.
+    """Return `kept` if nobody removed entries that the group must still fetch; None if that is unknown.
+    Else return REMOVED or PERHAPS_OLDER from `rules.py`: texts that say what happened.
     """
     added, length, delivered = stream.info.get("entries-added"), stream.info["length"], stream.delivered(group)
     if stream.generated <= delivered:

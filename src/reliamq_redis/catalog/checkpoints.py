@@ -101,7 +101,7 @@ class RedisCheckpoints:
 async def open_checkpoints(
     settings: RedisSettings, external_topics: Collection[str] = ()
 ) -> AsyncIterator[RedisCheckpoints]:
-    """Open the checkpoints for the ``with`` block.  The first read or write connects."""
+    """Open the checkpoints for the `with` block.  The first read or write connects."""
     servers = Servers(settings)
     pipes = Pipes(servers, settings)
     try:

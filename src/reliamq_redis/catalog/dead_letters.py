@@ -54,14 +54,14 @@ class _Name:
 
 
 class RedisDeadLetters:
-    """The :class:`~reliamq.spi.DeadLetters` that keeps dead letters in Redis."""
+    """The `reliamq.spi.DeadLetters` that keeps dead letters in Redis."""
 
     def __init__(self, settings: RedisSettings, pipes: Pipes) -> None:
         self._settings, self._servers, self._pipes = settings, pipes.servers, pipes
         self._topics = KnownTopics(pipes.servers)
 
     async def add(self, records: Sequence[DeadLetterRecord], *, deadline: float) -> Sequence[Outcome]:
-        """Store dead letters; see :meth:`reliamq.spi.DeadLetters.add`."""
+        """Store dead letters; see `reliamq.spi.DeadLetters.add`."""
         calls, outcomes = encode_each(records, _call, "Redis cannot hold the dead letter")
         if calls:
             outcomes |= await self._add({index: records[index].message for index in calls}, calls, deadline)
@@ -116,7 +116,7 @@ class RedisDeadLetters:
     async def find(
         self, *, topic: str | None = None, group: str | None = None, message_id: str | None = None, limit: int = 100
     ) -> Sequence[DeadLetterRecord]:
-        """Find dead letters, oldest first; see :meth:`reliamq.spi.DeadLetters.find`.  Raises BrokerUnavailable."""
+        """Find dead letters, oldest first; see `reliamq.spi.DeadLetters.find`.  Raises BrokerUnavailable."""
         found: list[DeadLetterRecord] = []
         async with aclosing(self._names(topic, group, message_id)) as pages:
             async for names in pages:
@@ -130,7 +130,7 @@ class RedisDeadLetters:
     async def scan(
         self, *, topic: str | None = None, group: str | None = None
     ) -> AsyncGenerator[Sequence[DeadLetterRecord], None]:
-        """Yield the dead letters that match; see :meth:`reliamq.spi.PagedDeadLetters.scan`."""
+        """Yield the dead letters that match; see `reliamq.spi.PagedDeadLetters.scan`."""
         async with aclosing(self._names(topic, group, None)) as pages:
             async for names in pages:
                 if names and (page := await self._read(names)):
@@ -170,7 +170,7 @@ class RedisDeadLetters:
         ]
 
     async def remove(self, records: Sequence[DeadLetterRecord], *, progress: Callable[[int], None] = unheard) -> int:
-        """Remove these dead letters; see :meth:`reliamq.spi.PagedDeadLetters.remove`.  Raises BrokerUnavailable."""
+        """Remove these dead letters; see `reliamq.spi.PagedDeadLetters.remove`.  Raises BrokerUnavailable."""
         return await remove_pages(records, self._remove, progress, PAGE)
 
     async def _remove(self, records: Sequence[DeadLetterRecord]) -> int:
@@ -223,6 +223,6 @@ def _call(record: DeadLetterRecord) -> tuple[Sequence[str], Sequence[Any]]:
 
 @asynccontextmanager
 async def open_dead_letters(settings: RedisSettings) -> AsyncIterator[RedisDeadLetters]:
-    """Open the dead letters, and close them at the end of the ``with`` block.  Raises like :func:`open_servers`."""
+    """Open the dead letters, and close them at the end of the `with` block.  Raises like `open_servers`."""
     async with open_pipes(settings) as pipes:
         yield RedisDeadLetters(settings, pipes)

@@ -1,6 +1,6 @@
 """The names of all keys that reliamq uses in Redis.
 
-The messages of a topic are spread over several streams; the setting ``lanes`` says how many.  The hash of a message's
+The messages of a topic are spread over several streams; the setting `lanes` says how many.  The hash of a message's
 key decides which stream it goes to.  The names of a stream and of everything that belongs to it have the same text in
 braces.  So a Cluster keeps them on one node, and one script can change them in one step.
 """

@@ -118,7 +118,7 @@ async def groups_on(servers: Servers, stream: str) -> dict[str, dict[str, Any]]:
 
 
 async def _call(servers: Servers, unless: str, command: str, stream: str, *more: str) -> Any:
-    """Run a command on a stream.  If the server's error contains the text ``unless``, return an empty answer."""
+    """Run a command on a stream.  If the server's error contains the text `unless`, return an empty answer."""
     try:
         return await servers.call(stream, command, stream, *more)
     except ResponseError as error:
@@ -136,7 +136,7 @@ async def read_facts(servers: Servers, topic: str) -> TopicFacts | None:
 
 
 async def read_topic(servers: Servers, topic: str) -> tuple[TopicFacts | None, frozenset[str]]:
-    """Return the results of :func:`read_facts` and :func:`groups_of` in one round trip."""
+    """Return the results of `read_facts` and `groups_of` in one round trip."""
     keys = TopicKeys(topic)
     fields, names = await servers.run(READ, [keys.facts, keys.groups], [])
     return TopicFacts.read(fields), frozenset(name.decode() for name in names)
@@ -150,7 +150,7 @@ async def groups_of(servers: Servers, topic: str) -> frozenset[str]:
 
 
 def differences(topic: str, facts: TopicFacts, asked: TopicFacts) -> Iterator[Finding]:
-    """Yield a finding for each value that differs between the stored ``facts`` and the ``asked`` ones."""
+    """Yield a finding for each value that differs between the stored `facts` and the `asked` ones."""
     key, fields = quote(TopicKeys(topic).facts), asked.fields()
     for setting, name, loss in COMPARED:
         found, wanted, field = getattr(facts, name), getattr(asked, name), name.replace("_", "-")
@@ -178,7 +178,7 @@ class KnownTopics:
         self._lost: set[str] = set()
 
     async def ask(self, topic: str) -> TopicFacts | None:
-        """Ask how a topic was declared, and remember it; None: it is not declared.  Raises like :func:`read_facts`."""
+        """Ask how a topic was declared, and remember it; None: it is not declared.  Raises like `read_facts`."""
         facts = await read_facts(self._servers, topic)
         if facts is None:
             self.known.pop(topic, None)
@@ -189,7 +189,7 @@ class KnownTopics:
         return facts
 
     async def ask_or_restore(self, topic: str) -> TopicFacts | None:
-        """Like :meth:`ask`, but if the topic existed and is gone, report the loss and declare it again."""
+        """Like `ask`, but if the topic existed and is gone, report the loss and declare it again."""
         facts = await self.ask(topic)
         if facts is not None or topic not in self._last_seen:
             return facts

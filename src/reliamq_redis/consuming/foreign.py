@@ -118,7 +118,7 @@ class ForeignSubscription(RedisSubscription, PostponingSubscription[StreamShare,
 def open_any_subscription(
     settings: RedisSettings, topic: str, group: str, lease: timedelta, foreign: Mapping[str, Foreign] = NO_FOREIGN
 ) -> AbstractAsyncContextManager[RedisSubscription]:
-    """Open a subscription as :func:`open_subscription` does.  foreign: the topics that are other programs' streams."""
+    """Open a subscription as `open_subscription` does.  foreign: the topics that are other programs' streams."""
     if topic not in foreign:
         return open_subscription(settings, topic, group, lease)
     membership = ForeignMembership(settings, topic, group, lease.total_seconds(), foreign[topic])

@@ -61,7 +61,7 @@ class ShareLease:
         return Grant(bool(is_new), position.decode(), bool(died), suspect.decode(), _attempts(attempts), ahead)
 
     async def fetch(self, start: str, count: int) -> tuple[str, list[tuple[bytes, Fields]], int]:
-        """Fetch up to ``count`` entries: new ones if ``start`` is NEW, else unfinished ones after the entry ``start``.
+        """Fetch up to `count` entries: new ones if `start` is NEW, else unfinished ones after the entry `start`.
 
         Returns the last entry fetched before this call, the entries, and the milliseconds to the next retry that waits
         outside the stream, or -1.
@@ -79,7 +79,7 @@ class ShareLease:
         return position.decode(), entries, int(left)
 
     async def hear_of_new(self, position: str, seconds: float) -> None:
-        """Wait up to ``seconds`` until the stream has an entry after ``position``, without fetching it."""
+        """Wait up to `seconds` until the stream has an entry after `position`, without fetching it."""
         stream = self.keys.stream
         command = ("XREAD", "COUNT", 1, "BLOCK", int(seconds * 1000) + 1, "STREAMS", stream, position)
         await self._servers.call(stream, *command, wait=seconds)
@@ -107,7 +107,7 @@ class ShareLease:
 
 
 def _arguments(changes: Changes) -> Sequence[Any]:
-    """Return the changes as the lists that the script ``write.lua`` takes."""
+    """Return the changes as the lists that the script `write.lua` takes."""
     attempts = [part for name, one in changes.attempts.items() for part in (name, text_of(one))]
     away = [part for name, delay, fields in changes.away for part in (name, delay, len(fields), *fields)]
     return [

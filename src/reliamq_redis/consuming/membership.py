@@ -15,10 +15,10 @@ import uuid
 from collections.abc import Sequence
 from contextlib import suppress
 
-from reliamq.parts.closing import end_tasks
 from reliamq.parts.data_loss import report_data_loss
-from reliamq.parts.outage_log import OutageLog
 from reliamq.parts.presence import Presence
+from reliamq.runtime.outage_log import OutageLog
+from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import BrokerUnavailable, Foreign
 from reliamq_redis.catalog.names import ShareKeys, TopicKeys
 from reliamq_redis.catalog.topics import TopicFacts, declare_topic, read_topic, restore_topic
@@ -69,7 +69,7 @@ class Membership(Presence):
         self._lease_log = OutageLog(logger)
 
     def unavailable(self, what: str, error: BaseException) -> BrokerUnavailable:
-        """See :meth:`reliamq.parts.presence.Presence.unavailable`."""
+        """See `reliamq.parts.presence.Presence.unavailable`."""
         return unavailable(self._settings, what, error)
 
     def handed(self) -> int:

@@ -1,7 +1,7 @@
 """One share in the hands of a member, which takes it, fetches its messages, and hands it over to the next member.
 
 No message is delivered before this member knows what the previous member left unfinished.  When
-:meth:`StreamShare.write` returns, the server knows of each settlement.
+`StreamShare.write` returns, the server knows of each settlement.
 """
 
 from __future__ import annotations
@@ -15,10 +15,11 @@ from dataclasses import dataclass, field, replace
 from typing import Any
 
 from reliamq.parts.data_loss import report_data_loss
-from reliamq.parts.outage_log import OutageLog
-from reliamq.parts.pause import Pause, wait_for_event
+from reliamq.parts.pause import wait_for_event
 from reliamq.parts.presence import REJOIN_SECONDS, Presence
 from reliamq.parts.shares import foreign_message
+from reliamq.runtime.backoff import RetryDelay
+from reliamq.runtime.outage_log import OutageLog
 from reliamq.spi import BrokerUnavailable, Foreign, Message, RejectionReason
 from reliamq_redis.consuming.lease import NEW, ShareLease, ShareLost
 from reliamq_redis.consuming.window import Grant, StreamWindow, order_of
@@ -58,7 +59,7 @@ class Memory:
 
     reached: str = "0-0"
     most: int = MOST_FETCHED
-    pause: Pause = field(default_factory=lambda: Pause(first=REJOIN_SECONDS, ceiling=LONGEST_REST_SECONDS))
+    pause: RetryDelay = field(default_factory=lambda: RetryDelay(first=REJOIN_SECONDS, ceiling=LONGEST_REST_SECONDS))
 
 
 class StreamShare:
@@ -236,7 +237,7 @@ class StreamShare:
     # --- entries ---------------------------------------------------------------------------------------------------
 
     async def _fetch(self, start: str, count: int) -> tuple[str, list[tuple[bytes, Fields]], int]:
-        """Fetch entries as :meth:`ShareLease.fetch` does, and set how many the next call may ask for."""
+        """Fetch entries as `ShareLease.fetch` does, and set how many the next call may ask for."""
         asked = time.monotonic()
         try:
             answer = await self._lease.fetch(start, count)
@@ -248,7 +249,7 @@ class StreamShare:
         return answer
 
     async def _pending(self, start: str) -> list[tuple[bytes, Fields]]:
-        """Return the entries after the entry ``start`` that the group has fetched and not finished."""
+        """Return the entries after the entry `start` that the group has fetched and not finished."""
         pending: list[tuple[bytes, Fields]] = []
         while True:
             count = min(MOST_PENDING, self._memory.most)
@@ -288,7 +289,7 @@ class StreamShare:
         window.take_in(message, name, attempts_in(notes), ours=ours, came_back=came_back, now=time.monotonic())
 
     def _message(self, name: str, fields: Fields) -> tuple[Message, bool]:
-        """Return the message in the entry with the id ``name``, and whether it may be added to the stream again."""
+        """Return the message in the entry with the id `name`, and whether it may be added to the stream again."""
         if self._foreign is not None:
             return read_foreign(self._topic, self._foreign, name, fields), False
         try:

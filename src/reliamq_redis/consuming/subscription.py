@@ -1,6 +1,6 @@
 """The subscription of one member of a group to a topic on Redis.
 
-Most of it is the same for every backend with shares, and is in ``reliamq.parts.shares``.  This file adds how
+Most of it is the same for every backend with shares, and is in `reliamq.parts.shares`.  This file adds how
 settlements are written, and where a message waits for a retry that is not due soon.
 """
 
@@ -36,7 +36,7 @@ RIGHTS = (
 
 
 class RedisSubscription(ShareSubscription[StreamShare, Message]):
-    """The :class:`~reliamq.spi.Subscription` by which a worker receives and settles messages from Redis."""
+    """The `reliamq.spi.Subscription` by which a worker receives and settles messages from Redis."""
 
     def __init__(self, membership: Membership, group: str, lease: timedelta) -> None:
         super().__init__(membership, membership.shares, group, lease, logger)
@@ -47,7 +47,7 @@ class RedisSubscription(ShareSubscription[StreamShare, Message]):
         return entry.content, f"{share.number}/{cast(Held, entry).id}"
 
     def apply(self, settlement: Settlement, window: Window[Message], entry: Entry[Message]) -> None:
-        """See :meth:`reliamq.parts.shares.ShareSubscription.apply`."""
+        """See `reliamq.parts.shares.ShareSubscription.apply`."""
         if isinstance(settlement, Ack):
             window.finish(entry)
         elif _gives_way_for_long(settlement) and isinstance(entry, Held) and entry.ours:
@@ -79,12 +79,12 @@ def _gives_way_for_long(settlement: Settlement) -> TypeGuard[Retry]:
 async def open_subscription(
     settings: RedisSettings, topic: str, group: str, lease: timedelta
 ) -> AsyncIterator[RedisSubscription]:
-    """Open a subscription for the ``with`` block, whose end releases all unsettled deliveries.
+    """Open a subscription for the `with` block, whose end releases all unsettled deliveries.
 
     Raises ConfigurationError if waiting cannot help, for example because the user lacks a right (NotPermitted).
     lease: how long a delivery belongs to the worker if it does not extend it.
     """
-    with suppress(BrokerUnavailable):  # the next ``receive`` raises it
+    with suppress(BrokerUnavailable):  # the next `receive` raises it
         async with open_pipes(settings, RIGHTS):
             pass
     membership = Membership(settings, topic, group, lease.total_seconds())

@@ -1,6 +1,6 @@
 """The messages of one share that a member has in memory, and the changes that it must write to the server.
 
-Nothing here awaits.  ``reliamq.parts.window``, which all backends use, decides which message is delivered next.  This
+Nothing here awaits.  `reliamq.parts.window`, which all backends use, decides which message is delivered next.  This
 file adds the ids of stream entries, and the attempts that Redis stores.
 """
 
@@ -136,7 +136,7 @@ class StreamWindow(Window[Message]):
         return written.redelivered if written is not None else order_of(name) <= order_of(self._grant.suspect)
 
     def pass_over(self, name: str) -> None:
-        """Let the next write finish the entry with the id ``name``, which is for another group or was removed."""
+        """Let the next write finish the entry with the id `name`, which is for another group or was removed."""
         self._owed.finished.append(name)
         self.passed_over += 1
 
@@ -188,7 +188,7 @@ class StreamWindow(Window[Message]):
         return owed
 
     def not_written(self, changes: Changes) -> None:
-        """Take back changes that could not be written, so that :meth:`changes` returns them again."""
+        """Take back changes that could not be written, so that `changes` returns them again."""
         newer = self._owed
         unfinished = {entry.id: entry for entry in self.entries() if isinstance(entry, Held)}
         for name in (*changes.attempts, *changes.forgotten):

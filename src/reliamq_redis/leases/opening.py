@@ -29,10 +29,10 @@ LOCKS_REMEMBERED = timedelta(days=14)
 
 
 class RedisLeases:
-    """The :class:`~reliamq.spi.Leases` that keeps leases and locks on Redis or Valkey.
+    """The `reliamq.spi.Leases` that keeps leases and locks on Redis or Valkey.
 
-    durability: what a lease must survive.  ``replicated``: as many replicas have it as the setting ``replicas`` says;
-    ``fsynced``: it is on the primary's disk; ``development``: it is in the primary's memory.
+    durability: what a lease must survive.  `replicated`: as many replicas have it as the setting `replicas` says;
+    `fsynced`: it is on the primary's disk; `development`: it is in the primary's memory.
     """
 
     def __init__(self, url: str, settings: Mapping[str, object], durability: Durability) -> None:
@@ -43,13 +43,13 @@ class RedisLeases:
 
     @asynccontextmanager
     async def idempotency_store(self, *, remember: timedelta) -> AsyncIterator[RedisLeaseStore]:
-        """Open the store of leases; see :meth:`reliamq.spi.Leases.idempotency_store`."""
+        """Open the store of leases; see `reliamq.spi.Leases.idempotency_store`."""
         async with self._steps(remember) as steps:
             yield RedisLeaseStore(steps)
 
     @asynccontextmanager
     async def lock(self) -> AsyncIterator[RedisLock]:
-        """Open the distributed locks; see :meth:`reliamq.spi.Leases.lock`."""
+        """Open the distributed locks; see `reliamq.spi.Leases.lock`."""
         async with self._steps(LOCKS_REMEMBERED) as steps:
             yield RedisLock(steps)
 
@@ -60,7 +60,7 @@ class RedisLeases:
             yield LeaseSteps(self._settings, pipes, self._durability, remember=remember)
 
     async def _check(self, servers: Servers) -> None:
-        """Refuse servers that would lose leases, unless ``durability`` is development, and log smaller faults.
+        """Refuse servers that would lose leases, unless `durability` is development, and log smaller faults.
         Raises DurabilityError, and BrokerUnavailable or ConfigurationError if a server cannot be asked.
         """
         # The audit of the broker may not see these servers, because leases can be kept on others than messages

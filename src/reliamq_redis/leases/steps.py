@@ -4,7 +4,7 @@ One script at a time changes a lease, so that two workers never both get it.  Th
 the server's clock decides when it ends.  So the clocks of the servers must not differ by more than a small part of it.
 
 A failover to a replica that lacks a lease forgets it.  Then a second worker may get the lease, with a larger fencing
-token, and both have it until the first one fails to renew it.  ``docs/redis.md`` says how to prevent that.
+token, and both have it until the first one fails to renew it.  `docs/redis.md` says how to prevent that.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ MOST = 64
 
 
 class Unsafe(Exception):
-    """Raised when a lease was changed, but the change is not stored as safely as ``durability`` asks for."""
+    """Raised when a lease was changed, but the change is not stored as safely as `durability` asks for."""
 
 
 class LeaseSteps:
@@ -52,7 +52,7 @@ class LeaseSteps:
 
     @asynccontextmanager
     async def _pipe(self, key: str, *, prompt: bool = False) -> AsyncIterator[Pipe]:
-        """Lend a connection to the server that holds a key, for the ``with`` block.
+        """Lend a connection to the server that holds a key, for the `with` block.
 
         prompt: the caller will not wait for replicas, and need not queue behind callers that do.
         Raises StoreUnavailable, also for errors in the block.  Then the server may have stored what the block wrote.
@@ -68,7 +68,7 @@ class LeaseSteps:
                 raise StoreUnavailable(self._settings.url, detail) from error
 
     async def _be_safe(self, pipe: Pipe, seconds: float = math.inf) -> None:
-        """Wait up to ``seconds`` until the pipe's last write is stored safely enough; else raise Unsafe, Unfinished."""
+        """Wait up to `seconds` until the pipe's last write is stored safely enough; else raise Unsafe, Unfinished."""
         if self._replicas is None:
             return
         reached = await pipe.wait(self._replicas, min(seconds, self._settings.request_timeout_seconds))
@@ -106,14 +106,14 @@ class LeaseSteps:
 
     def _note_lost(self, key: str, claim: str) -> None:
         """Remember a request whose answer was lost.  If it got the lease, the next request may have the lease instead.
-        claim: the name that :meth:`grant` gave to the lost request.
+        claim: the name that `grant` gave to the lost request.
         """
         self._lost[key] = (*self._lost.pop(key, ()), claim)[-LOST_OF_ONE:]
         if len(self._lost) > LOST:
             del self._lost[next(iter(self._lost))]
 
     async def renew(self, key: str, token: int, lease: timedelta) -> bool:
-        """Change the end of a lease to the time ``lease`` from now; zero gives the lease back.
+        """Change the end of a lease to the time `lease` from now; zero gives the lease back.
         Return False if a later caller got the lease, or if the effect is done.
         """
         # This does not wait for replicas: a failover that forgets a renewal only shortens the lease

@@ -24,5 +24,5 @@ class Script:
 
 
 def script(name: str) -> Script:
-    """Read a Lua script.  name: the name of its file without ``.lua``."""
+    """Read a Lua script.  name: the name of its file without `.lua`."""
     return Script(name, files(__name__).joinpath(f"{name}.lua").read_text())

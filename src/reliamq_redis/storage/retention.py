@@ -36,7 +36,7 @@ class Trimming:
         self._told: dict[str, float] = {}
 
     async def run(self, lanes: Collection[int]) -> None:
-        """If it is time, remove old entries from the streams with these numbers.  Raises like :meth:`Servers.call`."""
+        """If it is time, remove old entries from the streams with these numbers.  Raises like `Servers.call`."""
         if time.monotonic() < self._next:
             return
         self._next = time.monotonic() + self._every

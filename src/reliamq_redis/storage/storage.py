@@ -20,13 +20,13 @@ __all__ = ["RedisStorage", "open_storage"]
 
 
 class RedisStorage:
-    """The :class:`~reliamq.spi.Storage` that declares and audits topics on Redis."""
+    """The `reliamq.spi.Storage` that declares and audits topics on Redis."""
 
     def __init__(self, settings: RedisSettings, servers: Servers) -> None:
         self._settings, self._servers = settings, servers
 
     async def declare(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
-        """Create the missing topics and groups; see :meth:`reliamq.spi.Storage.declare`."""
+        """Create the missing topics and groups; see `reliamq.spi.Storage.declare`."""
         findings: list[Finding] = []
         for spec in topics:
             try:
@@ -42,7 +42,7 @@ class RedisStorage:
         return list(differences(spec.name, facts, asked))
 
     async def audit(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
-        """Judge the live settings of servers and topics; see :meth:`reliamq.spi.Storage.audit`."""
+        """Judge the live settings of servers and topics; see `reliamq.spi.Storage.audit`."""
         try:
             return await audit(self._servers, self._settings, topics)
         except FAILURES as error:
@@ -51,6 +51,6 @@ class RedisStorage:
 
 @asynccontextmanager
 async def open_storage(settings: RedisSettings) -> AsyncIterator[RedisStorage]:
-    """Open the storage, and close it at the end of the ``with`` block.  Raises the errors of :func:`open_servers`."""
+    """Open the storage, and close it at the end of the `with` block.  Raises the errors of `open_servers`."""
     async with open_servers(settings) as servers:
         yield RedisStorage(settings, servers)

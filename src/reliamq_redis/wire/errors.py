@@ -46,7 +46,7 @@ def _text(error: BaseException) -> str:
 
 
 def _word(error: BaseException) -> str:
-    """Return the first word of a server's error, such as ``READONLY``, which says what kind of error it is."""
+    """Return the first word of a server's error, such as `READONLY`, which says what kind of error it is."""
     name = type(error).__name__.removesuffix("Error").upper()
     return _text(error).partition(" ")[0] if type(error) is ResponseError else name
 
@@ -75,7 +75,7 @@ def is_forbidden(error: BaseException) -> bool:
 
 
 def not_permitted(settings: RedisSettings, what: str, error: BaseException) -> NotPermitted:
-    """Return an error that says how to grant the missing right with ``ACL SETUSER``.  what: what reliamq was doing."""
+    """Return an error that says how to grant the missing right with `ACL SETUSER`.  what: what reliamq was doing."""
     command = re.search(r"'([\w|]+)' command", str(error))
     right = f"+{command[1]}" if command else "~reliamq:*" if " key" in str(error) else "RIGHT"
     remedy = f"ACL SETUSER {settings.username or 'default'} {right} (docs/redis.md has all rights)"
@@ -103,7 +103,7 @@ def refused(settings: RedisSettings, message_id: str, error: BaseException) -> R
 
 
 def _cause(settings: RedisSettings, what: str, error: BaseException) -> BaseException:
-    """Return a rejection's cause: NotPermitted if a right is missing, else ``error``.  what: what reliamq was doing."""
+    """Return a rejection's cause: NotPermitted if a right is missing, else `error`.  what: what reliamq was doing."""
     # NotPermitted tells the outbox not to park the message
     return not_permitted(settings, what, error) if is_forbidden(error) else error
 
@@ -153,7 +153,7 @@ def why_not_connected(settings: RedisSettings, error: BaseException) -> str:
 
 
 def _why_another_kind(settings: RedisSettings, error: BaseException) -> str:
-    """Return why the settings do not fit the server, such as ``redis://`` for a Cluster, or else an empty text."""
+    """Return why the settings do not fit the server, such as `redis://` for a Cluster, or else an empty text."""
     text = str(error)
     if _word(error) == "MOVED" and settings.deployment is not Deployment.CLUSTER:
         return "it is a node of a Cluster; write redis+cluster://"

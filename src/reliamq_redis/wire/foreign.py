@@ -18,7 +18,7 @@ LATEST = datetime(9999, 1, 1, tzinfo=UTC).timestamp()
 
 
 def read_foreign(topic: str, foreign: Foreign, name: str, fields: Fields) -> Message:
-    """Return the message in the entry with the id ``name``.  If it cannot be read, its type is empty (C11)."""
+    """Return the message in the entry with the id `name`.  If it cannot be read, its type is empty (C11)."""
     named = dict(zip(fields[::2], fields[1::2], strict=False))
     if not foreign.plain and b"specversion" in named:
         with suppress(KeyError, ValueError):  # then the worker says which attribute is wrong

@@ -1,6 +1,6 @@
-"""Connections for writing, called pipes, on which ``WAIT`` can follow a write.
+"""Connections for writing, called pipes, on which `WAIT` can follow a write.
 
-``WAIT`` asks whether replicas have the last write of its own connection.  On a connection that wrote nothing it says
+`WAIT` asks whether replicas have the last write of its own connection.  On a connection that wrote nothing it says
 "yes" (Redis documentation, WAIT).  redis-py would silently replace a connection that ended; a pipe never does.
 """
 
@@ -45,7 +45,7 @@ class Pipe:
         self.lost = False
 
     async def prepare(self, replicas: int | None) -> None:
-        """Check, before anything is written, that the server will answer :meth:`wait`.
+        """Check, before anything is written, that the server will answer `wait`.
 
         replicas: how many the caller will wait for; None: it will not wait.  Raises Unfinished, and the server's error.
         """
@@ -90,11 +90,11 @@ class Pipe:
         return _unless_refused(await self.run(script, [((key,), arguments)]))
 
     async def wait(self, replicas: int, seconds: float) -> Any:
-        """Wait up to ``seconds`` until enough replicas have this connection's last write.  Return how many have it.
+        """Wait up to `seconds` until enough replicas have this connection's last write.  Return how many have it.
 
         Returns NOT_ON_DISK if the server's own disk does not have it, and the server's error if there is one.  A server
-        without ``WAITAOF`` cannot tell what is on disks, and counts replicas that have the write in memory.
-        replicas: how many are enough; at most the number that :meth:`prepare` was given.  Raises Unfinished.
+        without `WAITAOF` cannot tell what is on disks, and counts replicas that have the write in memory.
+        replicas: how many are enough; at most the number that `prepare` was given.  Raises Unfinished.
         """
         milliseconds = max(1, int(seconds * 1000))
         if self._to_disk:  # then a replica counts when it has the write on its disk
@@ -150,7 +150,7 @@ def _is_of_replica(answer: Any) -> bool:
 
 
 def in_words(reached: int, replicas: int) -> str:
-    """Return the answer of :meth:`Pipe.wait` as text.  replicas: how many replicas should have the write."""
+    """Return the answer of `Pipe.wait` as text.  replicas: how many replicas should have the write."""
     if reached == NOT_ON_DISK:
         return "the primary has it not on its disk yet"
     return f"the primary has it, and {reached} of {replicas} replicas"
@@ -173,7 +173,7 @@ class Pipes:
 
     @asynccontextmanager
     async def to(self, address: Address, replicas: int | None) -> AsyncIterator[Pipe]:
-        """Lend a connection to a server for the ``with`` block.  Raises redis-py's errors, Unfinished.
+        """Lend a connection to a server for the `with` block.  Raises redis-py's errors, Unfinished.
         replicas: how many the caller will wait for; None: it will not wait.
         """
         pipe = await self._take(address)
@@ -204,7 +204,7 @@ class Pipes:
 
     async def check_rights(self, commands: Sequence[str]) -> None:
         """Check that the user may run these commands, and may wait for replicas.  Raises NotPermitted.
-        commands: examples that change nothing, in which ``_`` stands for a key that does not exist.
+        commands: examples that change nothing, in which `_` stands for a key that does not exist.
         """
         try:
             (address, *_) = await self.servers.holders()
@@ -231,9 +231,9 @@ class Pipes:
 
 @asynccontextmanager
 async def open_pipes(settings: RedisSettings, commands: Sequence[str] = ()) -> AsyncIterator[Pipes]:
-    """Open connections for the ``with`` block, after checking that the user may run ``commands``.
-    commands: examples that change nothing, in which ``_`` stands for a key that does not exist.
-    Raises NotPermitted, and the errors of :func:`open_servers`.
+    """Open connections for the `with` block, after checking that the user may run `commands`.
+    commands: examples that change nothing, in which `_` stands for a key that does not exist.
+    Raises NotPermitted, and the errors of `open_servers`.
     """
     async with open_servers(settings) as servers:
         pipes = Pipes(servers, settings)

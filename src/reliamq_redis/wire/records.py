@@ -1,8 +1,8 @@
 """Converts messages to entries of a Redis stream, and back.
 
 CloudEvents does not say how to write an event to Redis.  So reliamq stores each attribute in a field of the same name,
-the body in ``data``, and the key in ``partitionkey``.  A user's headers have the prefix ``header-``, and fields that
-only reliamq needs have ``reliamq-``.  Any other field is read as a header.
+the body in `data`, and the key in `partitionkey`.  A user's headers have the prefix `header-`, and fields that
+only reliamq needs have `reliamq-`.  Any other field is read as a header.
 """
 
 from __future__ import annotations
@@ -29,14 +29,14 @@ ATTRIBUTES = {
 ALSO_WRITTEN = frozenset({b"specversion"})
 ALWAYS_WRITTEN = [b"specversion", b"type", b"source", b"datacontenttype", b"id", b"time", DATA]
 USUAL_NAMES = ([*ALWAYS_WRITTEN, KEY], [*ALWAYS_WRITTEN, KEY, b"sequence"], ALWAYS_WRITTEN)
-"""The names of the fields that :func:`fields_of` returns for most messages, in its order."""
+"""The names of the fields that `fields_of` returns for most messages, in its order."""
 LONGEST_READABLE, MOST_READABLE = 400, 50
 FURTHEST = 1e15
 PARTS = 6
 
 
 def fields_of(message: Message, more: Mapping[str, str] | None = None) -> list[bytes]:
-    """Return the fields of the stream entry for a message.  more: further fields, which get the prefix ``reliamq-``.
+    """Return the fields of the stream entry for a message.  more: further fields, which get the prefix `reliamq-`.
 
     Raises ValueError if a text cannot be written as UTF-8.
     """
@@ -79,7 +79,7 @@ def encoded(parts: Iterable[str | bytes]) -> list[bytes]:
 
 
 def usual_message(topic: str, fields: Fields) -> Message | None:
-    """Return what :func:`message_of` returns, in a third of the time, if reliamq wrote the entry in the usual way.
+    """Return what `message_of` returns, in a third of the time, if reliamq wrote the entry in the usual way.
 
     Returns None for any other entry, such as one with headers, for a single group, or with fields for reliamq's use.
     """
@@ -135,7 +135,7 @@ def _text(part: bytes) -> str:
 
 
 def own_fields(fields: Fields) -> dict[str, str]:
-    """Return the fields that reliamq added for its own use, without their prefix ``reliamq-``."""
+    """Return the fields that reliamq added for its own use, without their prefix `reliamq-`."""
     values = iter(fields)
     return {
         _text(name).removeprefix(OURS): _text(value)
@@ -158,7 +158,7 @@ def order_of(name: bytes | str) -> tuple[int, int]:
 
 
 def pairs_of(answer: Any) -> dict[str, Any]:
-    """Return an answer that consists of names and their values, such as that of ``XINFO``, as a dictionary."""
+    """Return an answer that consists of names and their values, such as that of `XINFO`, as a dictionary."""
     # It is a map or a list, depending on the version of the protocol
     pairs = answer.items() if isinstance(answer, dict) else zip(answer[::2], answer[1::2], strict=True)
     return {name.decode() if isinstance(name, bytes) else str(name): value for name, value in pairs}
@@ -176,7 +176,7 @@ def text_of(attempts: Attempts) -> str:
 
 
 def read_attempts(text: str) -> Attempts:
-    """Read the text that :func:`text_of` makes.  Raises ValueError if reliamq did not write the text."""
+    """Read the text that `text_of` makes.  Raises ValueError if reliamq did not write the text."""
     parts = [int(part) for part in text.split(",")]
     if len(parts) < PARTS or not all(0 <= part < FURTHEST for part in parts):  # a later version may know more
         raise ValueError(f"no attempts: {text[:100]!r}")
@@ -185,7 +185,7 @@ def read_attempts(text: str) -> Attempts:
 
 
 def attempts_in(notes: Mapping[str, str]) -> Attempts:
-    """Return the attempts that are stored in a stream entry itself.  notes: what :func:`own_fields` returned for it."""
+    """Return the attempts that are stored in a stream entry itself.  notes: what `own_fields` returned for it."""
     try:
         return read_attempts(notes["attempts"]) if "attempts" in notes else NONE
     except ValueError:

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from redis.asyncio import Redis
 from redis.exceptions import AuthenticationError, ConnectionError as ClientConnectionError
 
-from reliamq.parts.closing import end_tasks, to_its_end
+from reliamq.runtime.tasks import end_tasks, run_shielded
 from reliamq.spi import BrokerUnavailable
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.client import Address, close_clients, make_client
@@ -79,14 +79,14 @@ class Sentinels:
         return self._primary
 
     def forget(self) -> None:
-        """Make the next call of :meth:`primary` wait for a lookup."""
+        """Make the next call of `primary` wait for a lookup."""
         self._primary = None
 
     async def close(self) -> None:
         """Stop the running lookup and close all connections, also if the caller is cancelled."""
         try:
             if self._lookup is not None:
-                await to_its_end(end_tasks([self._lookup]))
+                await run_shielded(end_tasks([self._lookup]))
         finally:
             clients = list(self._clients.values())
             self._clients.clear()

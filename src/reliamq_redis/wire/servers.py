@@ -1,7 +1,7 @@
 """Finds the servers that hold the data at the moment, and sends commands to them.
 
 reliamq uses only redis-py's client for a single server.  The clients for Sentinel and Cluster repeat a command whose
-answer was lost, and hide the connection on which ``WAIT`` must follow the write.  So this file finds the server for a
+answer was lost, and hide the connection on which `WAIT` must follow the write.  So this file finds the server for a
 key, and searches again when a server says that the data moved.  No command runs twice: a lost answer is an error.
 """
 
@@ -52,7 +52,7 @@ class Servers:
     # --- asking ----------------------------------------------------------------------------------------------------
 
     async def run(self, script: Script, keys: Sequence[str], arguments: Sequence[Any]) -> Any:
-        """Run a script on the server that holds its keys, and return the answer.  Raises like :meth:`call`."""
+        """Run a script on the server that holds its keys, and return the answer.  Raises like `call`."""
         rest = len(keys), *keys, *arguments
         try:
             return await self.call(keys[0], "EVALSHA", script.digest, *rest)
@@ -60,7 +60,7 @@ class Servers:
             return await self.call(keys[0], "EVAL", script.text, *rest)
 
     async def call(self, key: str, *command: Any, wait: float = 0.0) -> Any:
-        """Run a command on the server that holds ``key``.  Raises redis-py's errors, and those of :meth:`holder`.
+        """Run a command on the server that holds `key`.  Raises redis-py's errors, and those of `holder`.
         wait: for how many seconds the command itself may block.
         """
         try:
@@ -125,7 +125,7 @@ class Servers:
         return slots
 
     async def _first_answer(self, addresses: Sequence[Address], ask: Callable[[Address], Awaitable[Answer]]) -> Answer:
-        """Call ``ask`` for one server after another, and return the first answer.  Raises BrokerUnavailable."""
+        """Call `ask` for one server after another, and return the first answer.  Raises BrokerUnavailable."""
         settings, errors = self._settings, dict[Address, Exception]()
         for address in random.sample(addresses, len(addresses)):
             try:
@@ -165,7 +165,7 @@ def failure(settings: RedisSettings, what: str, error: BaseException) -> BrokerU
 
 
 async def _see(settings: RedisSettings, servers: Servers, address: Address) -> None:
-    """Check that a server answers.  Raises the errors of :func:`open_servers`."""
+    """Check that a server answers.  Raises the errors of `open_servers`."""
     what = f"connecting to {address[0]}:{address[1]}"
     try:
         async with asyncio.timeout(settings.request_timeout_seconds):
@@ -178,7 +178,7 @@ async def _see(settings: RedisSettings, servers: Servers, address: Address) -> N
 
 @asynccontextmanager
 async def open_servers(settings: RedisSettings) -> AsyncIterator[Servers]:
-    """Find the servers, and check that each primary answers.  Close the connections at the end of the ``with`` block.
+    """Find the servers, and check that each primary answers.  Close the connections at the end of the `with` block.
     Raises BrokerUnavailable, or ConfigurationError if waiting cannot help.
     """
     servers = Servers(settings)

@@ -1,1 +1,1 @@
-"""Holds the commands for ``manage.py``."""
+"""Holds the commands for `manage.py`."""

@@ -36,7 +36,7 @@ class Claims(Protocol):
         ...
 
     async def anything(self, connection: AsyncConnection, resting: Sequence[str]) -> bool:
-        """Return whether there is a row to send now, in a topic that is not ``resting``."""
+        """Return whether there is a row to send now, in a topic that is not `resting`."""
         ...
 
     async def lease(
@@ -52,7 +52,7 @@ class Claims(Protocol):
     async def first_rows(
         self, connection: AsyncConnection, buckets: Sequence[int], limit: int, max_bytes: int, resting: Sequence[str]
     ) -> Sequence[Sequence[Any]]:
-        """Return the first rows to send in these buckets, ordered by position, as values of ``Rows.columns``.
+        """Return the first rows to send in these buckets, ordered by position, as values of `Rows.columns`.
 
         limit: the most rows of all buckets together.  resting: topics whose rows are left out.
         max_bytes: when the bodies together have this size, no more rows are taken.
@@ -60,7 +60,7 @@ class Claims(Protocol):
         ...
 
     async def has_synchronous_standby(self, connection: AsyncConnection) -> bool:
-        """Return whether commits wait for a standby.  Call this after :meth:`lease`."""
+        """Return whether commits wait for a standby.  Call this after `lease`."""
         ...
 
 

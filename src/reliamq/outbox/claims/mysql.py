@@ -1,7 +1,7 @@
 """Claims on MySQL and MariaDB.  Their queries avoid what the planners of these databases do badly:
 
 - If a range depends on a row of an outer query, they read the index from its beginning.
-- They sort a whole bucket, unless the condition for the bucket is written with ``=``.
+- They sort a whole bucket, unless the condition for the bucket is written with `=`.
 - For an IN list, they look up every row of the table in the list.
 - They turn EXISTS into a join with the whole table.
 - To know the length of a large body, they read the body.
@@ -26,7 +26,7 @@ SEMI_SYNCHRONOUS = text("SHOW GLOBAL VARIABLES LIKE 'rpl_semi_sync_%_enabled'")
 
 
 class MysqlClaims(PlainClaims):
-    """See :class:`reliamq.outbox.claims.Claims`."""
+    """See `reliamq.outbox.claims.Claims`."""
 
     def __init__(self, rows: Rows) -> None:
         super().__init__(rows, _first)
@@ -35,7 +35,7 @@ class MysqlClaims(PlainClaims):
     async def first_rows(
         self, connection: AsyncConnection, buckets: Sequence[int], limit: int, max_bytes: int, resting: Sequence[str]
     ) -> Sequence[Sequence[Any]]:
-        """See :meth:`reliamq.outbox.claims.Claims.first_rows`."""
+        """See `reliamq.outbox.claims.Claims.first_rows`."""
         most = min(limit, self._most or limit)
         found: Sequence[Any] = await super().first_rows(connection, buckets, most, max_bytes, resting)
         # To read thousands of large rows and return a few would take longer than a lease
@@ -46,12 +46,12 @@ class MysqlClaims(PlainClaims):
         return found
 
     async def has_synchronous_standby(self, connection: AsyncConnection) -> bool:
-        """See :meth:`reliamq.outbox.claims.Claims.has_synchronous_standby`."""
+        """See `reliamq.outbox.claims.Claims.has_synchronous_standby`."""
         variables = await connection.execute(SEMI_SYNCHRONOUS)
         return any(value == "ON" and ("source" in name or "master" in name) for name, value in variables)
 
     async def free_buckets(self, connection: AsyncConnection, relay: str, resting: Sequence[str]) -> Sequence[int]:
-        """See :meth:`PlainClaims.free_buckets`."""
+        """See `PlainClaims.free_buckets`."""
         rows, row, lease_of = self._rows, self._rows.row, self._rows.lease_of
         somewhere = row.bucket.in_(range(BUCKETS))  # so that each bucket is a range of the index
         later = select(row.bucket).where(somewhere, rows.waiting, row.available_at > now_seconds()).distinct()

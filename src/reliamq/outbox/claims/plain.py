@@ -16,11 +16,11 @@ from reliamq.outbox.claims.rows import LIMIT, MAX_BYTES, SHARE, Rows, bytes_befo
 __all__ = ["PlainClaims"]
 
 First = Callable[[Rows, Any, Any, bool], Select[Any]]
-"""Takes an outbox, a bucket's number, a limit and ``some_rest``.  Returns a query for the bucket's first positions."""
+"""Takes an outbox, a bucket's number, a limit and `some_rest`.  Returns a query for the bucket's first positions."""
 
 
 class PlainClaims(ABC):
-    """See :class:`reliamq.outbox.claims.Claims`.
+    """See `reliamq.outbox.claims.Claims`.
 
     first: returns the query for the first positions of one bucket.
     """
@@ -39,13 +39,13 @@ class PlainClaims(ABC):
         """Do nothing: SQLite uses the index by itself, and the statements have a hint for MySQL."""
 
     async def anything(self, connection: AsyncConnection, resting: Sequence[str]) -> bool:
-        """See :meth:`reliamq.outbox.claims.Claims.anything`."""
+        """See `reliamq.outbox.claims.Claims.anything`."""
         return await connection.scalar(_anything(self._rows, bool(resting)), resting_parameters(resting)) is not None
 
     async def lease(
         self, connection: AsyncConnection, relay: str, seconds: float, resting: Sequence[str], *, shares: bool
     ) -> Sequence[int]:
-        """See :meth:`reliamq.outbox.claims.Claims.lease`."""
+        """See `reliamq.outbox.claims.Claims.lease`."""
         free = await self.free_buckets(connection, relay, resting)
         taken = free[: (len(free) + 1) // 2] if shares else free
         if taken:
@@ -67,7 +67,7 @@ class PlainClaims(ABC):
     async def first_rows(
         self, connection: AsyncConnection, buckets: Sequence[int], limit: int, max_bytes: int, resting: Sequence[str]
     ) -> Sequence[Sequence[Any]]:
-        """See :meth:`reliamq.outbox.claims.Claims.first_rows`."""
+        """See `reliamq.outbox.claims.Claims.first_rows`."""
         # Filled up to a power of two with a bucket that does not exist, because each new query is slow to compile
         room = 1 << (len(buckets) - 1).bit_length()
         chosen = {f"bucket_{number}": bucket for number, bucket in zip_longest(range(room), buckets, fillvalue=-1)}

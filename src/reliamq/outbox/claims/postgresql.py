@@ -10,7 +10,6 @@ from sqlalchemy import ARRAY, Integer, Select, bindparam, func, literal_column, 
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from sqlalchemy.sql.dml import ReturningUpdate
 
-from reliamq.outbox.claims.floors import Floors, floor_of
 from reliamq.outbox.claims.plans import NO_OTHER_PLANS, by_index
 from reliamq.outbox.claims.rows import (
     COLUMNS,
@@ -22,6 +21,7 @@ from reliamq.outbox.claims.rows import (
     resting_parameters,
     share_of,
 )
+from reliamq.outbox.claims.watermarks import Floors, floor_of
 from reliamq.outbox.standstill import settings_of
 from reliamq.outbox.table import BUCKETS
 
@@ -29,27 +29,27 @@ __all__ = ["PostgresqlClaims"]
 
 
 class PostgresqlClaims:
-    """See :class:`reliamq.outbox.claims.Claims`."""
+    """See `reliamq.outbox.claims.Claims`."""
 
     def __init__(self, engine: AsyncEngine, rows: Rows) -> None:
         self._rows, self._floors = rows, Floors(engine, rows)
         self._has_standby = True
 
     async def prepare(self, *, idle: bool) -> None:
-        """See :meth:`reliamq.outbox.claims.Claims.prepare`."""
+        """See `reliamq.outbox.claims.Claims.prepare`."""
         await self._floors.look(idle=idle)
 
     def forget(self) -> None:
-        """See :meth:`reliamq.outbox.claims.Claims.forget`."""
+        """See `reliamq.outbox.claims.Claims.forget`."""
         self._floors.forget()
 
     async def plan_settlement(self, connection: AsyncConnection) -> None:
-        """See :meth:`reliamq.outbox.claims.Claims.plan_settlement`."""
+        """See `reliamq.outbox.claims.Claims.plan_settlement`."""
         # PostgreSQL keeps a plan that it made for a small table, even after the table has grown
         await connection.execute(_FOR_A_SETTLEMENT)
 
     async def anything(self, connection: AsyncConnection, resting: Sequence[str]) -> bool:
-        """See :meth:`reliamq.outbox.claims.Claims.anything`."""
+        """See `reliamq.outbox.claims.Claims.anything`."""
         await by_index(connection)
         parameters = {"floors": self._floors.positions, **resting_parameters(resting)}
         return await connection.scalar(_anything(self._rows, bool(resting)), parameters) is not None
@@ -57,7 +57,7 @@ class PostgresqlClaims:
     async def lease(
         self, connection: AsyncConnection, relay: str, seconds: float, resting: Sequence[str], *, shares: bool
     ) -> Sequence[int]:
-        """See :meth:`reliamq.outbox.claims.Claims.lease`."""
+        """See `reliamq.outbox.claims.Claims.lease`."""
         self._has_standby = (await connection.execute(_FOR_A_LEASE)).one().has_standby
         parameters = {"relay": relay, "seconds": seconds, "floors": self._floors.positions}
         statement = _lease(self._rows, bool(resting), shares)
@@ -66,7 +66,7 @@ class PostgresqlClaims:
     async def first_rows(
         self, connection: AsyncConnection, buckets: Sequence[int], limit: int, max_bytes: int, resting: Sequence[str]
     ) -> Sequence[Sequence[Any]]:
-        """See :meth:`reliamq.outbox.claims.Claims.first_rows`."""
+        """See `reliamq.outbox.claims.Claims.first_rows`."""
         await by_index(connection)
         parameters = {"buckets": buckets, "floors": self._floors.positions, "share": share_of(buckets, limit)}
         most = {"limit": limit, "max_bytes": max_bytes, **resting_parameters(resting)}
@@ -77,7 +77,7 @@ class PostgresqlClaims:
         return found
 
     async def has_synchronous_standby(self, connection: AsyncConnection) -> bool:
-        """See :meth:`reliamq.outbox.claims.Claims.has_synchronous_standby`."""
+        """See `reliamq.outbox.claims.Claims.has_synchronous_standby`."""
         del connection  # the lease has asked already, which saves a round trip
         return self._has_standby
 

@@ -1,7 +1,7 @@
 """The SQL conditions for rows that a relay may send, as far as they are the same for all databases.
 
-A topic *rests* while it cannot be published to.  ``some_rest`` says whether there are such topics.  If so, the query
-leaves out their rows, and has a bind parameter ``resting`` with the names of the topics.
+A topic *rests* while it cannot be published to.  `some_rest` says whether there are such topics.  If so, the query
+leaves out their rows, and has a bind parameter `resting` with the names of the topics.
 """
 
 from __future__ import annotations
@@ -48,13 +48,13 @@ COLUMNS = (
 SHARE, LIMIT = bindparam("share", type_=Integer), bindparam("limit", type_=Integer)
 """The parameters for the most rows of one bucket, and of a whole claim."""
 MAX_BYTES = bindparam("max_bytes", type_=BigInteger)
-"""The parameter for the most bytes: a row with so many ``bytes_before`` does not belong to the claim."""
+"""The parameter for the most bytes: a row with so many `bytes_before` does not belong to the claim."""
 
 
 class Rows:
     """Makes the parts of queries for one outbox.
 
-    row, lease_of: the columns of its messages and of its leases.  columns: those that :func:`outbox_row` reads.
+    row, lease_of: the columns of its messages and of its leases.  columns: those that `outbox_row` reads.
     earlier: the columns of another row, in a subquery.  waiting, due: the conditions that a row is not parked, and
         that it waits for no retry either.
     idle_since: since when a free bucket has had no relay; 0, if the clock was set back since.
@@ -86,7 +86,7 @@ class Rows:
         )
 
     def awake(self, some_rest: bool) -> tuple[ColumnElement[bool], ...]:
-        """Return the condition that leaves out resting topics, if there are any (``some_rest``)."""
+        """Return the condition that leaves out resting topics, if there are any (`some_rest`)."""
         # The condition costs time, because the database reads every row of these topics
         return (self.row.topic.not_in(bindparam("resting", type_=String, expanding=True)),) if some_rest else ()
 
@@ -97,7 +97,7 @@ class Rows:
 
     def first_positions(self, bucket: Any, *conditions: Any) -> Select[Any]:
         """Return a query for the positions of the rows in one bucket that fulfil the conditions, lowest first."""
-        # With BETWEEN, not ``=``, and sorted as the index is, the database uses the index, and does not read the whole
+        # With BETWEEN, not `=`, and sorted as the index is, the database uses the index, and does not read the whole
         # table when it guesses wrong how full a bucket is
         first = select(self.row.position).where(self.row.bucket.between(bucket, bucket), *conditions)
         return first.order_by(self.row.bucket, self.row.position)
@@ -105,7 +105,7 @@ class Rows:
     def free_buckets(self, has_rows: ColumnElement[bool]) -> Select[int]:
         """Return a query that locks the buckets that a relay may lease, and returns their numbers, longest free first.
 
-        has_rows: the SQL condition that a bucket has rows to send.  The parameter ``relay`` is the relay's name.
+        has_rows: the SQL condition that a bucket has rows to send.  The parameter `relay` is the relay's name.
         """
         lease_of = self.lease_of
         of_this_relay = lease_of.owner == bindparam("relay", type_=String)
@@ -116,7 +116,7 @@ class Rows:
     def lease(self, chosen: ColumnElement[bool]) -> Update:
         """Return an UPDATE that leases buckets to a relay.  chosen: the condition for these buckets, in SQL.
 
-        Its parameters are ``relay``, the relay's name, and ``seconds``, the length of the lease.
+        Its parameters are `relay`, the relay's name, and `seconds`, the length of the lease.
         """
         until = now_seconds() + bindparam("seconds", type_=Double)
         return update(self.tables.lease).where(chosen).values(owner=bindparam("relay"), until=until)
@@ -147,7 +147,7 @@ def share_of(buckets: Sequence[int], limit: int) -> int:
 
 
 def outbox_row(found: Sequence[Any], replays: int = 0) -> OutboxRow:
-    """Make an OutboxRow of the values of ``Rows.columns``.  replays: how many replays there were before the claim."""
+    """Make an OutboxRow of the values of `Rows.columns`.  replays: how many replays there were before the claim."""
     position, attempts, topic, body, message_id, kind, source, time, key, content_type, only_group, headers = found
     message = Message(
         topic,

@@ -16,13 +16,13 @@ __all__ = ["SqliteClaims"]
 
 
 class SqliteClaims(PlainClaims):
-    """See :class:`reliamq.outbox.claims.Claims`."""
+    """See `reliamq.outbox.claims.Claims`."""
 
     def __init__(self, rows: Rows) -> None:
         super().__init__(rows, _first)
 
     async def free_buckets(self, connection: AsyncConnection, relay: str, resting: Sequence[str]) -> Sequence[int]:
-        """See :meth:`PlainClaims.free_buckets`."""
+        """See `PlainClaims.free_buckets`."""
         parameters = {"relay": relay, **resting_parameters(resting)}
         return (await connection.scalars(_free_buckets(self._rows, bool(resting)), parameters)).all()
 

@@ -8,7 +8,7 @@
 
 Each call of the returned function must make a new backend object for the same broker.  Some tests start another
 process, which opens the backend by its URL, as an application does.  So the backend's plugin must be installed.  If
-``Backend.url`` is not enough to connect, add a fixture ``backend_url`` that returns the whole URL, with its ports.
+`Backend.url` is not enough to connect, add a fixture `backend_url` that returns the whole URL, with its ports.
 """
 
 from reliamq.testing.conformance.consuming import *  # noqa: F403  # the tests are meant to be collected by the importer

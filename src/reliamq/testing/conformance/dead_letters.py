@@ -15,7 +15,7 @@ from reliamq.testing.harness import PATIENCE, Stage, bodies, for_group, promise
 
 
 def record_of(message: Message, *, group: str = "g", reason: str = "ValueError: no") -> DeadLetterRecord:
-    """Return a dead letter of ``message``, which this group gave up for this reason."""
+    """Return a dead letter of `message`, which this group gave up for this reason."""
     return DeadLetterRecord(message, group, "module.handler", reason, "Traceback …\nline", 3, datetime.now(UTC), "17")
 
 

@@ -148,7 +148,7 @@ async def test_in_a_chain_nothing_is_stored_behind_a_rejected_message_of_its_key
     first, large, behind, last = (stage.message(b"1" * size, key=b"k") for size in (1, 1001, 2, 3))
     other, free = stage.message(key=b"other"), stage.message()
 
-    # With ``chained=True`` the outbox can send again what was rejected, in the same order (O3)
+    # With `chained=True` the outbox can send again what was rejected, in the same order (O3)
     outcomes = await stage.send(first, large, other, behind, free, last, chained=True)
 
     assert [one.message_id for one in outcomes] == [one.id for one in (first, large, other, behind, free, last)]

@@ -53,7 +53,7 @@ async def test_a_running_member_skips_nothing_after_the_broker_went_back_in_time
 
 
 class Worker:
-    """Handles the messages of one key. It retries them while ``fails`` is true, and records their ids."""
+    """Handles the messages of one key. It retries them while `fails` is true, and records their ids."""
 
     def __init__(self, member: Member) -> None:
         self._member = member

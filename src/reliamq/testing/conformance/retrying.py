@@ -15,7 +15,7 @@ SHORT, SECONDS, LONG = timedelta(seconds=0.3), timedelta(seconds=2.2), timedelta
 
 
 def is_ago(asked: float, delay: timedelta) -> bool:
-    """Return whether ``delay`` has passed since a test asked for a retry.  asked: that time, in monotonic seconds."""
+    """Return whether `delay` has passed since a test asked for a retry.  asked: that time, in monotonic seconds."""
     # The broker's clock may be 0.1 s off
     return time.monotonic() - asked > delay.total_seconds() - 0.1
 

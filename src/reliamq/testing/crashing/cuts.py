@@ -46,7 +46,7 @@ class Cut:
 class UnsafeToRepeat(AssertionError):
     """A story failed after a crash and a second delivery.
 
-    culprits: each cut from which on the story fails, with the story's error.  ``cut.after`` is the line to mend.
+    culprits: each cut from which on the story fails, with the story's error.  `cut.after` is the line to mend.
     """
 
     def __init__(self, culprits: Sequence[tuple[Cut, BaseException]], failed: int, tried: int) -> None:

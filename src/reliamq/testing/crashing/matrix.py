@@ -35,12 +35,12 @@ MOST_TURNS = 3
 
 
 async def crash_matrix(app: Reliamq, story: Story, **options: Unpack[Options]) -> Sequence[Cut]:
-    """Run ``story`` on a new stage for each step of the handlers that it reaches, and let the process "die" there.
+    """Run `story` on a new stage for each step of the handlers that it reaches, and let the process "die" there.
 
-    story: an ``async def`` that takes the stage.  It makes its fakes, publishes, lets the stage settle, and asserts.
-    After a cut the transaction is rolled back, no ``finally`` calls anything, and the message is delivered again.
+    story: an `async def` that takes the stage.  It makes its fakes, publishes, lets the stage settle, and asserts.
+    After a cut the transaction is rolled back, no `finally` calls anything, and the message is delivered again.
     What the process has in memory stays, unlike in a real crash.  Tasks that a handler starts are not cut.
-    options: those of :func:`reliamq.testing.run`.  Returns the cuts that were made.
+    options: those of `reliamq.testing.run`.  Returns the cuts that were made.
     Raises UnsafeToRepeat, which names the lines to mend; the story's own error if it fails without a crash; and
     ConfigurationError if it runs no handler, or fails only because it has run before.
     """

@@ -1,8 +1,8 @@
 """Follows one call of a handler from step to step, and ends it at one of them as a dying process would.
 
-It uses Python's hook for profilers, because an ``await`` of a fake never reaches the event loop, and a plain ``def``
-has no ``await``.  A dead process runs no ``finally``.  So after the cut every further call from the user's code fails
-too.  Only ``with`` blocks are left in order, because a database would roll their transactions back.
+It uses Python's hook for profilers, because an `await` of a fake never reaches the event loop, and a plain `def`
+has no `await`.  A dead process runs no `finally`.  So after the cut every further call from the user's code fails
+too.  Only `with` blocks are left in order, because a database would roll their transactions back.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ IsCut = Callable[[str, Line | None, Line | None], bool]
 
 
 class Crash(BaseException):
-    """Ends a handler at a cut.  It is no Exception, so that ``except Exception`` does not see it."""
+    """Ends a handler at a cut.  It is no Exception, so that `except Exception` does not see it."""
 
 
 class Watch:
-    """Asks ``is_cut(step, its line, the line before)`` before each step of one call of a handler.
+    """Asks `is_cut(step, its line, the line before)` before each step of one call of a handler.
 
     Steps are each await, database statement and call of a fake, the first call in any other line, and the end.
     fakes: objects that stand for other processes, which do not die with this one.  is_dead: the cut was made.
@@ -150,6 +150,6 @@ def _stack_of(frame: FrameType | None) -> Iterator[FrameType]:
 
 
 def before_statement(*_: object) -> None:
-    """Take a step if a handler runs.  This listens to SQLAlchemy's event ``before_cursor_execute``."""
+    """Take a step if a handler runs.  This listens to SQLAlchemy's event `before_cursor_execute`."""
     if (watch := _CURRENT.get()) is not None:
         watch.statement()

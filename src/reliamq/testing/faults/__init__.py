@@ -1,6 +1,6 @@
 """Backends that are broken on purpose, to show that the tests for backends can fail.
 
-Each fault wraps a sound backend and changes one thing.  Then at least one test of each promise in ``Fault.breaks``
+Each fault wraps a sound backend and changes one thing.  Then at least one test of each promise in `Fault.breaks`
 must fail, and no test of another promise.
 """
 

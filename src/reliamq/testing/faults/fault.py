@@ -103,7 +103,7 @@ def _as_they_are(capabilities: Capabilities) -> Capabilities:
 
 @dataclass(frozen=True)
 class Fault:
-    """Changes one thing in a sound backend, so that at least one test of each promise in ``breaks`` must fail.
+    """Changes one thing in a sound backend, so that at least one test of each promise in `breaks` must fail.
 
     lease: the length of every lease; None: as the test asks.  claims: gets the capabilities and returns those to claim.
     Other fields: each gets the part of the backend that it is named after, and returns what tests use instead.
@@ -118,7 +118,7 @@ class Fault:
     claims: Callable[[Capabilities], Capabilities] = _as_they_are
 
     def wrap(self, backend: Backend) -> Backend:
-        """Return a backend that works like ``backend``, but with this fault."""
+        """Return a backend that works like `backend`, but with this fault."""
         return _Broken(backend, self)
 
 
@@ -148,7 +148,7 @@ async def _wrapped(opened: AbstractAsyncContextManager[T], wrap: Callable[[T], T
 
 
 def breaks(*numbers: str) -> frozenset[str]:
-    """Return the numbers of promises, such as ``C4``, as a set."""
+    """Return the numbers of promises, such as `C4`, as a set."""
     return frozenset(numbers)
 
 

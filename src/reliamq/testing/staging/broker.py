@@ -39,7 +39,7 @@ OTHERS = (GroupSpec("others"),)
 
 
 class StagedBackend:
-    """A :class:`reliamq.spi.Backend` around another.  letters: the dead letters, which stay in this process."""
+    """A `reliamq.spi.Backend` around another.  letters: the dead letters, which stay in this process."""
 
     def __init__(self, real: Backend, ledger: Ledger) -> None:
         self._real, self._ledger, self._prefix = real, ledger, f"test-{uuid.uuid4().hex[:12]}-"

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 
-from reliamq.parts.clock import Clock
+from reliamq.runtime.clock import Clock
 from reliamq.spi import ConfigurationError
 
 __all__ = ["StageClock", "check_time_runs"]
@@ -36,7 +36,7 @@ class StageClock(Clock):
         self._now = start
 
     def move_past(self, time: float) -> None:
-        """Go forward to just after ``time``, in seconds since 1970."""
+        """Go forward to just after `time`, in seconds since 1970."""
         self._now = max(self._now, time + SLACK)
 
     def now(self) -> float:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from reliamq.parts.clock import Clock
+from reliamq.runtime.clock import Clock
 from reliamq.spi import Ack, Confirmation, Delivery, Message, Outcome, Rejection, Retry, Settlement
 
 __all__ = ["Ledger", "Unfinished"]

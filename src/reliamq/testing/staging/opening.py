@@ -36,7 +36,7 @@ STOP_DEADLINE = timedelta(seconds=1)  # a handler that still runs at the end of 
 
 
 class Options(TypedDict, total=False):
-    """The keyword arguments of :func:`run`."""
+    """The keyword arguments of `run`."""
 
     metadata: MetaData | None
     broker: str | None
@@ -46,25 +46,25 @@ class Options(TypedDict, total=False):
 
 
 def run(app: Reliamq, **options: Unpack[Options]) -> AbstractAsyncContextManager[Stage]:
-    """Open an application for a test: ``async with run(app) as stage``.  Its own broker and database are not touched.
+    """Open an application for a test: `async with run(app) as stage`.  Its own broker and database are not touched.
 
     metadata: your tables, which are created in the test's database.
-    broker: the URL of a real broker; None: the one in ``RELIAMQ_TEST_BROKER``, or else a broker in memory.  All topics
-        are on this broker, under names that begin with ``test-``.  They stay there after the test.
+    broker: the URL of a real broker; None: the one in `RELIAMQ_TEST_BROKER`, or else a broker in memory.  All topics
+        are on this broker, under names that begin with `test-`.  They stay there after the test.
     database: the URL of a server on which a new database is made and dropped; None: the one in
-        ``RELIAMQ_TEST_DATABASE``, or else a temporary SQLite file.  With Django it is Django's test database.
+        `RELIAMQ_TEST_DATABASE`, or else a temporary SQLite file.  With Django it is Django's test database.
     start: where the stage's clock starts, with a time zone; None: now.
     deliver_twice: whether each message is delivered again after its handler has succeeded.
     Raises ConfigurationError if the application is open, an argument is wrong or Django's database is not one for
-    tests; NotSupported if the application has tenants; and what ``async with app`` raises.
+    tests; NotSupported if the application has tenants; and what `async with app` raises.
     """
     return Plan(app, **options).staged()
 
 
 def fixture(app: Reliamq, **options: Unpack[Options]) -> Any:
-    """Return a pytest fixture that gives each test a new :class:`Stage`: ``stage = fixture(app)``.
+    """Return a pytest fixture that gives each test a new `Stage`: `stage = fixture(app)`.
 
-    It works with anyio's plugin, and with pytest-asyncio if ``asyncio_mode`` is ``auto``.  options: see :func:`run`.
+    It works with anyio's plugin, and with pytest-asyncio if `asyncio_mode` is `auto`.  options: see `run`.
     """
     plan = Plan(app, **options)
 
@@ -77,7 +77,7 @@ def fixture(app: Reliamq, **options: Unpack[Options]) -> Any:
 
 @dataclass(frozen=True)
 class Plan:
-    """The arguments of :func:`run`, from which any number of stages can be made."""
+    """The arguments of `run`, from which any number of stages can be made."""
 
     app: Reliamq
     metadata: MetaData | None = None

@@ -10,13 +10,13 @@ from sqlalchemy import literal, select
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.app.registry import Registry
-from reliamq.app.scheduling import add_due_runs
 from reliamq.database import READING, open_sync_engine
 from reliamq.outbox import SqlOutboxStore
 from reliamq.outbox.claims.rows import outbox_row
-from reliamq.outbox.later import MESSAGE, LaterRows
+from reliamq.outbox.delayed import MESSAGE, LaterRows
 from reliamq.outbox.table import outbox_tables
-from reliamq.parts.clock import Clock
+from reliamq.runtime.clock import Clock
+from reliamq.schedules.runner import add_due_runs
 from reliamq.settings import Settings, TableSettings
 from reliamq.spi import Confirmation, Message, OutboxRow, Publisher, ReliamqError
 
@@ -28,7 +28,7 @@ RELAY, LEASE, BATCH = "the stage", timedelta(seconds=60), 500
 class StagedOutbox:
     """Sends what is due by the stage's clock.
 
-    next_run: when the next run of a schedule is due, as of the last :meth:`send`; None: there is no schedule.
+    next_run: when the next run of a schedule is due, as of the last `send`; None: there is no schedule.
     """
 
     def __init__(self, engine: AsyncEngine, settings: Settings, publisher: Publisher, clock: Clock) -> None:
@@ -39,7 +39,7 @@ class StagedOutbox:
 
     @property
     def next_later(self) -> float | None:
-        """When the next message for later is due, as of the last :meth:`send`; None: there is none."""
+        """When the next message for later is due, as of the last `send`; None: there is none."""
         return min((due for due in self._later.due.values() if due > self._clock.now()), default=None)
 
     async def send(self, registry: Registry) -> bool:

@@ -36,9 +36,9 @@ class Length(TypedDict, total=False):
 
 
 class Stage:
-    """An application that runs for a test; :func:`reliamq.testing.run` makes it.
+    """An application that runs for a test; `reliamq.testing.run` makes it.
 
-    Handlers start at the first call of :meth:`settled` or :meth:`advance`.  The outbox is sent only during these calls.
+    Handlers start at the first call of `settled` or `advance`.  The outbox is sent only during these calls.
     app: the application, which is open.  patience: how long in real time those calls wait for handlers.
     """
 
@@ -59,7 +59,7 @@ class Stage:
     # --- preparing -------------------------------------------------------------------------------------------------
 
     def replace(self, kind: type, value: object) -> None:
-        """Give handlers ``value``, which may be of any class, in place of what ``app.provide`` has for ``kind``.
+        """Give handlers `value`, which may be of any class, in place of what `app.provide` has for `kind`.
 
         Raises ConfigurationError if the application does not provide this type.
         """
@@ -82,7 +82,7 @@ class Stage:
     async def publish(
         self, topic: Topic[M], model: M, *, id: str | None = None, headers: Mapping[str, str] = NO_HEADERS
     ) -> Confirmation:
-        """Publish a message, as another program would; see :meth:`reliamq.Topic.publish`."""
+        """Publish a message, as another program would; see `reliamq.Topic.publish`."""
         self._check(topic)
         check_time_runs()
         return await topic.publish(model, id=id, headers=headers)
@@ -90,7 +90,7 @@ class Stage:
     async def settled(self) -> None:
         """Send the outbox and run handlers, until each message is finished, a dead letter, or waits for its time.
 
-        Raises TimeoutError that names the unfinished messages after ``patience``, and any error that ends the worker.
+        Raises TimeoutError that names the unfinished messages after `patience`, and any error that ends the worker.
         """
         check_time_runs()
         await self._worker.start()
@@ -125,9 +125,9 @@ class Stage:
     async def advance(self, by: timedelta | None = None, **length: Unpack[Length]) -> None:
         """Move the stage's clock forward, and handle each retry, delayed message and scheduled run at its time.
 
-        length: ``days``, ``hours``, ``minutes`` or ``seconds``, which are added to ``by``.
-        Without a length it moves until no retry and no delayed message waits any more.  ``datetime.now()`` stays real.
-        Raises what :meth:`settled` does, and TimeoutError if without a length there is no end, as during an outage.
+        length: `days`, `hours`, `minutes` or `seconds`, which are added to `by`.
+        Without a length it moves until no retry and no delayed message waits any more.  `datetime.now()` stays real.
+        Raises what `settled` does, and TimeoutError if without a length there is no end, as during an outage.
         """
         if by is not None:
             check_time("advance: by", by, may_be_zero=True)
@@ -171,7 +171,7 @@ class Stage:
 
     @property
     def retried(self) -> Sequence[Retry]:
-        """A retry for each failed attempt that was not the last, with its ``reason``, ``delay`` and ``delivery``."""
+        """A retry for each failed attempt that was not the last, with its `reason`, `delay` and `delivery`."""
         return list(self._ledger.retried)
 
     @property

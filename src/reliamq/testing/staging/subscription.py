@@ -17,11 +17,11 @@ from reliamq.testing.staging.ledger import Ledger
 __all__ = ["CRASHED", "StagedSubscription"]
 
 CRASHED = "the crash matrix has cut the handler"
-"""The beginning of the reason of a retry that stands for a crash.  Its message comes again as ``redelivered``."""
+"""The beginning of the reason of a retry that stands for a crash.  Its message comes again as `redelivered`."""
 
 
 class StagedSubscription:
-    """A :class:`reliamq.spi.Subscription` around another.  topic: its name in the application."""
+    """A `reliamq.spi.Subscription` around another.  topic: its name in the application."""
 
     def __init__(self, real: Subscription, topic: str, ledger: Ledger, short_delay: timedelta) -> None:
         self._real, self._topic, self._ledger, self._short_delay = real, topic, ledger, short_delay

@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import replace
 
+from reliamq.app.environment import Environment
 from reliamq.app.registry import Registry
-from reliamq.app.surroundings import Surroundings
 from reliamq.handlers import Batch, Handler
 from reliamq.settings import Settings
 from reliamq.spi import Backend, Delivery
@@ -16,7 +16,7 @@ from reliamq.testing.staging.clock import StageClock
 __all__ = ["StagedSurroundings"]
 
 
-class StagedSurroundings(Surroundings):
+class StagedSurroundings(Environment):
     """The surroundings of an application under test.
 
     replaced: what handlers get in place of provided values.  wrap: returns what runs in place of a handler.

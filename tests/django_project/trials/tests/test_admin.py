@@ -19,7 +19,7 @@ from trials.tests.case import TABLES, Case, dead_letters, notes, sql, work_until
 
 from reliamq import BrokerUnavailable
 from reliamq.consuming import DeadLetterDesk
-from reliamq.django import app, desks, outbox
+from reliamq.django import app, failures, outbox
 from reliamq.spi import DeadLetterRecord
 from shop.models import Account
 from shop.topics import OrderPlaced, orders
@@ -161,7 +161,7 @@ class AdminTests(Case):
 
         refused = self.text(DEAD, action="replay", chosen="any")
         broker.listen()
-        with mock.patch.object(desks, "PATIENCE_SECONDS", 0.2):
+        with mock.patch.object(failures, "PATIENCE_SECONDS", 0.2):
             silent = self.text(DEAD)
 
         assert "Nothing was replayed. The list cannot be read" in refused

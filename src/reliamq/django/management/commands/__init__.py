@@ -1,1 +1,1 @@
-"""The commands for ``manage.py``."""
+"""The commands for `manage.py`."""

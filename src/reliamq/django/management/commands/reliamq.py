@@ -1,4 +1,4 @@
-"""``manage.py reliamq COMMAND``: runs a command of the program ``reliamq`` with the project's application."""
+"""`manage.py reliamq COMMAND`: runs a command of the program `reliamq` with the project's application."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ __all__ = ["Command"]
 
 APPLICATION = "reliamq.django.entry:app"
 AS_WORKER = "--as-worker"
-"""Makes ``manage.py reliamq run`` one of its own workers.  The arguments of the worker process follow it."""
+"""Makes `manage.py reliamq run` one of its own workers.  The arguments of the worker process follow it."""
 
 
 class _Help(DjangoHelpFormatter, RawDescriptionHelpFormatter):
@@ -31,7 +31,7 @@ class _Help(DjangoHelpFormatter, RawDescriptionHelpFormatter):
 
 
 class Command(BaseCommand):
-    """Passes its arguments to the program ``reliamq``, which also chooses the exit code and takes the signals."""
+    """Passes its arguments to the program `reliamq`, which also chooses the exit code and takes the signals."""
 
     help = "\n".join(["Run a command of reliamq:", *(f"  {name:14}{line}" for name, (_, line) in COMMANDS.items())])
     requires_system_checks = ("reliamq",)
@@ -70,14 +70,14 @@ class Command(BaseCommand):
         try:
             program(_without_options_of_django(arguments), prog_name=f"manage.py reliamq {name}")
         except SystemExit as end:
-            if end.code:  # after a success, whoever uses ``call_command`` goes on
+            if end.code:  # after a success, whoever uses `call_command` goes on
                 raise
 
 
 def _own_script(argv: Sequence[str]) -> list[str] | None:
     """Return the arguments that make Python run this process's script again, so that workers get the same setup.
 
-    Returns None if the script has not taken ``argv`` from its command line, because it would not become a worker.
+    Returns None if the script has not taken `argv` from its command line, because it would not become a worker.
     """
     arguments = list(argv[1:])
     if sys.orig_argv[-len(arguments) :] != arguments or WORKER_NUMBER in os.environ:
@@ -99,7 +99,7 @@ def _run_worker(arguments: Sequence[str]) -> None:
 
 
 def _fill_in_application(program: Any) -> None:
-    """Replace the parameter ``MODULE:APP`` of a command, and of the commands below it, by the project's application."""
+    """Replace the parameter `MODULE:APP` of a command, and of the commands below it, by the project's application."""
     for parameter in [one for one in program.params if "MODULE:APP" in (one.metavar or "")]:
         program.params.remove(parameter)
         program.callback = partial(program.callback, **{parameter.name: APPLICATION})
@@ -108,7 +108,7 @@ def _fill_in_application(program: Any) -> None:
 
 
 def _without_options_of_django(arguments: Sequence[str]) -> list[str]:
-    """Leave out the options that ``manage.py`` has applied already, wherever they stand."""
+    """Leave out the options that `manage.py` has applied already, wherever they stand."""
     parser = ArgumentParser(add_help=False, allow_abbrev=False)
     parser.add_argument("--settings")
     parser.add_argument("--pythonpath")
@@ -117,7 +117,7 @@ def _without_options_of_django(arguments: Sequence[str]) -> list[str]:
 
 
 def _folders_of_the_project() -> list[str]:
-    """Return the folders in ``sys.path`` that are not Python's own, such as the folder of ``manage.py``."""
+    """Return the folders in `sys.path` that are not Python's own, such as the folder of `manage.py`."""
     paths = sysconfig.get_paths()
     of_python = tuple(paths[name] for name in ("stdlib", "platstdlib", "purelib", "platlib"))
     return [os.path.abspath(one) for one in sys.path if os.path.isdir(one) and not one.startswith(of_python)]

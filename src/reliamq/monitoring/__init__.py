@@ -1,0 +1,1 @@
+"""Health checks, consumer lag and outbox backlog of a running application."""

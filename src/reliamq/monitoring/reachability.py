@@ -1,0 +1,77 @@
+"""Detects that a worker cannot reach its database, so that it can leave its partitions to workers that can."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.tasks import background_tasks
+from reliamq.spi import ConfigurationError, NotPermitted
+
+__all__ = ["DatabaseMonitor"]
+
+logger = logging.getLogger("reliamq.database")
+TICK_SECONDS = 1.0
+# Silence is counted in ticks, so that a blocked event loop is not mistaken for an unreachable database
+PROBE_AFTER_TICKS = 3
+UNREACHABLE_AFTER_TICKS = 10
+PROBE_SECONDS = 60.0
+"""Long enough for a URL with several hosts, of which the first ones do not answer."""
+
+
+class DatabaseMonitor:
+    """Tracks whether the database at `url` answers this worker.
+
+    The worker's poll for paused groups reports each answer. The monitor connects only while those answers are missing.
+    """
+
+    def __init__(self, url: str) -> None:
+        self._url = url
+        self._silent_ticks = 0
+
+    @property
+    def is_unreachable(self) -> bool:
+        """True if the database has not answered for ten seconds."""
+        return self._silent_ticks >= UNREACHABLE_AFTER_TICKS
+
+    def note_answer(self) -> None:
+        """Record that the database has answered."""
+        self._silent_ticks = 0
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Monitor the database during the block."""
+        async with background_tasks(self._count_ticks(), self._probe_while_silent()):
+            yield
+
+    async def _count_ticks(self) -> None:
+        while True:
+            await asyncio.sleep(TICK_SECONDS)
+            self._silent_ticks += 1
+
+    async def _probe_while_silent(self) -> None:
+        while True:
+            await asyncio.sleep(TICK_SECONDS)
+            if self._silent_ticks < PROBE_AFTER_TICKS:
+                continue
+
+            try:
+                await self._probe()
+            except (ConfigurationError, NotPermitted) as error:  # handlers may have connections that still work
+                logger.debug("the database is reachable, but refuses a new connection: %s", summarize_error(error))
+            except Exception as error:
+                logger.debug("the database does not answer a probe: %s", summarize_error(error))
+                continue
+
+            self.note_answer()
+
+    async def _probe(self) -> None:
+        from reliamq.database import lasting_faults, open_engine  # it loads SQLAlchemy
+
+        async with open_engine(self._url) as engine, asyncio.timeout(PROBE_SECONDS):
+            with lasting_faults(engine.url):
+                async with engine.connect() as connection:
+                    await connection.exec_driver_sql("SELECT 1")

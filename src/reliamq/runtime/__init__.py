@@ -1,0 +1,1 @@
+"""Tasks, time and text utilities for every layer."""

@@ -1,0 +1,88 @@
+"""Runs and ends asyncio tasks so that a cancellation neither leaks a task nor hides its error."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Collection, Coroutine
+from contextlib import asynccontextmanager
+from typing import Any
+
+import anyio
+
+__all__ = ["background_tasks", "end_tasks", "keep_until_it_ends", "run_shielded"]
+
+logger = logging.getLogger("reliamq.backends")
+
+INSIST_SECONDS = 20.0
+"""The time after which a task is cancelled again. Leaving a consumer group takes less."""
+
+# The event loop holds only weak references to tasks
+_detached_tasks = set[asyncio.Task[Any]]()
+
+
+async def run_shielded(ending: Coroutine[Any, Any, object]) -> None:
+    """Run a short coroutine to completion. If the caller is cancelled meanwhile, raise CancelledError afterwards."""
+    task = asyncio.ensure_future(ending)
+    cancelled: asyncio.CancelledError | None = None
+    with anyio.CancelScope(shield=True):  # a cancelled scope would cancel each wait again
+        while not task.done():
+            try:
+                await asyncio.wait({task})
+            except asyncio.CancelledError as error:
+                cancelled = error
+
+    if cancelled is None:
+        task.result()
+    else:
+        _log_cleanup_error(task)
+        raise cancelled
+
+
+async def end_tasks(tasks: Collection[asyncio.Task[Any]]) -> None:
+    """Cancel tasks and wait until they have ended. A task that ignores the cancellation is cancelled again."""
+    # Before Python 3.12, `asyncio.wait_for` swallows a cancellation that coincides with a result, and aiormq
+    # may raise a broker error in its place
+    pending = set(tasks)
+    while pending:
+        for task in pending:
+            task.cancel()
+        _, pending = await asyncio.wait(pending, timeout=INSIST_SECONDS)
+
+
+@asynccontextmanager
+async def background_tasks(*work: Coroutine[Any, Any, None], name: str | None = None) -> AsyncIterator[None]:
+    """Run coroutines as tasks during the `with` block, and then cancel them.
+
+    Unlike a task group, this does not wrap the errors of the block, and only logs those of the tasks.
+
+    Args:
+        *work: The coroutines.
+        name: The name of the tasks, for debugging.
+    """
+    tasks = [asyncio.create_task(coroutine, name=name) for coroutine in work]
+    for task in tasks:
+        task.add_done_callback(_log_task_error)
+
+    try:
+        yield
+    finally:
+        with anyio.CancelScope(shield=True):
+            await end_tasks(tasks)
+
+
+def keep_until_it_ends(task: asyncio.Task[Any]) -> None:
+    """Keep a reference to a task that may never be awaited, and log its error."""
+    _detached_tasks.add(task)
+    task.add_done_callback(_detached_tasks.discard)
+    task.add_done_callback(_log_cleanup_error)
+
+
+def _log_task_error(task: asyncio.Task[None]) -> None:
+    if not task.cancelled() and (error := task.exception()) is not None:
+        logger.error("a background task has failed", exc_info=error)
+
+
+def _log_cleanup_error(task: asyncio.Task[Any]) -> None:
+    if not task.cancelled() and (error := task.exception()) is not None:
+        logger.warning("a client has not closed cleanly: %r", error)

@@ -1,0 +1,1 @@
+"""Opens the application's databases and the stores for leases, locks, pauses and rate limits."""
