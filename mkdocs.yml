@@ -18,8 +18,7 @@ plugins:
         python:
           paths: [src]
           options:
-            docstring_style: null # they are read by the extension
-            extensions: [docs/docstrings.py]
+            docstring_style: google
             heading_level: 3
             members_order: source
             merge_init_into_class: true

@@ -16,8 +16,8 @@ from typing import ClassVar, Self
 
 from aiokafka import AIOKafkaConsumer, AIOKafkaProducer
 from aiokafka.admin import AIOKafkaAdminClient, NewTopic
-from tests.servers.installing import kafka_jars
-from tests.servers.kafka import KafkaCluster
+from tests.support.servers.installing import kafka_jars
+from tests.support.servers.kafka import KafkaCluster
 
 from benchmarks.broker import BATCH, Broker
 from benchmarks.contest import main, measure_on

@@ -31,12 +31,12 @@ from pydantic import BaseModel
 from sqlalchemy import event, text
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
-from tests.servers.cluster import Cluster
-from tests.servers.kafka import KafkaCluster
-from tests.servers.nats import NatsCluster
-from tests.servers.postgresql import PostgresqlServer, run_postgresql
-from tests.servers.rabbitmq import RabbitmqCluster
-from tests.servers.redis import RedisServers
+from tests.support.servers.cluster import Cluster
+from tests.support.servers.kafka import KafkaCluster
+from tests.support.servers.nats import NatsCluster
+from tests.support.servers.postgresql import PostgresqlServer, run_postgresql
+from tests.support.servers.rabbitmq import RabbitmqCluster
+from tests.support.servers.redis import RedisServers
 
 from reliamq import Reliamq, outbox
 from reliamq.settings import Settings

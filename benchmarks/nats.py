@@ -15,7 +15,7 @@ from typing import Self
 import nats
 from nats.js import JetStreamContext
 from nats.js.api import AckPolicy, ConsumerConfig
-from tests.servers.nats import NatsCluster
+from tests.support.servers.nats import NatsCluster
 
 from benchmarks.broker import BATCH, Broker
 from benchmarks.contest import main, measure_on

@@ -13,8 +13,8 @@ from functools import partial
 from typing import Self
 
 import asyncpg
-from tests.servers.cluster import free_ports
-from tests.servers.postgresql import PORTS, run_postgresql
+from tests.support.servers.cluster import free_ports
+from tests.support.servers.postgresql import PORTS, run_postgresql
 
 from benchmarks.broker import BATCH, Broker, gathering
 from benchmarks.contest import main, measure_on

@@ -16,7 +16,7 @@ from typing import Self
 
 import aio_pika
 from aio_pika.abc import AbstractChannel, AbstractIncomingMessage
-from tests.servers.rabbitmq import RabbitmqCluster
+from tests.support.servers.rabbitmq import RabbitmqCluster
 
 from benchmarks.broker import BATCH, Broker
 from benchmarks.contest import main, measure_on

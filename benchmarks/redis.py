@@ -14,7 +14,7 @@ from functools import partial
 from typing import ClassVar, Self
 
 from redis.asyncio import Redis as Client
-from tests.servers.redis import RedisServers, ValkeyServers
+from tests.support.servers.redis import RedisServers, ValkeyServers
 
 from benchmarks.broker import BATCH, BarePublishing, Broker, gathering
 from benchmarks.contest import main, measure_on

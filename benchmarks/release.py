@@ -10,7 +10,7 @@ import argparse
 import asyncio
 import logging
 
-from tests.upgrade.released import LATEST_RELEASE, environment
+from tests.system.upgrade.released import LATEST_RELEASE, environment
 
 from benchmarks.broker import running
 from benchmarks.figures import CPU, spread

@@ -21,7 +21,7 @@ from functools import partial
 import anyio
 from sqlalchemy import event, text
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
-from tests.servers.postgresql import run_postgresql
+from tests.support.servers.postgresql import run_postgresql
 
 from benchmarks.core import ORDERS
 from benchmarks.orders import Order

@@ -8,13 +8,13 @@ from statistics import median
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.servers.cluster import free_ports
-from tests.servers.kafka import KafkaCluster, kafka_cluster
-from tests.servers.mariadb import MariadbServer, run_mariadb
-from tests.servers.nats import NatsCluster
-from tests.servers.postgresql import PORTS, PostgresqlBroker, PostgresqlServer, postgresql_15, run_postgresql
-from tests.servers.rabbitmq import RabbitmqCluster, rabbitmq_cluster
-from tests.servers.redis import RedisServers, ValkeyServers
+from tests.support.servers.cluster import free_ports
+from tests.support.servers.kafka import KafkaCluster, kafka_cluster
+from tests.support.servers.mariadb import MariadbServer, run_mariadb
+from tests.support.servers.nats import NatsCluster
+from tests.support.servers.postgresql import PORTS, PostgresqlBroker, PostgresqlServer, postgresql_15, run_postgresql
+from tests.support.servers.rabbitmq import RabbitmqCluster, rabbitmq_cluster
+from tests.support.servers.redis import RedisServers, ValkeyServers
 
 settings.register_profile("busy", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("busy")  # other processes may have most of the machine

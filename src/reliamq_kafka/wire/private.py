@@ -1,6 +1,6 @@
 """Everything that uses private parts of aiokafka, so that an upgrade of the client is checked in one place.
 
-`tests/kafka/test_private.py` names each of these parts, and fails if the client does not have it any more.
+`tests/backends/kafka/test_private.py` names each of these parts, and fails if the client does not have it any more.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Makes redis-py's clients, one for each server.
 
 They never repeat a command, and trust only the certificates that the settings allow.  All private parts of redis-py
-that reliamq uses are here; `tests/unit/test_redis_client.py` names them.
+that reliamq uses are here; `tests/backends/redis/test_client.py` names them.
 """
 
 from __future__ import annotations

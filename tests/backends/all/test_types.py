@@ -1,0 +1,129 @@
+"""C14 on each broker: types that a group does not want hold up nothing, and a message's change is rolled out."""
+
+from __future__ import annotations
+
+import runpy
+from pathlib import Path
+from typing import Any
+
+import anyio
+import pytest
+from pydantic import BaseModel
+
+from reliamq import Delivery, Reliamq, Topic
+from tests.support.broker_app import Broker, Order, eventually, make_app, working
+from tests.support.docs import titled
+
+pytestmark = pytest.mark.anyio
+
+
+class Noise(BaseModel):
+    account: str
+
+
+async def flood(app: Reliamq, topic: Topic[Any], count: int, accounts: int) -> None:
+    async with anyio.create_task_group() as tasks:
+        for number in range(count):
+            tasks.start_soon(app.publish, topic.message(Noise(account=f"account {number % accounts}")))
+
+
+async def five_behind(app: Reliamq, orders: Topic[Any], count: int) -> None:
+    """Have five orders handled that wait behind so many messages of another type."""
+    seen: list[int] = []
+
+    @app.handler(orders, group="g", effects="repeatable")
+    async def take(order: Order) -> None:
+        seen.append(order.number)
+
+    async with app:
+        await flood(app, Topic(orders.name, Noise, key=lambda one: one.account), count, 50)
+        for number in range(5):
+            await orders.publish(Order(number=number, account="account 1"))
+        async with working(app):
+            await eventually(lambda: len(seen) == 5, 120)
+    assert seen == [0, 1, 2, 3, 4]
+
+
+@pytest.mark.slow
+async def test_thousands_of_messages_without_a_handler_hold_up_no_others(
+    broker: Broker, tmp_path: Path, topic: str
+) -> None:
+    app = make_app(broker, tmp_path, shares=1)
+
+    await five_behind(app, app.topic(topic, Order, Noise, key=lambda one: one.account), 5000)
+
+    assert [one.unfinished for one in (await app.status()).groups or ()] == [0]
+    async with app.dead_letters() as desk:
+        assert await desk.list(topic=topic) == []
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+async def test_more_unknown_messages_than_a_window_holds_give_way_and_reach_the_new_version(
+    broker: Broker, tmp_path: Path, topic: str
+) -> None:
+    old, new, handled = make_app(broker, tmp_path, shares=1), make_app(broker, tmp_path, shares=1), set[str]()
+    await five_behind(old, old.topic(topic, Order, key=lambda one: one.account, unknown="give way"), 1500)
+
+    @new.handler(new.topic(topic, Order, Noise, key=lambda one: one.account), group="g", effects="repeatable")
+    async def take(noise: Noise, delivery: Delivery) -> None:
+        assert delivery.attempt == 1
+        handled.add(delivery.message.id)
+
+    async with new, working(new):
+        await eventually(lambda: len(handled) == 1500, 200)
+
+
+async def roll_out(url: str, folder: Path, topic: str, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> None:
+    """Run the two programs of the manual: the old worker alone, both, and the new one alone."""
+    monkeypatch.setenv("RELIAMQ_BROKER", url)
+    for name in ("before.py", "after.py"):
+        (folder / name).write_text(titled("versions.md", name).replace('"orders"', repr(topic)))
+    old, new = (runpy.run_path(str(folder / name)) for name in ("before.py", "after.py"))
+    printed: list[str] = []
+
+    def has(count: int) -> bool:
+        printed.extend(capsys.readouterr().out.splitlines())
+        return len(printed) >= count
+
+    async def publish(order: int, version: dict[str, Any]) -> None:
+        if version is old:
+            changes = [old["OrderChanged"](order=order, paid=paid) for paid in (True, False)]
+            events = [old["OrderPlaced"](order=order), *changes]
+        else:
+            events = [new["Purchase"](order=order, currency="CHF"), new["OrderPaid"](order=order)]
+            events.append(new["OrderShipped"](order=order))
+        for event in events:
+            await version["orders"].publish(event)
+
+    async with old["app"], new["app"], anyio.create_task_group() as tasks:
+        async with working(old["app"]):
+            await publish(1, new)  # its last two messages wait for a new worker
+            await publish(2, old)
+            await eventually(lambda: has(4))
+            tasks.start_soon(new["app"].run_worker, stop := anyio.Event())
+            for order in range(3, 9):
+                await publish(order, old if order % 2 else new)
+            await eventually(lambda: has(4 + 3 * 3 + 3))
+        await publish(9, old)
+        await eventually(lambda: has(27))
+        stop.set()
+        async with new["app"].dead_letters() as desk:
+            assert await desk.list(topic=topic) == []
+
+    wanted = [f"{what} {order}" for order in range(1, 10) for what in ("placed", "paid", "shipped")]
+    assert sorted(printed, key=lambda line: line.split()[1]) == wanted
+
+
+async def test_the_change_of_the_manual_is_rolled_out_without_a_dead_letter(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """C3: a class is renamed, a required field is added, and a type is split."""
+    await roll_out(f"embedded:///{tmp_path}/broker.db", tmp_path, "orders", monkeypatch, capsys)
+
+
+@pytest.mark.slow
+async def test_the_change_of_the_manual_is_rolled_out_on_each_broker(
+    broker: Broker, tmp_path: Path, topic: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    await roll_out(f"{broker.url}?{broker.shares}=2{broker.query}", tmp_path, topic, monkeypatch, capsys)

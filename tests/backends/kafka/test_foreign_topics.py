@@ -1,0 +1,445 @@
+"""C13: what is peculiar to Kafka on topics of other programs.  tests/backends/all has what all brokers do there."""
+
+from __future__ import annotations
+
+import json
+import time
+import uuid
+from collections.abc import Sequence
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import anyio
+import pytest
+from aiokafka.admin import NewPartitions, NewTopic
+from pydantic import BaseModel
+
+from reliamq import Delivery, InBody, Plain, Reliamq, RetryAfter
+from reliamq.settings import Settings
+from reliamq.spi import (
+    ConfigurationError,
+    DurabilityError,
+    Finding,
+    GroupSpec,
+    Message,
+    Rejected,
+    Severity,
+    TopicSpec,
+    return_topic,
+)
+from reliamq_kafka.catalog.own_topics import DEAD_LETTERS_TOPIC
+from reliamq_kafka.consuming.window import ROOM_RECORDS
+from reliamq_kafka.settings import KafkaSettings
+from reliamq_kafka.wire.admin import group_id, open_admin
+from tests.backends.all.test_foreign_topics import book_through_kills, invoice, letters
+from tests.backends.kafka.owner import KafkaOwner, open_owner, wait_for_leaders
+from tests.backends.kafka.test_permissions import ROLES, permit, url  # noqa: F401  # url is a fixture
+from tests.support.broker_app import Broker, eventually, make_app, working
+from tests.support.brokers import on_kafka
+from tests.support.docs import titled
+from tests.support.external_topics import Invoice, Record
+from tests.support.servers.installing import kafka_jars, program
+from tests.support.servers.kafka import JAVA_OPTIONS, KafkaCluster
+
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
+MEBIBYTE = 1024 * 1024
+
+
+@pytest.fixture
+def broker(kafka: KafkaCluster) -> Broker:
+    return on_kafka(kafka)
+
+
+@pytest.fixture
+def topic() -> str:
+    return f"foreign-{uuid.uuid4()}"
+
+
+@pytest.fixture
+def app(broker: Broker, tmp_path: Path) -> Reliamq:
+    return make_app(broker, tmp_path, shares=1, trim_interval_seconds=0.2)
+
+
+def collecting(app: Reliamq, topic: str, foreign: Plain | None = None, **options: Any) -> list[Message]:
+    """The messages that a handler on a plain topic got.  options: of the topic."""
+    invoices, seen = app.topic(topic, Invoice, foreign=foreign or Plain(), **options), list[Message]()
+
+    @app.handler(invoices, group="g", effects="repeatable")
+    async def book(invoice: Invoice, delivery: Delivery) -> None:
+        seen.append(delivery.message)
+
+    return seen
+
+
+def numbers(messages: Sequence[Message]) -> list[int]:
+    return [json.loads(one.body)["number"] for one in messages]
+
+
+def large_invoice(number: int, size: int) -> Record:
+    return Record(invoice(number).body + b" " * size, "ada")
+
+
+# --- declaring and auditing -------------------------------------------------------------------------------------------
+
+
+def about(topic: str, findings: Sequence[Finding]) -> dict[str, tuple[Severity, str]]:
+    return {one.setting: (one.severity, one.promise) for one in findings if one.subject == f"topic {topic}"}
+
+
+@pytest.mark.parametrize(
+    ("configs", "named"),
+    [
+        (
+            {"cleanup.policy": "compact,delete", "retention.bytes": "1000000"},
+            ["cleanup.policy", "retention.ms", "retention.bytes"],
+        ),
+        pytest.param({}, ["retention.ms"], marks=pytest.mark.slow),
+        pytest.param({"cleanup.policy": "compact"}, ["cleanup.policy"], marks=pytest.mark.slow),
+        pytest.param({"retention.ms": "-1"}, [], marks=pytest.mark.slow),
+    ],
+)
+async def test_a_start_names_each_setting_that_removes_unread_records_and_goes_on(
+    app: Reliamq, kafka: KafkaCluster, topic: str, configs: dict[str, str], named: list[str], caplog: Any
+) -> None:
+    collecting(app, topic)
+
+    async with open_owner(kafka, topic, configs), app:
+        findings = await app.audit()
+
+    assert about(topic, findings) == dict.fromkeys(named, (Severity.RISKS, "C13"))
+    assert all(f"topic {topic}: {setting} is" in caplog.text for setting in named)
+    assert not any("adopt" in one.fix for one in findings)
+
+
+@pytest.mark.slow
+async def test_a_foreign_topic_with_a_single_replica_stops_a_start(
+    app: Reliamq, kafka: KafkaCluster, topic: str
+) -> None:
+    """S3"""
+    collecting(app, topic)
+    async with KafkaOwner(kafka, topic, 1).admin() as admin:
+        await admin.create_topics([NewTopic(topic, 1, 1)])
+
+    with pytest.raises(DurabilityError, match=f"topic {topic}: replicas is 1"):
+        async with app:
+            pass
+
+
+@pytest.mark.slow
+async def test_a_missing_foreign_topic_is_refused_and_nothing_is_created(
+    app: Reliamq, settings: KafkaSettings, topic: str
+) -> None:
+    collecting(app, topic)
+
+    with pytest.raises(ConfigurationError, match=f"has no topic '{topic}'.*let the other program make"):
+        await app.declare()
+
+    async with open_admin(settings) as admin:
+        assert await admin.partition_counts([topic, return_topic(topic)]) == {}
+
+
+@pytest.mark.slow
+async def test_new_groups_begin_with_the_earliest_record_or_after_the_latest(
+    app: Reliamq, kafka: KafkaCluster, settings: KafkaSettings, topic: str
+) -> None:
+    """C9"""
+    foreign = app.topic(topic, Invoice, foreign=Plain()).reader.for_backend()
+    groups = GroupSpec("early"), GroupSpec("late", start="latest")
+
+    async with open_owner(kafka, topic, partitions=1) as owner, app.backend.storage() as storage:
+        await owner.write([invoice(1), invoice(2)])
+        await storage.declare([TopicSpec(topic, groups, foreign=foreign)])
+
+    async with open_admin(settings) as admin:
+        assert [await admin.committed(group_id(topic, one.name), topic, [0]) for one in groups] == [{0: 0}, {0: 2}]
+
+
+@pytest.mark.slow
+async def test_a_worker_needs_no_right_on_the_topic_but_to_read_it_and_its_settings(
+    kafka: KafkaCluster,
+    settings: KafkaSettings,
+    url: str,  # noqa: F811  # the fixture
+    topic: str,
+    caplog: Any,
+) -> None:
+    app, again = Reliamq(Settings(broker=url)), return_topic(topic)
+    seen = collecting(app, topic)
+    own = [right for role in ("declares", "works", "brings late retries back") for right in ROLES[role]]
+    foreign = [("Read", f"topic {topic}"), ("DescribeConfigs", f"topic {topic}"), ("Read", f"group g@{topic}")]
+    rights = {(right, of.replace("mail@", "g@")) for right, of in own} | {("Create", f"topic {DEAD_LETTERS_TOPIC}")}
+    await permit(settings, [*rights, *foreign], again)
+
+    async with open_owner(kafka, topic) as owner, app, working(app):
+        await owner.write([invoice(1)])
+        await eventually(lambda: numbers(seen) == [1])
+
+    assert f"Write on topic '{topic}'" not in caplog.text
+
+
+# --- reading ----------------------------------------------------------------------------------------------------------
+
+
+async def test_records_that_are_compressed_large_or_odd_are_read_and_hold_up_nothing(
+    app: Reliamq, kafka: KafkaCluster, topic: str
+) -> None:
+    """C11"""
+    seen, headers = collecting(app, topic), [("none", None), ("ce_id", b"\xff"), ("reliamq_long", b"x" * 5000)]
+
+    async with open_owner(kafka, topic, {"max.message.bytes": str(4 * MEBIBYTE)}) as owner:
+        for number, codec in enumerate(("gzip", "snappy", "lz4", "zstd")):
+            await owner.write([large_invoice(number, 1000)], compression_type=codec)
+        await owner.write([large_invoice(4, 3 * MEBIBYTE), Record(b"x" * 3 * MEBIBYTE, "ada")])
+        async with owner.producer() as producer:
+            await producer.send_and_wait(topic, None, b"ada")
+            await producer.send_and_wait(topic, invoice(5).body, b"ada", timestamp_ms=86_400_000, headers=headers)
+        async with app, working(app):
+            await eventually(lambda: numbers(seen) == [0, 1, 2, 3, 4, 5])
+            dead = await letters(app, topic, 2)
+
+    assert seen[-1].headers == {"none": "", "ce_id": "\\xff", "reliamq_long": "x" * 5000}
+    assert (seen[-1].key, seen[-1].time.isoformat()) == (b"ada", "1970-01-02T00:00:00+00:00")
+    assert seen[-1].id == "2/7/86400000/cefd990d"  # stored processed ids have this form
+    assert sorted(len(one.message.body) for one in dead) == [0, 3 * MEBIBYTE]
+    assert about(topic, await app.audit())["max.message.bytes"] == (Severity.NOTE, "C13")
+    async with app.dead_letters() as desk:
+        await desk.drop(dead)  # other tests read all dead letters
+
+
+@pytest.mark.slow
+async def test_tombstones_are_passed_over_as_the_page_says(app: Reliamq, kafka: KafkaCluster, topic: str) -> None:
+    seen = collecting(app, topic, Plain(type=lambda one: Invoice if one.body else "deleted"), unknown="pass")
+
+    async with open_owner(kafka, topic) as owner, owner.producer() as producer, app, working(app):
+        await producer.send_and_wait(topic, None, b"ada")
+        await owner.write([invoice(1)])
+        await eventually(lambda: numbers(seen) == [1])
+
+    assert await letters(app, topic, 0) == []
+
+
+@pytest.mark.slow
+async def test_the_key_in_the_body_decides_what_waits_for_a_retry(
+    app: Reliamq, kafka: KafkaCluster, topic: str
+) -> None:
+    """C3: all records have the same key."""
+    invoices, seen = app.topic(topic, Invoice, foreign=Plain(key=InBody("account"))), list[int]()
+
+    @app.handler(invoices, group="g", effects="repeatable")
+    async def book(invoice: Invoice) -> None:
+        if invoice.number == 1 and 3 not in seen:
+            raise RetryAfter(timedelta(seconds=0.5))
+        seen.append(invoice.number)
+
+    async with open_owner(kafka, topic) as owner, app, working(app):
+        await owner.write([Record(one.body, "same") for one in (invoice(1), invoice(2), invoice(3, "bob"))])
+        await eventually(lambda: len(seen) == 3)
+
+    assert seen == [3, 1, 2]
+
+
+@pytest.mark.slow
+async def test_a_long_retry_of_a_record_that_is_too_large_to_come_again_gives_way_in_its_partition(
+    app: Reliamq, kafka: KafkaCluster, topic: str
+) -> None:
+    """C6"""
+    invoices, seen = app.topic(topic, Invoice, foreign=Plain()), list[tuple[int, int]]()
+
+    @app.handler(invoices, group="g", effects="repeatable")
+    async def book(invoice: Invoice, delivery: Delivery) -> None:
+        if (invoice.number, delivery.attempt) == (1, 1):
+            raise RetryAfter(timedelta(seconds=31))
+        seen.append((invoice.number, delivery.attempt))
+
+    async with open_owner(kafka, topic, {"max.message.bytes": str(4 * MEBIBYTE)}) as owner, app, working(app):
+        await owner.write([large_invoice(1, 3 * MEBIBYTE), invoice(2)])
+        await eventually(lambda: len(seen) == 2, 100)
+
+    assert seen == [(2, 1), (1, 2)]
+
+
+@pytest.mark.slow
+async def test_the_place_is_another_id_in_a_topic_that_was_made_anew(
+    app: Reliamq, kafka: KafkaCluster, settings: KafkaSettings, topic: str
+) -> None:
+    """I1: even if the other program gives all its records the same time."""
+    seen, now = collecting(app, topic), int(time.time() * 1000)
+
+    for number in (1, 2):
+        async with open_owner(kafka, topic, partitions=1) as owner, owner.producer() as producer, app, working(app):
+            await producer.send_and_wait(topic, invoice(number).body, timestamp_ms=now)
+            await eventually(lambda: number in numbers(seen))  # noqa: B023
+        async with owner.admin() as admin, open_admin(settings) as looking:
+            await admin.delete_topics([topic])
+            while await looking.partitions(topic):
+                await anyio.sleep(0.1)
+
+    assert len({one.id for one in seen}) == len(seen) == 2
+
+
+@pytest.mark.slow
+async def test_a_partition_that_is_added_under_a_worker_is_read_from_its_first_record(
+    app: Reliamq, kafka: KafkaCluster, topic: str
+) -> None:
+    seen = collecting(app, topic)
+
+    async with open_owner(kafka, topic, partitions=1) as owner, owner.admin() as admin, app, working(app):
+        await owner.write([invoice(1)])
+        await eventually(lambda: numbers(seen) == [1])
+        await admin.create_partitions({topic: NewPartitions(2)})
+        while len((await admin.describe_topics([topic]))[0]["partitions"]) < 2:
+            await anyio.sleep(0.1)
+        await anyio.sleep(1)  # the other brokers hear of it
+        async with owner.producer() as producer:
+            await producer.send_and_wait(topic, invoice(2).body, partition=1)
+        await eventually(lambda: numbers(seen) == [1, 2])
+
+
+# --- retention --------------------------------------------------------------------------------------------------------
+
+
+async def remove_before(settings: KafkaSettings, topic: str, offset: int) -> None:
+    """As Kafka's retention does."""
+    async with open_admin(settings) as admin:
+        await admin.delete_before(topic, {0: offset})
+
+
+@pytest.mark.slow
+async def test_a_worker_starts_after_unread_records_were_removed_and_says_which(
+    app: Reliamq, kafka: KafkaCluster, settings: KafkaSettings, topic: str, caplog: Any
+) -> None:
+    seen = collecting(app, topic)
+
+    async with open_owner(kafka, topic, partitions=1) as owner:
+        async with app:
+            await owner.write([invoice(number) for number in range(5)])
+            await remove_before(settings, topic, 3)
+            assert [one.unfinished for one in (await app.status()).groups or () if one.topic == topic] == [2]
+        async with app, working(app):
+            await eventually(lambda: numbers(seen) == [3, 4])
+
+    assert f"group g@{topic}: position is 3 messages before the start of the log" in caplog.text
+    assert f"group g@{topic}, partition 0: the records from 0 to 2 were removed" in caplog.text
+
+
+@pytest.mark.slow
+async def test_a_running_worker_that_retention_overtakes_says_which_records_it_missed_and_goes_on(
+    app: Reliamq, kafka: KafkaCluster, settings: KafkaSettings, topic: str, caplog: Any
+) -> None:
+    invoices, seen, removed = app.topic(topic, Invoice, foreign=Plain()), list[int](), anyio.Event()
+    last = 6 * ROOM_RECORDS  # more than a worker and its client fetch ahead
+
+    @app.handler(invoices, group="g", effects="repeatable")
+    async def book(invoice: Invoice) -> None:
+        seen.append(invoice.number)
+        await removed.wait()
+
+    async with open_owner(kafka, topic, partitions=1) as owner:
+        await owner.write([large_invoice(number, 300) for number in range(last + 1)])
+        async with app, working(app):
+            await eventually(lambda: seen == [0])
+            await remove_before(settings, topic, last)
+            removed.set()
+            await eventually(lambda: last in seen)
+
+    said = [one.getMessage() for one in caplog.records if one.levelname == "ERROR" and topic in one.getMessage()]
+    missed = f"the records from {len(seen) - 1} to {last - 1} were removed before the group came to them"
+    assert said == [f"group g@{topic}, partition 0: {missed}"]
+
+
+@pytest.mark.slow
+async def test_a_topic_that_was_reliamqs_own_loses_and_gains_no_record_once_it_is_foreign(
+    app: Reliamq, broker: Broker, kafka: KafkaCluster, tmp_path: Path, topic: str
+) -> None:
+    """Its dead letter from the time before is replayed, too."""
+    before, owner = make_app(broker, tmp_path, shares=1), KafkaOwner(kafka, topic, 1)
+
+    @before.handler(before.topic(topic, Invoice, retention=timedelta(0)), group="g", effects="repeatable")
+    async def book(invoice: Invoice) -> None: ...
+
+    async with before, working(before):
+        await owner.write(written := [invoice(1)])
+        dead = await letters(before, topic, 1)
+    seen = collecting(app, topic, retention=timedelta(0))
+
+    async with app, working(app), app.dead_letters() as desk:
+        await desk.replay(dead)
+        await eventually(lambda: numbers(seen) == [1])
+        await anyio.sleep(3)  # many intervals of trimming
+
+    assert await owner.read() == written
+
+
+# --- publishing -------------------------------------------------------------------------------------------------------
+
+
+async def test_a_topic_without_groups_of_reliamq_takes_messages_up_to_its_own_limit(
+    app: Reliamq, kafka: KafkaCluster, topic: str
+) -> None:
+    """P3 P6"""
+    invoices = app.topic(topic, Invoice, key=lambda one: one.account, foreign=Plain())
+
+    async with open_owner(kafka, topic, {"max.message.bytes": "2000"}) as owner, app:
+        await invoices.publish(Invoice(number=1, account="ada"), headers={"content-type": "application/json"})
+        with pytest.raises(Rejected, match="over the limit of 2000"):
+            await invoices.publish(Invoice(number=2, account="a" * 2000))
+
+    assert await owner.read() == [Record(b'{"number":1,"account":"ada"}', "ada", {"content-type": "application/json"})]
+
+
+# --- other programs ---------------------------------------------------------------------------------------------------
+
+
+class Order(BaseModel):
+    number: int
+
+
+async def test_the_plain_client_of_the_page_writes_what_workers_read(
+    app: Reliamq, kafka: KafkaCluster, topic: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    invoices, orders, names = collecting(app, topic), list[tuple[str, int]](), dict[str, Any]()
+    client = titled("kafka.md", "plain_client.py").replace("invoices", topic).replace("orders", f"{topic}.orders")
+    exec(client, names)  # noqa: S102  # the manual's own example
+
+    @app.handler(app.topic(f"{topic}.orders", Order), group="g", effects="repeatable")
+    async def take(order: Order, delivery: Delivery) -> None:
+        orders.append((delivery.message.id, order.number))
+
+    async with open_owner(kafka, topic, partitions=1), app, working(app):
+        await names["write_and_read"](",".join(kafka.addresses))
+        await eventually(lambda: (numbers(invoices), orders) == ([1], [("/shop 17", 17)]))
+
+    assert capsys.readouterr().out == '{"number": 1, "account": "ada"}\n'
+
+
+async def java(kafka: KafkaCluster, command: str, topic: str, count: int) -> list[bytes]:
+    """The invoices that ``Invoices.java`` prints."""
+    source = Path(__file__).with_name("Invoices.java")
+    start = [program("javac", "default-jdk-headless").removesuffix("c"), *JAVA_OPTIONS, "-cp", f"{kafka_jars()}/*"]
+    done = await anyio.run_process([*start, source, command, ",".join(kafka.addresses), topic, str(count)], check=False)
+    assert done.returncode == 0, done.stderr.decode()
+    return [line for line in done.stdout.splitlines() if line.startswith(b"{")]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+async def test_a_program_in_java_notices_nothing_while_killed_workers_book_its_invoices_once_and_in_order(
+    broker: Broker, kafka: KafkaCluster, tmp_path: Path, topic: str
+) -> None:
+    """C2 C3 I1: it writes in transactions, with every codec."""
+    count, owner, read = 1500, KafkaOwner(kafka, topic, 3), list[bytes]()
+    await java(kafka, "make", topic, len(owner.parts))
+    await wait_for_leaders(kafka, topic)
+    settings = await owner.settings()
+
+    async def read_in_java() -> None:
+        read.extend(await java(kafka, "read", topic, count))
+
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(read_in_java)
+        booked = await book_through_kills(broker, owner, tmp_path, 4, count, lambda: java(kafka, "write", topic, count))
+
+    written = sorted(invoice(number, f"a{number % 7}").body for number in range(count))
+    assert sorted(booked, key=lambda number: number % 7) == sorted(range(count), key=lambda number: number % 7)
+    assert sorted(read) == sorted(one.body for one in await owner.read()) == written
+    assert await owner.settings() == settings

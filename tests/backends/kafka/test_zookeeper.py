@@ -1,0 +1,64 @@
+"""Clusters with ZooKeeper, up to Kafka 3.9: a broker that has just started knows no topic for a moment (P3)."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from datetime import timedelta
+
+import anyio
+import pytest
+
+from reliamq import Delivery, Reliamq, RetryAfter
+from reliamq.settings import Settings
+from reliamq.spi import BrokerUnavailable, Confirmation, Durability, Outcome
+from reliamq_kafka.publisher import open_publisher
+from reliamq_kafka.settings import read_settings
+from tests.backends.kafka.conftest import message
+from tests.support.broker_app import Order
+from tests.support.servers.zookeeper_kafka import ZookeeperKafka, run_zookeeper_kafka
+
+pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(300)]
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ZookeeperKafka]:
+    with run_zookeeper_kafka(tmp_path_factory.mktemp("zookeeper")) as server:
+        yield server
+
+
+async def test_an_application_publishes_handles_and_retries(server: ZookeeperKafka) -> None:
+    app = Reliamq(Settings(broker=server.url, durability=Durability.DEVELOPMENT))
+    orders, attempts, stop = app.topic("orders", Order), list[int](), anyio.Event()
+
+    @app.handler(orders, group="mail", effects="repeatable")
+    async def handle(order: Order, delivery: Delivery) -> None:
+        attempts.append(delivery.attempt)
+        if delivery.attempt == 1:
+            raise RetryAfter(timedelta(seconds=1))
+        stop.set()
+
+    async with app:
+        await orders.publish(Order(number=1, account="a"))
+        with anyio.fail_after(60):
+            await app.run_worker(stop)
+    assert attempts == [1, 2]
+
+
+async def test_while_a_broker_starts_no_message_is_refused_for_want_of_its_topic(server: ZookeeperKafka) -> None:
+    app = Reliamq(Settings(broker=server.url, durability=Durability.DEVELOPMENT))
+    app.topic("invoices", Order, groups=["mail"])
+    await app.declare()
+    settings = read_settings(server.url, {})
+    for _ in range(3):
+        await anyio.to_thread.run_sync(server.broker.kill)
+        server.broker.start()
+        outcomes: list[Outcome] = []
+        while not any(isinstance(one, Confirmation) for one in outcomes):
+            try:
+                async with open_publisher(settings) as publisher:
+                    outcomes += await publisher.send([message("invoices", "x")], deadline=time.monotonic() + 10)
+            except BrokerUnavailable:
+                await anyio.sleep(0.02)
+                server.broker.start()  # it ends again while ZooKeeper believes that the killed one lives
+        assert not [one for one in outcomes if "is not there" in str(one) or "has no group" in str(one)]

@@ -1,0 +1,217 @@
+"""NATS clusters: lists of servers, servers that are down or partitioned, and stale replicas."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+
+import anyio
+import nats
+import pytest
+from nats.js.api import StreamSource
+
+from reliamq.backends import open_backend
+from reliamq.parts.pause import until_reached
+from reliamq.spi import BrokerUnavailable, ConfigurationError, Confirmation, Severity
+from reliamq.testing.conformance.dead_letters import bury, record_of
+from reliamq_nats.private import OwnClient
+from reliamq_nats.settings import read_settings
+from tests.backends.nats.test_nats import check_works, stage_on
+from tests.support.servers.cluster import free_ports
+from tests.support.servers.nats import PORTS, configure, page, process_in, run_nats
+from tests.support.servers.process import wait_until
+from tests.support.servers.proxy import Proxy
+
+pytestmark = pytest.mark.anyio
+
+
+async def test_a_server_that_is_down_is_skipped(tmp_path: Path) -> None:
+    with run_nats(tmp_path) as server, Proxy(free_ports(1, PORTS)[0], server.port) as down:
+        down.refuse()
+        with anyio.fail_after(30):  # the client's default is to try one server for two minutes
+            await check_works(server.url.replace("://", "://" + f"127.0.0.1:{down.listen}," * 3))
+
+            with pytest.raises(BrokerUnavailable):
+                await stage_on(f"nats://127.0.0.1:{down.listen}").declare()
+
+
+async def test_each_server_of_a_list_may_repeat_the_scheme_and_the_credentials(tmp_path: Path) -> None:
+    with run_nats(tmp_path, 'authorization { user: shop, password: "s,cret" }') as server:
+        one = f"nats://shop:s,cret@127.0.0.1:{server.port}"
+        await check_works(f"{one},{one}?replicas=1")
+
+
+@pytest.mark.parametrize(
+    "url", ["nats://a:4222,nats://b:4222", "nats://a, nats://b", "nats://a,b", "nats://a/,nats://b/"]
+)
+def test_the_spellings_of_a_server_list_are_equivalent(url: str) -> None:
+    assert read_settings(url, {}).servers == ("a:4222", "b:4222")
+
+
+@pytest.mark.parametrize(
+    ("url", "words"),
+    [
+        ("nats://shop:secret@a,tls://shop:secret@b", "same scheme"),
+        ("tls://secret@a,nats://secret@b", "same scheme"),
+        ("nats://shop:secret@a,nats://shop:secret2@b", "same credentials"),
+        ("nats://a,nats://secret@b", "same credentials"),
+        ("nats://a?replicas=1,nats://b", "after the last server"),
+    ],
+)
+def test_a_server_list_that_contradicts_itself_is_refused(url: str, words: str) -> None:
+    with pytest.raises(ConfigurationError, match=words) as raised:
+        open_backend(url)
+    assert "secret" not in str(raised.value)
+
+
+async def test_a_stale_replica_does_not_hide_messages_or_dead_letters(tmp_path: Path) -> None:
+    with run_nats(tmp_path) as server:
+        stage = stage_on(f"{server.url}&shares=1")
+        await stage.declare()
+        await stage.publish(stage.message())
+        await bury(stage, record_of(stage.message()))
+
+        # A mirror answers direct gets at random, like any replica. Its filter makes it miss messages, as if it lagged.
+        async with await nats.connect(f"127.0.0.1:{server.port}") as client:
+            for name, prefix, missing in (
+                ("reliamq-notes", "reliamq.note", "dead.>"),
+                (f"reliamq-topic-{stage.topic}", f"reliamq.topic.{stage.topic}", "0"),
+            ):
+                await client.jetstream().publish(f"{prefix}.other", b"a mirror answers once it has a message")
+                mirror = StreamSource(name, filter_subject=f"{prefix}.other")
+                await client.jetstream().add_stream(name=f"stale-{name}", mirror=mirror, mirror_direct=True)
+
+                request = json.dumps({"next_by_subj": f"{prefix}.{missing}"}).encode()
+                with anyio.fail_after(30):
+                    while "Status" not in (await client.request(f"$JS.API.DIRECT.GET.{name}", request, 10)).headers:
+                        await anyio.sleep(0.02)
+
+        async with stage.backend.status() as reader:
+            statuses = [status for _ in range(30) for status in await reader.read([stage.spec()])]
+
+    assert {(status.unfinished, status.dead_letters) for status in statuses} == {(1, 1)}
+
+
+@dataclass
+class SplittableCluster:
+    """Three servers. All routes of the first one pass through ``links``."""
+
+    ports: list[int]
+    monitoring: list[int]
+    links: list[Proxy]
+
+    def url(self, *servers: int) -> str:
+        return "nats://" + ",".join(f"127.0.0.1:{self.ports[number]}" for number in servers)
+
+    def isolate_first(self) -> None:
+        for link in self.links:
+            link.refuse()
+
+    async def lead_from_first(self, stream: str) -> None:
+        async with await nats.connect(self.url(0)) as client:
+            with anyio.fail_after(60):
+                while (await client.jetstream(timeout=30).stream_info(stream)).cluster.leader != "nats-0":
+                    request = b'{"placement": {"preferred": "nats-0"}}'
+                    await client.request(f"$JS.API.STREAM.LEADER.STEPDOWN.{stream}", request, 30)
+                    await anyio.sleep(1)
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[SplittableCluster]:
+    """A private cluster at the default ``sync_interval``."""
+    drawn = free_ports(12, PORTS)
+    ports, monitoring, routes, proxied = (drawn[start : start + 3] for start in range(0, 12, 3))
+    peers = [proxied[1:], routes[1:], routes[1:]]
+
+    with ExitStack() as stack:
+        closed, *links = (stack.enter_context(Proxy(*pair)) for pair in zip(proxied, routes, strict=True))
+        closed.refuse()  # the servers advertise this port, so that they discover no direct route
+
+        processes = []
+        for number in range(3):
+            urls = ", ".join(f'"nats://127.0.0.1:{port}"' for port in peers[number])
+            addresses = f'listen: "127.0.0.1:{routes[number]}", advertise: "127.0.0.1:{closed.listen}"'
+            folder = tmp_path / f"nats-{number}"
+            block = f"cluster {{ name: split, {addresses}, routes: [{urls}] }}"
+            configure(folder, ports[number], monitoring[number], block, jetstream='sync_interval: "2m"')
+            processes.append(process_in(folder))
+            stack.callback(processes[-1].kill)
+            processes[-1].start()
+
+        wait_until(lambda: all(page(port, "/healthz") for port in monitoring), 90, processes)
+        yield SplittableCluster(ports, monitoring, links)
+
+
+async def test_a_client_leaves_a_server_that_is_partitioned_from_its_cluster(cluster: SplittableCluster) -> None:
+    with Proxy(free_ports(1, PORTS)[0], cluster.ports[1]) as second:
+        second.refuse()  # so that the client connects to the first server
+        stage = stage_on(f"{cluster.url(0)},127.0.0.1:{second.listen}?shares=1")
+        with anyio.fail_after(60):
+            await until_reached(stage.declare, "a test", logging.getLogger())
+
+        async with stage.backend.publisher() as publisher:
+            second.heal()
+            cluster.isolate_first()
+
+            with anyio.fail_after(60):
+                while True:
+                    (outcome,) = await publisher.send([stage.message()], deadline=time.monotonic() + 20)
+                    if isinstance(outcome, Confirmation):
+                        break
+                    await anyio.sleep(0.2)
+
+
+async def test_the_audit_reports_a_cluster_that_does_not_flush_as_a_risk(cluster: SplittableCluster) -> None:
+    stage = stage_on(f"{cluster.url(0, 1, 2)}?monitoring_port={cluster.monitoring[0]}")
+    with anyio.fail_after(60):
+        await until_reached(stage.declare, "a test", logging.getLogger())
+
+    async with stage.backend.storage() as storage:
+        (finding,) = [found for found in await storage.audit([stage.spec()]) if found.setting == "sync_always"]
+
+    assert finding.severity is Severity.RISKS
+    assert "while another is down" in finding.why
+
+
+async def test_a_deposed_leader_is_not_believed(cluster: SplittableCluster) -> None:
+    stage = stage_on(f"{cluster.url(1, 2)}?shares=1")
+    with anyio.fail_after(60):
+        await until_reached(stage.declare, "a test", logging.getLogger())
+    await cluster.lead_from_first("reliamq-notes")
+    cluster.isolate_first()
+
+    with anyio.fail_after(90):
+        await until_reached(lambda: stage.declare("g", "new"), "a test", logging.getLogger())
+
+    # For some seconds more the first server may take itself for the leader, and does not know the new group
+    with pytest.raises(BrokerUnavailable):
+        async with open_backend(cluster.url(0)).dead_letters() as dead_letters:
+            await dead_letters.find()
+
+
+async def test_closing_a_broken_connection_with_unsent_requests_leaves_no_task_behind(tmp_path: Path) -> None:
+    with run_nats(tmp_path) as server, Proxy(free_ports(1, PORTS)[0], server.port) as proxy:
+        tasks_before = asyncio.all_tasks()
+        client = OwnClient()
+        await client.connect(f"nats://127.0.0.1:{proxy.listen}", allow_reconnect=False)
+
+        async def ignore(message: object) -> None:
+            pass
+
+        await client.subscribe("replies", cb=ignore)
+        await client.flush()
+
+        # Nothing yields to the event loop between these, so the client has not noticed the reset when it closes
+        proxy.refuse()
+        await client.publish("requests", b"unsent")
+        await client.close()
+
+        with anyio.fail_after(30):
+            while asyncio.all_tasks() - tasks_before:
+                await anyio.sleep(0.02)

@@ -1,0 +1,71 @@
+"""The PostgreSQL broker works with unusual server defaults, with warnings, and on hosted services."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack
+
+import pytest
+
+from reliamq import Reliamq, Settings
+from reliamq.spi import Severity
+from tests.backends.postgresql.test_postgresql import Order, connected, stage_on
+from tests.support.servers.pgbouncer import run_pgbouncer
+
+pytestmark = pytest.mark.anyio
+
+
+async def set_default(url: str, assignment: str) -> None:
+    async with connected(url) as admin:
+        database = await admin.fetchval("SELECT current_database()")
+        await admin.execute(f"ALTER DATABASE {database} SET {assignment}")
+
+
+async def on_each_message(url: str, code: str) -> None:
+    """Run PL/pgSQL code in each transaction that stores a message."""
+    async with connected(url) as admin:
+        await admin.execute(
+            f"""CREATE FUNCTION observe() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {code}; RETURN NEW; END $$;
+            CREATE TRIGGER observe BEFORE INSERT ON reliamq_record FOR EACH ROW EXECUTE FUNCTION observe()"""
+        )
+
+
+async def test_an_unrelated_warning_is_logged_once_and_the_message_is_confirmed(
+    postgresql_url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    stage = stage_on(postgresql_url)
+    await stage.declare()
+    await on_each_message(postgresql_url, "RAISE WARNING 'database must be vacuumed within % transactions', NEW.number")
+
+    await stage.publish(*stage.numbered(3, key=b"k"))
+
+    assert caplog.text.count("must be vacuumed") == 1
+
+
+@pytest.mark.parametrize("pooled", [False, True], ids=["direct", "pgbouncer"])
+@pytest.mark.parametrize("isolation", ["repeatable read", "serializable"])
+async def test_the_broker_uses_read_committed_whatever_the_default(
+    postgresql_url: str, isolation: str, pooled: bool
+) -> None:
+    await stage_on(postgresql_url).declare()
+    await set_default(postgresql_url, f"default_transaction_isolation = '{isolation}'")
+    await on_each_message(postgresql_url, "NEW.body = convert_to(current_setting('transaction_isolation'), 'UTF8')")
+
+    with ExitStack() as stack:
+        url = stack.enter_context(run_pgbouncer(postgresql_url)) if pooled else postgresql_url
+        stage = stage_on(url)
+        async with stage.member_for(stage.message()) as member:
+            (delivery,) = await member.handle(1)
+
+    assert delivery.message.body == b"read committed"
+
+
+async def test_an_application_starts_with_the_settings_of_neon(postgresql_url: str) -> None:
+    await set_default(postgresql_url, "neon.tenant_id = 'a1'")  # the test server has fsync = off, as Neon does
+    app = Reliamq(Settings(broker=postgresql_url))
+    app.topic("orders", Order)
+
+    async with app:
+        findings = await app.audit()
+
+    reported = [(finding.setting, finding.found, finding.severity) for finding in findings]
+    assert reported == [("fsync", "off at Neon", Severity.UNSEEN)]

@@ -1,0 +1,62 @@
+"""Checkpoints on RabbitMQ: concurrency, bounded storage and permissions (S5)."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from reliamq.spi import NotPermitted
+from reliamq_rabbitmq.catalog.checkpoints import open_checkpoints
+from reliamq_rabbitmq.catalog.names import checkpoint_queue
+from reliamq_rabbitmq.settings import RabbitmqSettings, read_settings
+from reliamq_rabbitmq.wire.channel import Received
+from reliamq_rabbitmq.wire.connection import open_connection
+from reliamq_rabbitmq.wire.journal import open_journal
+from tests.backends.rabbitmq.test_rights import WORKS
+from tests.support.servers.rabbitmq import PASSWORD, RabbitmqCluster
+
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq"), pytest.mark.timeout(180)]
+
+
+async def test_concurrent_workers_never_read_less_than_was_confirmed_and_old_records_are_removed(
+    settings: RabbitmqSettings, topic: str
+) -> None:
+    settings = settings.model_copy(update={"request_timeout_seconds": 30})
+    groups = [(topic, "g")]
+    confirmed = 0
+
+    async def work(first: int) -> None:
+        nonlocal confirmed
+        async with open_checkpoints(settings) as checkpoints:
+            for value in range(first, 60, 4):
+                expected = confirmed
+                assert (await checkpoints.read(groups))[0] >= expected
+                await checkpoints.write(groups, value)
+                confirmed = max(confirmed, value)
+            await checkpoints.read(groups)
+
+    await asyncio.gather(*[work(first) for first in range(1, 5)])
+
+    records: list[Received] = []
+    async with (
+        open_connection(settings, "test") as connection,
+        open_journal(connection, settings, checkpoint_queue(topic, "g"), records.append) as journal,
+    ):
+        await journal.read_all()
+    assert [record.body for record in records] == [b"59"]
+
+
+async def test_the_documented_permissions_of_a_worker_suffice(rabbitmq: RabbitmqCluster, topic: str) -> None:
+    def settings_of(user: str) -> RabbitmqSettings:
+        return read_settings(f"rabbitmq://{','.join(rabbitmq.addresses)}", {"username": user, "password": PASSWORD})
+
+    with rabbitmq.user(**{**WORKS, "configure": "^$"}) as user:
+        async with open_checkpoints(settings_of(user)) as checkpoints:
+            with pytest.raises(NotPermitted):
+                await checkpoints.read([(topic, "g")])
+
+    with rabbitmq.user(**WORKS) as user:
+        async with open_checkpoints(settings_of(user)) as checkpoints:
+            await checkpoints.write([(topic, "g")], 7)
+            assert await checkpoints.read([(topic, "g")]) == [7]

@@ -1,0 +1,134 @@
+"""Running processes declare a wiped broker again, and report the loss (S5)."""
+
+from __future__ import annotations
+
+import logging
+import time
+import uuid
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import timedelta
+
+import anyio
+import pytest
+
+from reliamq.spi import Ack, BrokerUnavailable, Confirmation, Durability, GroupSpec, Publisher, Rejection, TopicSpec
+from reliamq_rabbitmq.backend import RabbitmqBackend
+from reliamq_rabbitmq.catalog.topology import count_shares
+from reliamq_rabbitmq.storage import RabbitmqStorage
+from reliamq_rabbitmq.wire.connection import open_connection
+from tests.backends.rabbitmq.conftest import drain, message
+from tests.support.broker_app import eventually
+from tests.support.servers.restorable_rabbitmq import RestorableRabbitmq, run_restorable_rabbitmq
+
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq-restore"), pytest.mark.timeout(180)]
+
+
+@pytest.fixture(scope="module")
+def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RestorableRabbitmq]:
+    with run_restorable_rabbitmq(tmp_path_factory.mktemp("rabbitmq")) as running:
+        yield running
+
+
+@pytest.fixture
+def backend(broker: RestorableRabbitmq) -> RabbitmqBackend:
+    return RabbitmqBackend(broker.url, {"lanes": 1})
+
+
+async def declare(backend: RabbitmqBackend, *groups: str, durability: Durability = Durability.FSYNCED) -> str:
+    topic = f"test-{uuid.uuid4()}"
+    async with backend.storage() as storage:
+        await storage.declare([TopicSpec(topic, tuple(map(GroupSpec, groups)), durability)])
+    return topic
+
+
+async def publish_until_confirmed(publisher: Publisher, topic: str, text: str, seconds: float = 30) -> None:
+    with anyio.fail_after(60):
+        while True:
+            with suppress(BrokerUnavailable):
+                (outcome,) = await publisher.send([message(topic, text)], deadline=time.monotonic() + seconds)
+                if isinstance(outcome, Confirmation):
+                    return
+            await anyio.sleep(0.2)
+
+
+def loss_reports(caplog: pytest.LogCaptureFixture, topic: str) -> list[str]:
+    errors = [record.getMessage() for record in caplog.records if record.levelno == logging.ERROR]
+    return [error for error in errors if topic in error and "reliamq outbox replay --since" in error]
+
+
+async def test_a_worker_declares_a_wiped_broker_again(
+    broker: RestorableRabbitmq, backend: RabbitmqBackend, caplog: pytest.LogCaptureFixture
+) -> None:
+    topic = await declare(backend, "g")
+    bodies: list[bytes] = []
+
+    async def work() -> None:
+        while True:
+            with suppress(BrokerUnavailable):
+                deliveries = await member.receive(10, max_bytes=1 << 20, wait=timedelta(seconds=1))
+                await member.settle([Ack(delivery) for delivery in deliveries])
+                bodies.extend(delivery.message.body for delivery in deliveries)
+
+    async with (
+        backend.subscription(topic, "g", lease=timedelta(seconds=30)) as member,
+        RabbitmqBackend(broker.url).publisher() as other_process,
+        anyio.create_task_group() as tasks,
+    ):
+        tasks.start_soon(work)
+        await publish_until_confirmed(other_process, topic, "before")
+        await eventually(lambda: b"before" in bodies)
+
+        await anyio.to_thread.run_sync(broker.wipe)
+        await publish_until_confirmed(other_process, topic, "after")
+        await eventually(lambda: b"after" in bodies)
+        tasks.cancel_scope.cancel()
+
+    assert len(loss_reports(caplog, topic)) == 1
+
+
+async def test_a_publisher_declares_a_wiped_broker_again_with_all_its_groups(
+    broker: RestorableRabbitmq, backend: RabbitmqBackend, caplog: pytest.LogCaptureFixture
+) -> None:
+    topic = await declare(backend, "first", "g")
+
+    async with backend.publisher() as publisher:
+        await publish_until_confirmed(publisher, topic, "before")
+        await anyio.to_thread.run_sync(broker.wipe)
+        await publish_until_confirmed(publisher, topic, "after")
+
+    assert [stored.body for stored in await drain(backend.settings, topic, 1)] == [b"after"]
+    assert len(loss_reports(caplog, topic)) == 1
+
+
+async def test_a_topic_is_declared_again_although_that_takes_longer_than_each_deadline(
+    broker: RestorableRabbitmq, backend: RabbitmqBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    topic = await declare(backend, "g")
+    await anyio.to_thread.run_sync(broker.wipe)
+    declare_topics = RabbitmqStorage.declare
+
+    async def declare_slowly(storage: RabbitmqStorage, topics: list[TopicSpec]) -> object:
+        await anyio.sleep(3)
+        return await declare_topics(storage, topics)
+
+    monkeypatch.setattr(RabbitmqStorage, "declare", declare_slowly)
+    async with backend.publisher() as publisher:
+        await publish_until_confirmed(publisher, topic, "after", seconds=2)
+
+
+async def test_a_replicated_topic_is_not_declared_again_on_a_single_node(
+    broker: RestorableRabbitmq, backend: RabbitmqBackend
+) -> None:
+    """The first node of a rebuilt cluster would get the only member of each queue."""
+    topic = await declare(backend, "g", durability=Durability.REPLICATED)
+    await anyio.to_thread.run_sync(broker.wipe)
+
+    async with backend.publisher() as publisher:
+        (outcome,) = await publisher.send([message(topic, "refused")], deadline=time.monotonic() + 60)
+
+    assert isinstance(outcome, Rejection)
+    assert not outcome.reason.judges_message, "a relay keeps the row"
+    assert "nodes is 1" in outcome.detail
+    async with open_connection(backend.settings, "test") as connection:
+        assert await count_shares(connection, backend.settings, topic, "g") == 0

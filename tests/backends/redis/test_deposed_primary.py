@@ -1,0 +1,124 @@
+"""Clients that can reach both sides of a partition: a deposed primary with its Sentinel, and the new primary."""
+
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from datetime import timedelta
+from pathlib import Path
+
+import anyio
+import pytest
+
+from reliamq.spi import Ack, BrokerUnavailable, Confirmation, Durability, GroupSpec, Subscription, TopicSpec
+from reliamq_redis.consuming.subscription import open_subscription
+from reliamq_redis.publisher import open_publisher
+from reliamq_redis.settings import RedisSettings, read_settings
+from reliamq_redis.storage.storage import open_storage
+from tests.backends.redis.steps import LEASE, message, soon
+from tests.support.servers.cluster import answers, free_ports
+from tests.support.servers.own_redis import PORTS, OwnServer
+from tests.support.servers.process import ServerProcess, wait_until
+from tests.support.servers.redis import ValkeyServers
+
+pytestmark = [pytest.mark.anyio, pytest.mark.timeout(120)]
+
+TOPIC = "orders"
+OPTIONS = {"replicas": 0, "lanes": 1, "member_timeout_seconds": 3}
+
+
+class SplitDeployment:
+    """Two primaries that cannot see each other. The Sentinels of the new one have the higher configuration epoch."""
+
+    def __init__(self, folder: Path, stack: ExitStack) -> None:
+        self._folder = folder
+        self._stack = stack
+        self._ports = free_ports(3, PORTS)
+        self.old = self._start_server("old")
+        self.new = self._start_server("new")
+
+        addresses = ",".join(f"127.0.0.1:{port}" for port in self._ports)
+        self.settings = read_settings(f"redis+sentinel://{addresses}/main", OPTIONS)
+
+    def start_minority(self) -> None:
+        self._start_sentinel(self._ports[0], self.old, epoch=0)
+
+    def start_majority(self) -> None:
+        for port in self._ports[1:]:
+            self._start_sentinel(port, self.new, epoch=1)
+
+    def _start_server(self, name: str) -> OwnServer:
+        server = OwnServer(self._folder / name, "valkey")
+        self._stack.callback(server.process.kill)
+        return server
+
+    def _start_sentinel(self, port: int, primary: OwnServer, epoch: int) -> None:
+        folder = self._folder / f"sentinel-{port}"
+        folder.mkdir()
+        (folder / "sentinel.conf").write_text(f"""
+            port {port}
+            bind 127.0.0.1
+            sentinel monitor main 127.0.0.1 {primary.port} 2
+            sentinel config-epoch main {epoch}
+        """)
+
+        process = ServerProcess(folder.name, folder, [ValkeyServers.server_program(), "sentinel.conf", "--sentinel"])
+        self._stack.callback(process.kill)
+        process.start()
+        wait_until(lambda: answers(port), 30, [process])
+
+
+@pytest.fixture
+def split(tmp_path: Path) -> Iterator[SplitDeployment]:
+    with ExitStack() as stack:
+        yield SplitDeployment(tmp_path, stack)
+
+
+def direct(server: OwnServer) -> RedisSettings:
+    return read_settings(f"redis://127.0.0.1:{server.port}", OPTIONS)
+
+
+async def declare(settings: RedisSettings) -> None:
+    async with open_storage(settings) as storage:
+        await storage.declare([TopicSpec(TOPIC, (GroupSpec("g"),), durability=Durability.FSYNCED)])
+
+
+async def publish(settings: RedisSettings, text: str) -> None:
+    async with open_publisher(settings) as publisher:
+        [outcome] = await publisher.send([message(TOPIC, text)], deadline=soon())
+    assert isinstance(outcome, Confirmation)
+
+
+async def consume(member: Subscription) -> list[bytes]:
+    """Acknowledge the next deliveries, and return their bodies."""
+    with anyio.fail_after(30):
+        while True:
+            with suppress(BrokerUnavailable):
+                if deliveries := await member.receive(10, max_bytes=1 << 20, wait=timedelta(seconds=1)):
+                    await member.settle([Ack(delivery) for delivery in deliveries])
+                    return [delivery.message.body for delivery in deliveries]
+
+
+async def test_a_new_client_ignores_the_sentinel_that_missed_the_failover(split: SplitDeployment) -> None:
+    split.start_minority()
+    split.start_majority()
+    await declare(direct(split.old))
+    await declare(direct(split.new))
+
+    for number in range(20):
+        await publish(split.settings, str(number))
+
+    assert split.new("XLEN", "reliamq:{orders/0}") == 20
+
+
+async def test_a_consumer_leaves_a_deposed_primary_that_still_answers(split: SplitDeployment) -> None:
+    split.start_minority()
+    await declare(direct(split.old))
+    await declare(direct(split.new))
+    await publish(direct(split.old), "before the failover")
+
+    async with open_subscription(split.settings, TOPIC, "g", LEASE) as member:
+        assert await consume(member) == [b"before the failover"]
+
+        await anyio.to_thread.run_sync(split.start_majority)
+        await publish(direct(split.new), "after the failover")
+
+        assert await consume(member) == [b"after the failover"]

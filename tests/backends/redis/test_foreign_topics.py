@@ -1,0 +1,193 @@
+"""C13: what only the streams of other programs have.  ``tests/backends/all`` has what all brokers share."""
+
+from __future__ import annotations
+
+import logging
+import runpy
+import uuid
+from collections.abc import Iterator
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+import pytest
+from pydantic import BaseModel
+from redis import Redis
+
+from reliamq import ConfigurationError, Delivery, Durability, InvalidMessage, Plain, Reliamq, RetryAfter
+from reliamq.spi import Severity
+from tests.backends.all.test_foreign_topics import letters
+from tests.support.broker_app import eventually, make_app, working
+from tests.support.brokers import on_redis
+from tests.support.docs import python, titled
+from tests.support.servers.redis import PASSWORD, USER, RedisServers
+
+pytestmark = pytest.mark.anyio
+
+
+class Invoice(BaseModel):
+    number: int
+    paid: bool = False
+    amount: float = 0
+    note: str | None = None
+
+
+@pytest.fixture
+def client(servers: RedisServers) -> Iterator[Redis]:
+    with servers.client(servers.primary) as client:
+        yield client
+
+
+@pytest.fixture
+def stream() -> str:
+    return f"shop:invoices:{uuid.uuid4()}"
+
+
+def noting(app: Reliamq, stream: str) -> list[tuple[str, Any]]:
+    seen: list[tuple[str, Any]] = []
+
+    @app.handler(app.topic(stream, Invoice, foreign=Plain(), key=lambda _: "all"), group="g", effects="repeatable")
+    async def note(invoice: Invoice, delivery: Delivery) -> None:
+        seen.append((delivery.message.id, invoice))
+
+    return seen
+
+
+async def test_the_fields_of_an_entry_are_those_of_the_model_and_its_id_is_its_place(
+    servers: RedisServers, client: Redis, stream: str, tmp_path: Path
+) -> None:
+    app, whole = make_app(on_redis(servers), tmp_path), Invoice(number=2, paid=True, amount=0.1, note="")
+    seen = noting(app, stream)
+    # These names are no CloudEvents attributes here
+    first = client.xadd(stream, {"number": "1", "note": "Zoë", "id": "7", "type": "x", "source": "y"}).decode()
+    client.xadd(stream, {"number": "9", "note": b"Zo\xeb"})
+
+    async with app, working(app):
+        second = (await app.topics[stream].publish(whole)).position
+        await eventually(lambda: len(seen) == 2)
+        (letter,) = await letters(app, stream, 1)
+
+    assert seen == [(f"{stream}/{first}", Invoice(number=1, note="Zoë")), (f"{stream}/{second}", whole)]
+    assert client.xrange(stream)[-1][1] == {b"number": b"2", b"paid": b"true", b"amount": b"0.1", b"note": b""}
+    assert letter.message.body == rb'{"number": "9", "note": "Zo\udceb"}'
+
+
+async def test_a_model_with_a_list_or_none_is_rejected_with_the_advice_to_name_a_field(
+    servers: RedisServers, client: Redis, stream: str, tmp_path: Path
+) -> None:
+    """P2"""
+
+    class Nested(BaseModel):
+        lines: list[int] | None
+
+    app = make_app(on_redis(servers), tmp_path)
+    nested = app.topic(stream, Nested, foreign=Plain())
+
+    async with app:
+        for lines in ([1], None):
+            with pytest.raises(InvalidMessage, match=r"Plain\(body_field=…\)"):
+                await nested.publish(Nested(lines=lines))
+    assert not client.exists(stream)
+
+
+async def test_a_start_names_a_stream_with_maxlen_and_a_worker_says_what_was_removed_unread(
+    servers: RedisServers, client: Redis, stream: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = make_app(on_redis(servers), tmp_path)
+    seen = noting(app, stream)
+    client.xadd(stream, {"number": 0})
+    async with app, working(app):
+        await eventually(lambda: len(seen) == 1)
+    assert [one.severity for one in await app.audit() if one.promise == "C13"] == [Severity.NOTE]
+
+    for number in range(1, 6):
+        client.xadd(stream, {"number": number}, maxlen=2, approximate=False)
+    client.expire(stream, 1000)
+    async with app, working(app):
+        await eventually(lambda: len(seen) == 3)
+
+    said = [one.getMessage() for one in caplog.records if one.levelno >= logging.WARNING]
+    assert [invoice.number for _, invoice in seen] == [0, 4, 5]
+    for words in ("MAXLEN, XTRIM or XDEL is in use (2 of 6", "EXPIRE is set", "what group g had not read is removed"):
+        assert any(line.startswith(f"stream {stream}: {words}") for line in said)
+    assert any("the stream's owner removed entries before the group read them" in line for line in said)
+
+
+async def test_a_dead_letter_waits_for_no_replica_if_its_foreign_topic_does_not(
+    servers: RedisServers, client: Redis, stream: str, tmp_path: Path
+) -> None:
+    """C5"""
+    usual = make_app(on_redis(servers), tmp_path, replicas=5).settings  # more than there are
+    app = Reliamq(usual.model_copy(update={"durability": Durability.DEVELOPMENT}))
+    noting(app, stream)
+    client.xadd(stream, {"number": "none"})
+
+    async with app, working(app):
+        await letters(app, stream, 1)
+
+    assert client.xpending(stream, "reliamq:g")["pending"] == 0
+
+
+async def test_a_key_of_another_type_is_refused_and_a_missing_one_is_said(
+    servers: RedisServers, client: Redis, stream: str, tmp_path: Path
+) -> None:
+    app = make_app(on_redis(servers), tmp_path)
+    noting(app, stream)
+    client.rpush(stream, "job")
+
+    with pytest.raises(ConfigurationError, match="the key of that name is a list, not a stream"):
+        await app.declare()
+    client.delete(stream)
+    await app.declare()
+    said = [(one.subject, one.found, one.severity) for one in await app.audit() if one.promise == "C13"]
+    assert said == [(f"stream {stream}", "none so far", Severity.RISKS)]
+
+
+@pytest.mark.parametrize("name", ["{}", "{{tenant}}:{}"])
+async def test_on_a_cluster_a_long_retry_comes_again_without_a_new_entry(
+    servers: RedisServers, stream: str, tmp_path: Path, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """C6"""
+    monkeypatch.setattr("reliamq.parts.shares.LONG", timedelta(seconds=0.1))
+    monkeypatch.setattr("reliamq_redis.consuming.share.LOOK_SECONDS", 0.1)
+    app, seen = make_app(on_redis(servers), tmp_path, url=servers.cluster_url), list[tuple[int, int]]()
+    invoices = app.topic(name.format(stream), Invoice, foreign=Plain(), key=lambda _: "all")
+
+    @app.handler(invoices, group="g", effects="repeatable")
+    async def note(invoice: Invoice, delivery: Delivery) -> None:
+        if (invoice.number, delivery.attempt) == (1, 1):
+            raise RetryAfter(timedelta(seconds=1), keep_order=False)
+        seen.append((invoice.number, delivery.attempt))
+
+    async with app, working(app):
+        for number in (1, 2):
+            await invoices.publish(Invoice(number=number, note=""))
+        await eventually(lambda: len(seen) == 1)
+        waiting = {one.topic: one.unfinished for one in (await app.status()).groups or ()}
+        await eventually(lambda: len(seen) == 2)
+
+    assert seen == [(2, 1), (1, 2)]
+    assert waiting[f"reliamq.again.{invoices.name}"] == 1
+
+
+async def test_the_programs_of_the_manual_work_together(
+    servers: RedisServers,
+    tmp_path: Path,
+    stream: str,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    monkeypatch.setenv("RELIAMQ_BROKER", servers.url)
+    monkeypatch.setenv("RELIAMQ_DATABASE", f"sqlite:///{tmp_path}/database.db")
+    (tmp_path / "billing.py").write_text(titled("foreign.md", "billing.py").replace('"invoices"', repr(stream)))
+    billing = runpy.run_path(str(tmp_path / "billing.py"))
+    url = f"redis://{USER}:{quote(PASSWORD, safe='')}@127.0.0.1:{servers.ports[servers.primary].plain}"
+
+    printed = python(
+        tmp_path, "-c", titled("redis.md", "invoicing.py").replace('"invoices"', repr(stream)), REDIS_URL=url
+    )
+    async with billing["app"], working(billing["app"]):
+        await eventually(lambda: "invoice 17 is booked" in capsys.readouterr().out)
+
+    assert "{b'number': b'17', b'account': b'ada'}" in printed

@@ -1,0 +1,36 @@
+"""What a consumer logs while the server is down."""
+
+import logging
+from datetime import timedelta
+from pathlib import Path
+
+import anyio
+import pytest
+
+from reliamq.spi import BrokerUnavailable, Durability
+from reliamq_redis.consuming.subscription import open_subscription
+from reliamq_redis.settings import read_settings
+from tests.backends.redis.steps import LEASE, declare
+from tests.support.servers.restorable_redis import run_restorable_redis
+
+pytestmark = [pytest.mark.anyio, pytest.mark.timeout(120)]
+
+STREAMS = 16
+
+
+async def test_the_streams_of_a_group_share_their_warnings(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    with run_restorable_redis(tmp_path) as broker:
+        settings = read_settings(broker.url, {"lanes": STREAMS})
+        topic = await declare(settings, "g", durability=Durability.FSYNCED)
+
+        async with open_subscription(settings, topic, "g", LEASE) as member:
+            while not member.joined:
+                await member.receive(1, max_bytes=1 << 20, wait=timedelta(seconds=0.5))
+
+            await anyio.to_thread.run_sync(broker.server.process.kill)
+            with pytest.raises(BrokerUnavailable):
+                await member.receive(1, max_bytes=1 << 20, wait=timedelta(seconds=60))
+
+    warnings = [record.getMessage() for record in caplog.records if record.levelno == logging.WARNING]
+    assert len(warnings) < STREAMS
+    assert any("the broker" in warning for warning in warnings)

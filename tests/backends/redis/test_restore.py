@@ -1,0 +1,226 @@
+"""Running workers and publishers after the server is restored from a snapshot or wiped."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from datetime import timedelta
+from pathlib import Path
+
+import anyio
+import pytest
+
+from reliamq.spi import (
+    Ack,
+    BrokerUnavailable,
+    Confirmation,
+    Delivery,
+    Durability,
+    Foreign,
+    GroupSpec,
+    Subscription,
+    TopicSpec,
+)
+from reliamq_redis.backend import RedisBackend
+from reliamq_redis.catalog.names import ShareKeys, TopicKeys, foreign_facts, stream_of
+from reliamq_redis.consuming.lease import NEW, ShareLease, ShareLost
+from reliamq_redis.consuming.subscription import open_subscription
+from reliamq_redis.consuming.window import Changes
+from reliamq_redis.publisher import open_publisher
+from reliamq_redis.settings import RedisSettings, read_settings
+from reliamq_redis.wire.servers import open_servers
+from tests.backends.redis.steps import LEASE, declare, message, soon
+from tests.support.broker_app import eventually
+from tests.support.servers.restorable_redis import RestorableRedis, run_restorable_redis
+
+pytestmark = [pytest.mark.anyio, pytest.mark.timeout(120)]
+
+
+@pytest.fixture
+def broker(tmp_path: Path) -> Iterator[RestorableRedis]:
+    with run_restorable_redis(tmp_path) as running:
+        yield running
+
+
+def settings_of(broker: RestorableRedis, lanes: int = 1) -> RedisSettings:
+    return read_settings(broker.url, {"lanes": lanes})
+
+
+async def publish(settings: RedisSettings, topic: str, texts: Sequence[str]) -> None:
+    async with open_publisher(settings) as publisher:
+        outcomes = await publisher.send([message(topic, text, key=text) for text in texts], deadline=soon())
+    assert all(isinstance(outcome, Confirmation) for outcome in outcomes)
+
+
+async def consume(member: Subscription, texts: Sequence[str]) -> None:
+    """Acknowledge deliveries until all of these bodies have arrived."""
+    missing = {text.encode() for text in texts}
+    with anyio.fail_after(30):
+        while missing:
+            with suppress(BrokerUnavailable):
+                deliveries: Sequence[Delivery] = await member.receive(100, max_bytes=1 << 20, wait=timedelta(seconds=1))
+                missing -= {delivery.message.body for delivery in deliveries}
+                await member.settle([Ack(delivery) for delivery in deliveries])
+
+
+async def keep_receiving(member: Subscription) -> None:
+    while True:
+        with suppress(BrokerUnavailable):
+            await member.receive(1, max_bytes=1 << 20, wait=timedelta(seconds=1))
+
+
+def errors(caplog: pytest.LogCaptureFixture, text: str) -> list[str]:
+    messages = [record.getMessage() for record in caplog.records if record.levelno == logging.ERROR]
+    return [message for message in messages if text in message]
+
+
+async def test_a_running_worker_gets_restored_and_new_messages_and_reports_the_loss(
+    broker: RestorableRedis, caplog: pytest.LogCaptureFixture
+) -> None:
+    settings = settings_of(broker)
+    topic = await declare(settings, "g", durability=Durability.FSYNCED)
+    await publish(settings, topic, ["in the snapshot"])
+    broker.snapshot()
+
+    async with open_subscription(settings, topic, "g", LEASE) as member:
+        await publish(settings, topic, ["lost"])
+        await consume(member, ["in the snapshot", "lost"])
+
+        broker.restore()
+        newer = [f"new {number}" for number in range(10)]
+        await publish(settings, topic, newer)
+        await consume(member, ["in the snapshot", *newer])
+
+    assert "reliamq outbox replay --since" in errors(caplog, "fell back")[0]
+
+
+async def test_an_old_acknowledgement_does_not_remove_a_new_entry_with_the_same_id(broker: RestorableRedis) -> None:
+    """Producers that choose entry ids themselves reuse them after a restore."""
+    settings = settings_of(broker)
+    keys = ShareKeys("invoices", 0, "g", foreign=True)
+
+    async with open_servers(settings) as servers:
+        lease = ShareLease(servers, keys, "member", 60, "invoices")
+        assert await lease.take()
+        broker.snapshot()
+        broker.server("XADD", "invoices", "1-0", "number", "lost")
+        await lease.fetch(NEW, 10)
+
+        await anyio.to_thread.run_sync(broker.restore)
+        broker.server("XADD", "invoices", "1-0", "number", "new")
+        with suppress(ShareLost):
+            await lease.fetch(NEW, 10)
+        with suppress(ShareLost):
+            await lease.write(Changes(finished=["1-0"]))
+
+        lease = ShareLease(servers, keys, "member", 60, "invoices")
+        assert await lease.take()
+        _, pending, _ = await lease.fetch("0-0", 10)
+        _, unread, _ = await lease.fetch(NEW, 10)
+
+    assert [fields for _, fields in (*pending, *unread)] == [[b"number", b"new"]]
+
+
+async def test_a_wiped_topic_is_declared_again_with_all_groups_and_the_loss_is_reported(
+    broker: RestorableRedis, caplog: pytest.LogCaptureFixture
+) -> None:
+    settings = settings_of(broker)
+    topic = await declare(settings, "g", durability=Durability.FSYNCED)
+
+    async with open_subscription(settings, topic, "g", LEASE) as member, anyio.create_task_group() as tasks:
+        await publish(settings, topic, ["first"])
+        await consume(member, ["first"])
+        tasks.start_soon(keep_receiving, member)
+
+        # Another service adds its group while this worker runs
+        broker.server("SADD", TopicKeys(topic).groups, "later")
+        broker.server("XGROUP CREATE", stream_of(topic, 0), "later", "0")
+        await heartbeats(broker, topic, 2)
+
+        broker.server("FLUSHALL")
+        await eventually(lambda: bool(errors(caplog, f"topic '{topic}'")), 30)
+        await heartbeats(broker, topic, 2)
+        tasks.cancel_scope.cancel()
+
+    assert "reliamq outbox replay --since" in errors(caplog, f"topic '{topic}'")[0]
+    assert {group["name"] for group in broker.server("XINFO GROUPS", stream_of(topic, 0))} == {b"g", b"later"}
+
+
+async def heartbeats(broker: RestorableRedis, topic: str, count: int) -> None:
+    """Wait until the worker has renewed its membership this many times."""
+    seen = set[str]()
+
+    def has_renewed() -> bool:
+        seen.add(repr(broker.server("ZRANGE", TopicKeys(topic).members("g"), 0, -1, "WITHSCORES")))
+        return len(seen) > count
+
+    await eventually(has_renewed, 30)
+
+
+async def test_a_group_that_is_newer_than_the_snapshot_is_registered_again(broker: RestorableRedis) -> None:
+    """Trimming waits only for registered groups if a group is missing on a stream."""
+    settings = settings_of(broker)
+    topic = await declare(settings, "g", "older", durability=Durability.FSYNCED)
+
+    async with open_subscription(settings, topic, "g", LEASE) as member, anyio.create_task_group() as tasks:
+        await publish(settings, topic, ["first"])
+        await consume(member, ["first"])
+        tasks.start_soon(keep_receiving, member)
+
+        broker.server("SREM", TopicKeys(topic).groups, "g")
+        await eventually(lambda: bool(broker.server("SISMEMBER", TopicKeys(topic).groups, "g")), 20)
+        tasks.cancel_scope.cancel()
+
+
+async def test_a_worker_consumes_all_streams_of_a_topic_that_came_back_with_more(broker: RestorableRedis) -> None:
+    settings = settings_of(broker)
+    topic = await declare(settings, "g", durability=Durability.FSYNCED)
+
+    async with open_subscription(settings, topic, "g", LEASE) as member:
+        await publish(settings, topic, ["first"])
+        await consume(member, ["first"])
+
+        # What a process with lanes=2 leaves if it declares the wiped topic before this worker does
+        broker.server("XGROUP CREATE", stream_of(topic, 1), "g", "0", "MKSTREAM")
+        broker.server("HSET", TopicKeys(topic).facts, "lanes", 2)
+
+        texts = [f"new {number}" for number in range(20)]
+        await publish(settings, topic, texts)
+        await consume(member, texts)
+
+
+async def test_a_publisher_declares_a_wiped_topic_again_and_reports_the_loss(
+    broker: RestorableRedis, caplog: pytest.LogCaptureFixture
+) -> None:
+    settings = settings_of(broker)
+    topic = await declare(settings, "g", durability=Durability.FSYNCED)
+
+    async with open_publisher(settings) as publisher:
+        await publisher.send([message(topic, "lost")], deadline=soon())
+        broker.server("FLUSHALL")
+        await publisher.send([message(topic, "may be rejected")], deadline=soon())
+        (outcome,) = await publisher.send([message(topic, "new")], deadline=soon())
+        assert isinstance(outcome, Confirmation)
+
+    async with open_subscription(settings, topic, "g", LEASE) as member:
+        await consume(member, ["new"])
+
+    (error,) = errors(caplog, f"topic '{topic}'")
+    assert "reliamq outbox replay --since" in error
+
+
+async def test_a_worker_declares_a_wiped_external_topic_again(broker: RestorableRedis) -> None:
+    """Publishers reject messages for a topic whose size limit and durability are not stored."""
+    external = Foreign(read=lambda message: message)
+    backend = RedisBackend(broker.url).with_foreign({"invoices": external})
+    async with backend.storage() as storage:
+        await storage.declare([TopicSpec("invoices", (GroupSpec("g"),), Durability.FSYNCED, foreign=external)])
+
+    async with backend.subscription("invoices", "g", lease=LEASE) as member, anyio.create_task_group() as tasks:
+        tasks.start_soon(keep_receiving, member)
+        await eventually(lambda: member.joined)
+
+        broker.server("FLUSHALL")
+        await eventually(lambda: bool(broker.server("EXISTS", TopicKeys(foreign_facts("invoices")).facts)), 20)
+        tasks.cancel_scope.cancel()

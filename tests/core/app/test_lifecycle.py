@@ -1,0 +1,246 @@
+"""Opening and closing an application."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, NoReturn, Self
+
+import anyio
+import pytest
+
+from reliamq import BrokerUnavailable, ConfigurationError, DurabilityError, Reliamq, ReliamqError, Unconfirmed
+from reliamq.settings import PublisherSettings, Settings
+from reliamq.spi import Backend, Durability, NotPermitted, Unroutable
+from tests.support.local_app import Order
+
+pytestmark = pytest.mark.anyio
+
+
+async def test_an_exception_in_the_block_leaves_it_unchanged(app: Reliamq) -> None:
+    with pytest.raises(ValueError, match="mine"):
+        async with app:
+            raise ValueError("mine")
+
+
+async def test_publishing_outside_the_block_says_what_to_do(app: Reliamq) -> None:
+    orders = app.topic("orders", Order, groups=["g"])
+
+    with pytest.raises(ConfigurationError, match="async with app"):
+        await orders.publish(Order(number=1))
+
+
+@pytest.mark.parametrize(
+    ("deadline", "said"),
+    [
+        (5, r"deadline must be a timedelta, not int 5; write timedelta\(seconds=5\)"),
+        (timedelta(-1), "deadline must be longer than nothing"),
+    ],
+)
+async def test_a_deadline_that_is_none_is_refused(app: Reliamq, deadline: Any, said: str) -> None:
+    orders = app.topic("orders", Order, groups=["g"])
+
+    async with app:
+        with pytest.raises(ConfigurationError, match=f"topic 'orders': {said}"):
+            await orders.publish(Order(number=1), deadline=deadline)
+
+
+async def test_a_topic_without_a_group_is_unroutable(app: Reliamq) -> None:
+    """P3"""
+    orders = app.topic("orders", Order)
+
+    async with app:
+        with pytest.raises(Unroutable, match="orders"):
+            await orders.publish(Order(number=1))
+
+
+async def test_a_thread_may_be_the_first_to_publish(app: Reliamq) -> None:
+    """P2: the publisher took the thread's event loop for its own, and the caller was never told."""
+    orders = app.topic("orders", Order, groups=["g"])
+
+    async def publish(number: int) -> None:
+        await orders.publish(Order(number=number))
+
+    for number in range(10):
+        async with app:
+            with anyio.fail_after(10):
+                await asyncio.to_thread(asyncio.run, publish(number))
+
+
+async def test_another_task_may_close_an_application_than_opened_it(app: Reliamq) -> None:
+    """As the fixtures of pytest-asyncio do."""
+    orders = app.topic("orders", Order, groups=["g"])
+
+    await asyncio.create_task(app.__aenter__())
+    await orders.publish(Order(number=1))
+    await asyncio.create_task(app.__aexit__(None, None, None))
+
+
+async def test_an_application_is_opened_once_at_a_time(app: Reliamq) -> None:
+    """The first to leave closed the publisher of the other."""
+
+    async def use() -> None:
+        async with app:
+            await anyio.sleep(0.01)
+
+    outcomes = await asyncio.gather(use(), use(), return_exceptions=True)
+    assert [type(one) for one in outcomes] == [type(None), ConfigurationError]
+    await use()
+
+
+async def test_an_application_is_not_opened_while_it_closes(broker: str) -> None:
+    """The end of the first took away the publisher of the second."""
+    closing, may_close = anyio.Event(), anyio.Event()
+
+    @asynccontextmanager
+    async def lifespan(_: Reliamq) -> AsyncIterator[None]:
+        yield
+        closing.set()
+        await may_close.wait()
+
+    app = Reliamq(Settings(broker=broker), lifespan=lifespan)
+    async with anyio.create_task_group() as tasks:
+        await app.__aenter__()
+        tasks.start_soon(app.__aexit__, None, None, None)
+        await closing.wait()
+        with pytest.raises(ConfigurationError, match="open already"):
+            await app.__aenter__()
+        may_close.set()
+    async with app:
+        pass
+
+
+async def test_a_thousand_callers_each_get_their_own_outcome(app: Reliamq) -> None:
+    """P2"""
+    orders = app.topic("orders", Order, groups=["g"])
+    nowhere = app.topic("nowhere", Order)
+    outcomes: dict[int, str] = {}
+
+    async def publish(number: int) -> None:
+        topic = nowhere if number % 3 == 0 else orders
+        try:
+            await topic.publish(Order(number=number))
+            outcomes[number] = "confirmed"
+        except Unroutable:
+            outcomes[number] = "unroutable"
+
+    async with app, anyio.create_task_group() as tasks:
+        for number in range(1000):
+            tasks.start_soon(publish, number)
+
+    assert outcomes == {number: "unroutable" if number % 3 == 0 else "confirmed" for number in range(1000)}
+
+
+async def test_a_broker_too_weak_for_the_required_durability_is_refused_by_name(tmp_path: Path) -> None:
+    """S3"""
+    app = Reliamq(Settings(broker=f"embedded:///{tmp_path}/b.db", durability=Durability.REPLICATED))
+    app.topic("orders", Order, groups=["g"])
+
+    with pytest.raises(DurabilityError, match="durability"):
+        async with app:
+            pass
+
+
+async def test_a_foreign_file_is_refused_and_left_alone(tmp_path: Path) -> None:
+    path = tmp_path / "notes.txt"
+    path.write_text("dear diary, " * 100)
+    app = Reliamq(Settings(broker=f"embedded:///{path}"))
+    app.topic("orders", Order, groups=["g"])
+
+    with pytest.raises((ConfigurationError, BrokerUnavailable), match=r"notes\.txt"):
+        async with app:
+            pass
+
+    assert path.read_text().startswith("dear diary")
+
+
+async def test_a_cancelled_publish_leaves_the_others_alone(app: Reliamq) -> None:
+    orders = app.topic("orders", Order, groups=["g"])
+    async with app:
+        with anyio.move_on_after(0):
+            await orders.publish(Order(number=1))
+        confirmation = await orders.publish(Order(number=2))
+
+    assert confirmation.position is not None
+
+
+async def test_a_deadline_that_passes_leaves_the_message_unconfirmed(tmp_path: Path) -> None:
+    """P6"""
+    app = Reliamq(Settings(broker=f"embedded:///{tmp_path}/b.db"))
+    orders = app.topic("orders", Order, groups=["g"])
+    async with app:
+        await orders.publish(Order(number=0))
+        foreign = sqlite3.connect(tmp_path / "b.db", isolation_level=None)
+        foreign.execute("BEGIN IMMEDIATE")
+        try:
+            with anyio.fail_after(5):
+                with pytest.raises((Unconfirmed, ReliamqError)):
+                    await orders.publish(Order(number=1), deadline=timedelta(seconds=0.5))
+        finally:
+            foreign.execute("ROLLBACK")
+            foreign.close()
+        await orders.publish(Order(number=2))
+
+
+async def test_closing_says_by_id_what_stayed_unconfirmed_and_nobody_hangs(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """P7"""
+    quick = PublisherSettings(close_deadline=timedelta(seconds=0.3))
+    app = Reliamq(Settings(broker=f"embedded:///{tmp_path}/b.db", publisher=quick))
+    orders = app.topic("orders", Order, groups=["g"])
+    errors: list[Unconfirmed] = []
+    foreign = sqlite3.connect(tmp_path / "b.db", isolation_level=None)
+
+    async def publish() -> None:
+        try:
+            await orders.publish(Order(number=1), id="the-one")
+        except Unconfirmed as error:
+            errors.append(error)
+            foreign.execute("ROLLBACK")
+
+    with anyio.fail_after(30):
+        async with anyio.create_task_group() as tasks, app:
+            await orders.publish(Order(number=0))
+            foreign.execute("BEGIN IMMEDIATE")
+            tasks.start_soon(publish)
+            await anyio.sleep(0.2)
+    foreign.close()
+
+    assert [error.message_id for error in errors] == ["the-one"]
+    assert "closed with 1 unconfirmed: the-one" in caplog.text
+
+
+class Forbidding:
+    """A broker whose user may do everything but consume."""
+
+    def __init__(self, backend: Backend) -> None:
+        self._backend = backend
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._backend, name)
+
+    @asynccontextmanager
+    async def subscription(self, *_: object, **__: object) -> AsyncIterator[Self]:
+        yield self
+
+    lease_seconds, withholds = 60.0, False
+
+    async def receive(self, *_: object, **__: object) -> NoReturn:
+        raise NotPermitted("broker://b", "Read on group 'g'", "grant it")
+
+
+async def test_a_worker_whose_user_may_not_consume_ends_at_once_with_the_right_that_is_missing(tmp_path: Path) -> None:
+    settings = Settings(broker=f"embedded:///{tmp_path}/b.db")
+    app = Reliamq(settings, backend=Forbidding(Reliamq(settings).backend))  # type: ignore[arg-type]
+
+    @app.handler(app.topic("orders", Order), group="g", effects="repeatable")
+    async def handle(order: Order) -> None: ...
+
+    with anyio.fail_after(10), pytest.RaisesGroup(NotPermitted, flatten_subgroups=True):
+        async with app:
+            await app.run_worker(anyio.Event())

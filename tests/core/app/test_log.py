@@ -1,0 +1,111 @@
+"""What an application writes to its log: enough to act on, once."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections.abc import Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from reliamq import DeadLetter, Reliamq, Settings
+from reliamq.spi import Finding, Severity
+from tests.support.local_app import QUICK, Order, eventually, working
+
+pytestmark = pytest.mark.anyio
+
+
+async def test_a_failure_is_logged_with_its_traceback_and_its_repetitions_in_one_line_each(
+    app: Reliamq, caplog: pytest.LogCaptureFixture
+) -> None:
+    orders = app.topic("orders", Order, groups=["g"])
+
+    @app.handler(orders, group="g", effects="repeatable", retry=QUICK)
+    async def charge(order: Order) -> None:
+        look_up(order)
+
+    @app.handler(orders, group="threads", effects="repeatable", retry=QUICK)
+    def charge_in_a_thread(order: Order) -> None:
+        look_up(order)
+
+    async with working(app):
+        for number in range(5):
+            await orders.publish(Order(number=number), id=f"order-{number}")
+        await eventually(lambda: caplog.text.count("next: dead letter") == 10)
+
+    failures = [one for one in caplog.records if one.name == "reliamq.consuming"]
+    assert len(failures) == 30
+    shown = [one for one in failures if one.exc_info]
+    assert len(shown) == 2
+    for one in shown:
+        assert re.match(r"message order-\d \(Order\), topic orders, group ", one.getMessage())
+        assert "attempt 1: KeyError: 'no such account'; next: again in 0.0 s" in one.getMessage()
+        lines = logging.Formatter().formatException(one.exc_info).splitlines()  # type: ignore[arg-type]
+        assert "in charge" in lines[1]
+        assert lines[-1] == "KeyError: 'no such account'"
+
+
+def look_up(order: Order) -> None:
+    raise KeyError("no such account")
+
+
+async def test_what_a_handler_says_on_purpose_has_no_traceback(app: Reliamq, caplog: pytest.LogCaptureFixture) -> None:
+    orders = app.topic("orders", Order)
+
+    @app.handler(orders, group="g", effects="repeatable")
+    async def refuse(order: Order) -> None:
+        raise DeadLetter("not ours")
+
+    async with working(app):
+        await orders.publish(Order(number=1))
+        await eventually(lambda: "DeadLetter: not ours; next: dead letter" in caplog.text)
+
+    assert "Traceback" not in caplog.text
+
+
+class Audited:
+    """A backend whose audit finds what it is told."""
+
+    def __init__(self, backend: Any, findings: Sequence[Finding]) -> None:
+        self._backend, self._findings = backend, findings
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._backend, name)
+
+    @asynccontextmanager
+    async def storage(self) -> Any:
+        yield self
+
+    async def declare(self, specs: object) -> Sequence[Finding]:
+        async with self._backend.storage() as storage:
+            await storage.declare(specs)
+        return []
+
+    async def audit(self, specs: object) -> Sequence[Finding]:
+        return self._findings
+
+
+def finding(severity: Severity, subject: str, fix: str = "Do it.") -> Finding:
+    return Finding(severity, subject, "copies", "1", "3", "A long story." * 20, fix)
+
+
+async def test_a_start_says_in_one_line_how_much_the_audit_found(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    findings = [finding(Severity.RISKS, f"queue {number}") for number in range(8)]
+    findings += [finding(Severity.NOTE, f"note {number}") for number in range(4)]
+    findings += [finding(Severity.NOTE, "topic bills", "Run reliamq adopt MODULE:APP bills")]
+    settings = Settings(broker=f"embedded:///{tmp_path}/broker.db")
+    backend = Audited(Reliamq(settings).backend, findings)
+
+    async with Reliamq(settings, backend=backend) as app:  # type: ignore[arg-type]
+        assert not app.topics
+
+    (entry,) = [one.getMessage() for one in caplog.records]
+    assert entry == (
+        "the audit of the broker found 8 risks-messages, 5 note, such as queue 0: copies is 1, required 3; "
+        "why, and what to do: reliamq audit MODULE:APP"
+    )

@@ -1,0 +1,152 @@
+"""A bridge from one broker to another gives each message one effect, and its example and its page are true."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shlex
+import shutil
+import sqlite3
+import subprocess
+import sys
+import tomllib
+import uuid
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, closing, contextmanager
+from fnmatch import fnmatch
+from functools import partial
+from pathlib import Path
+
+import anyio
+import pytest
+from sqlalchemy import text
+from sqlalchemy.ext.asyncio import AsyncSession
+
+from reliamq.backends import open_backend
+from reliamq.settings import Settings
+from tests import ROOT
+from tests.core.brokers.bridge import with_topics
+from tests.support.broker_app import Order, eventually, publish, wait_until, working
+from tests.support.brokers import on_kafka, on_rabbitmq, on_redis
+from tests.support.docs import reliamq, running, titled
+from tests.support.servers.kafka import KafkaCluster
+from tests.support.servers.rabbitmq import RabbitmqCluster
+from tests.support.servers.redis import RedisServers
+
+ACCOUNTS = 7
+STEP = re.compile(r"^\$ reliamq (.*)\n((?:[^$`].*\n)*)", re.M)
+
+
+@contextmanager
+def until_killed(folder: Path, name: str, brokers: Mapping[str, str]) -> Iterator[None]:
+    """Run the bridge's worker and its relay during the block, and end them with SIGKILL."""
+    environment = {**os.environ, "PYTHONPATH": str(ROOT), "BRIDGE_TOPIC": name, "RELIAMQ_BROKERS": json.dumps(brokers)}
+    environment |= {"RELIAMQ_DATABASE": "sqlite:///bridge.db", "RELIAMQ_RELAY__BATCH": "10"}
+    environment |= {"RELIAMQ_WORKER__LEASE": "2s", "RELIAMQ_RELAY__LEASE": "2s"}
+    commands = (
+        [sys.executable, "-m", "reliamq.cli.worker_process"],
+        [str(Path(sys.executable).with_name("reliamq")), "relay"],
+    )
+    with ExitStack() as stack:
+        for command in commands:
+            process = subprocess.Popen([*command, "tests.core.brokers.bridge:app"], cwd=folder, env=environment)
+            stack.enter_context(process)
+            stack.callback(process.kill)
+        yield
+
+
+async def check_bridge(folder: Path, brokers: dict[str, str], *, messages: int, kills: int) -> None:
+    name, file = f"test-{uuid.uuid4()}", folder / "shipping.db"
+    app, old, new = with_topics(name, Settings(brokers=brokers, database=f"sqlite:///{file}"))
+
+    @app.handler(new, group="shipping", effects="transaction")
+    async def ship(order: Order, session: AsyncSession) -> None:
+        await session.execute(text("INSERT INTO shipped VALUES (:number)"), {"number": order.number})
+
+    def shipped() -> list[int]:
+        with closing(sqlite3.connect(file, timeout=30)) as database:
+            return [number for (number,) in database.execute("SELECT number FROM shipped ORDER BY rowid")]
+
+    def has_more_than(count: int) -> bool:
+        return len(shipped()) > count
+
+    async with app:
+        async with app.transaction() as session:
+            await session.execute(text("CREATE TABLE shipped (number INTEGER)"))
+        async with working(app):
+            for turn in range(kills):
+                await publish(app, old.name, range(turn * messages, (turn + 1) * messages), ACCOUNTS)
+                with until_killed(folder, name, brokers):  # they die as soon as new messages get through
+                    await eventually(partial(has_more_than, max(len(shipped()), turn * messages)), 120)
+            with until_killed(folder, name, brokers), anyio.fail_after(120):
+                await eventually(partial(has_more_than, kills * messages - 1), 120)
+                while any(one.unfinished for one in (await app.status()).groups or ()) or waits(folder):
+                    await anyio.sleep(0.2)
+
+    for account in range(ACCOUNTS):
+        assert [one for one in shipped() if one % ACCOUNTS == account] == list(
+            range(account, kills * messages, ACCOUNTS)
+        )
+
+
+def waits(folder: Path) -> bool:
+    with closing(sqlite3.connect(folder / "bridge.db", timeout=30)) as database:
+        return database.execute("SELECT 1 FROM reliamq_outbox").fetchone() is not None
+
+
+@pytest.mark.anyio
+@pytest.mark.xdist_group("redis")
+async def test_a_bridge_that_is_killed_gives_each_message_one_effect_in_order(
+    tmp_path: Path, redis: RedisServers
+) -> None:
+    events = f"{redis.url}?lanes=2{on_redis(redis).query}"
+    await check_bridge(tmp_path, {"legacy": f"embedded:///{tmp_path}/old.db", "events": events}, messages=100, kills=1)
+
+
+@pytest.mark.anyio
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.xdist_group("kafka")
+async def test_a_bridge_from_rabbitmq_to_kafka_that_is_killed_gives_each_message_one_effect_in_order(
+    tmp_path: Path, kafka: KafkaCluster, rabbitmq_servers: RabbitmqCluster
+) -> None:
+    legacy = f"{rabbitmq_servers.url}?lanes=2{on_rabbitmq(rabbitmq_servers).query}"
+    events = f"{kafka.url}?partitions=2{on_kafka(kafka).query}"
+    await check_bridge(tmp_path, {"legacy": legacy, "events": events}, messages=400, kills=5)
+
+
+def test_the_readme_of_the_example_runs_as_it_is_written(tmp_path: Path) -> None:
+    folder = shutil.copytree(ROOT / "examples" / "bridge", tmp_path / "bridge", ignore=shutil.ignore_patterns("*.db*"))
+    readme = (folder / "README.md").read_text()
+
+    def prints(arguments: list[str], expected: str) -> bool:
+        return fnmatch(
+            " ".join(reliamq(folder, *arguments).stdout.split()), " ".join(expected.split()).replace(" … ", " *")
+        )
+
+    with ExitStack() as processes:
+        for line, expected in STEP.findall(readme):
+            if not expected:
+                processes.enter_context(running(folder, *shlex.split(line)))
+            elif line.startswith("publish"):
+                assert prints(shlex.split(line), expected)
+            else:
+                wait_until(partial(prints, shlex.split(line), expected))
+
+    urls = tomllib.loads(readme.partition("```toml")[2].partition("```")[0])["brokers"]
+    assert [open_backend(url).name for url in urls.values()] == ["rabbitmq", "kafka"]  # nothing is connected
+
+
+def test_the_bridge_of_the_manual_forwards_an_order(tmp_path: Path) -> None:
+    for title in ("reliamq.toml", "bridge.py"):
+        (tmp_path / title).write_text(titled("several-brokers.md", title))
+    (tmp_path / "order").write_text('{"customer": "ada"}')
+
+    def unfinished() -> dict[str, int]:
+        groups = json.loads(reliamq(tmp_path, "status", "bridge:app", "--json").stdout)["groups"]
+        return {one["topic"]: one["unfinished"] for one in groups}
+
+    reliamq(tmp_path, "publish", "old-orders", "--file", "order", "--app", "bridge:app").check_returncode()
+    with running(tmp_path, "run", "bridge:app"), running(tmp_path, "relay", "bridge:app"):
+        wait_until(lambda: unfinished() == {"old-orders": 0, "orders": 1})

@@ -1,0 +1,166 @@
+"""Each topic is on the broker that it names."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from reliamq import ConfigurationError, DurabilityError, Reliamq, Topic, Unroutable, outbox
+from reliamq.backends import open_backend
+from reliamq.settings import Settings, load_settings
+from reliamq.spi import Durability
+from reliamq.telemetry import names
+from reliamq.telemetry.registry import tally
+from tests.core.brokers.conftest import Far, Shop, order, serving
+from tests.support.broker_app import Order, eventually
+
+pytestmark = pytest.mark.anyio
+
+
+async def groups_on(url: str) -> list[str]:
+    """Return which of the shop's topics a broker has."""
+    app = Reliamq(Settings(broker=url))
+    for name in ("near", "far"):
+        app.topic(name, Order, groups=["g"])
+    return [one.topic for one in (await app.status()).groups or ()]
+
+
+async def test_messages_and_dead_letters_are_on_the_broker_of_their_topic(tmp_path: Path) -> None:
+    shop = Shop(tmp_path, f"embedded:///{tmp_path}/far.db")
+    async with serving(shop.app):
+        await shop.near.publish(order(0))
+        await shop.far.publish(order(1))
+        await shop.add(range(2, 4), "near", "far")
+        await shop.add(range(-1, 0), "near", "far")
+        await shop.until_dead("near", "far")
+        async with shop.app.dead_letters() as desk:
+            assert await desk.replay(await desk.list(topic="far")) == 1
+            await shop.until_dead("near", "far")
+            assert await desk.drop(await desk.list()) == 2
+
+    assert shop.handled == {"near": [0, 2, 3], "far": [1, 2, 3]}
+    assert await groups_on(f"embedded:///{tmp_path}/near.db") == ["near"]
+    assert await groups_on(f"embedded:///{tmp_path}/far.db") == ["far"]
+
+
+async def test_the_metrics_of_worker_and_relay_name_the_backend_of_each_topic(
+    tmp_path: Path, far: Far, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def systems(metric: names.Metric) -> set[tuple[str, str]]:
+        counted = [dict(labels) for (name, labels), values in tally.read().items() if name == metric.name and values[0]]
+        return {(one[names.TOPIC], one[names.SYSTEM]) for one in counted}
+
+    monkeypatch.setattr(tally, "wanted", True)
+    monkeypatch.setattr(tally, "_numbers", {})
+    shop = Shop(tmp_path, far.url)
+    async with serving(shop.app):
+        await shop.add(range(1), "near", "far")
+        await eventually(lambda: shop.handled == {"near": [0], "far": [0]})
+
+    assert systems(names.SENT) == systems(names.CONSUMED) == {("near", "embedded"), ("far", "redis")}
+
+
+async def test_an_application_without_topics_does_not_claim_that_there_are_no_dead_letters() -> None:
+    async with Reliamq(Settings(brokers={"a": "memory://a"})).dead_letters() as desk:
+        with pytest.raises(ConfigurationError, match="several brokers and no topics"):
+            await desk.list()
+
+
+async def test_the_row_of_an_unknown_topic_waits_and_goes_to_no_broker(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    shop, other = Shop(tmp_path, f"embedded:///{tmp_path}/far.db"), Topic("other", Order)
+    async with serving(shop.app):
+        async with shop.app.transaction() as session:
+            outbox.add(session, other, order(1))
+        await eventually(lambda: "no topic 'other'" in caplog.text)
+        await shop.add(range(3), "near")
+        await eventually(lambda: shop.handled["near"] == [0, 1, 2])
+        with pytest.raises(Unroutable, match="no topic 'other'"):
+            await shop.app.publish(other.message(order(1)))
+
+    rows = (await shop.app.status()).outbox
+    assert rows is not None
+    assert (rows.waiting, rows.retrying, rows.parked) == (1, 0, 0)
+
+
+async def test_each_broker_must_be_as_durable_as_is_usual_for_its_kind(tmp_path: Path, far: Far) -> None:
+    shop = Shop(tmp_path, far.url, far_durability=None)
+    far.server("CONFIG SET", "appendonly", "no")
+
+    assert [one.durability for one in shop.app.specs()] == [Durability.FSYNCED, Durability.REPLICATED]
+    with pytest.raises(DurabilityError, match="broker 'legacy'"):
+        await shop.app.__aenter__()
+    assert not shop.app.is_open
+
+
+async def test_a_backend_that_is_given_gets_every_topic() -> None:
+    app = Reliamq(Settings(brokers={"other": "memory://other"}), backend=open_backend("memory://given"))
+    topic = app.topic("orders", Order, groups=["g"], broker="unknown")
+
+    async with app:
+        await topic.publish(order(1))
+        assert [one.unfinished for one in (await app.status()).groups or ()] == [1]
+
+
+@pytest.mark.parametrize(
+    ("settings", "name", "said"),
+    [
+        ({"brokers": {"a": "memory://a", "b": "memory://b"}}, "c", "no broker 'c' .* there are a, b"),
+        ({"broker": "memory://a"}, "c", "no broker 'c' .* there are default"),
+        ({}, "c", "no broker 'c' .* there are none"),
+        ({"brokers": {"a": "memory://a"}}, None, "topic 'orders' names no broker"),
+        ({"brokers": {"a": "nothing://a"}}, "a", "no backend serves 'nothing://'"),
+    ],
+)
+async def test_a_topic_without_a_broker_is_refused_at_the_start(
+    settings: dict[str, Any], name: str | None, said: str
+) -> None:
+    app = Reliamq(load_settings(**settings))
+    app.topic("orders", Order, broker=name)
+
+    with pytest.raises(ConfigurationError, match=said):
+        await app.__aenter__()
+
+
+def test_a_name_is_unique_among_the_topics_of_all_brokers() -> None:
+    app = Reliamq()
+    app.topic("orders", Order, broker="a")
+
+    with pytest.raises(ConfigurationError, match="two topics named 'orders'"):
+        app.topic("orders", Order, broker="b")
+
+
+def test_brokers_come_from_the_environment_and_the_file_and_show_no_secret(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "reliamq.toml").write_text('[brokers]\nlegacy = "memory://a"\neu_west = "memory://b"')
+    monkeypatch.setenv("RELIAMQ_BROKERS__LEGACY", "redis://ada:hunter2@127.0.0.1:1\n")
+    app = Reliamq(Settings())
+
+    assert app.settings.brokers == {"legacy": "redis://ada:hunter2@127.0.0.1:1", "eu_west": "memory://b"}
+    assert "hunter2" not in f"{app!r} {app.settings!r} {app.settings} {app.backend.url} {app!r}"
+
+
+@pytest.mark.parametrize(
+    ("brokers", "said"),
+    [
+        ({"a": "ada:hunter2@host"}, "'brokers.a' in code is no URL"),
+        ({"a": 5}, "'brokers.a' in code must be text"),
+        ({"default": "memory://"}, "stands for the setting 'broker'"),
+        ({"Old-One": "memory://"}, "has 'Old-One' as a name"),
+        ({"redis://ada:hunter2@host": "memory://"}, "has a URL as a name"),
+        ({"redis://ada:hunter2@host": "legacy"}, "has a URL as a name"),
+        ({"ada:hunter2@host": "memory://"}, "has a URL as a name"),
+        ({"a": "embedded:///shop.db"}, "the same file"),
+        ("redis://ada:hunter2@host", "'brokers' in code is a section"),
+    ],
+)
+def test_a_wrong_setting_is_named_without_its_secret(brokers: object, said: str) -> None:
+    with pytest.raises(ConfigurationError, match=said) as refused:
+        load_settings(brokers=brokers, database="sqlite:///shop.db")
+
+    assert "hunter2" not in str(refused.value)

@@ -1,0 +1,80 @@
+"""S5: a broker is restored from a snapshot, under a running worker or between two workers."""
+
+import time
+
+import anyio
+import pytest
+
+from reliamq.backends import open_backend
+from reliamq.spi import Durability
+from reliamq.testing.harness import Stage
+from tests.core.checkpoints.ledger import RECOVERY_SECONDS, Ledger, loss_reports, wait_for_loss_report
+
+pytestmark = [pytest.mark.anyio, pytest.mark.timeout(400)]
+SURVIVING = range(3)
+LOST = range(100, 120)
+LATER = range(200, 230)
+
+
+async def snapshot_and_go_on(ledger, broker):
+    """Leave a snapshot with unfinished messages, handle them and 20 more, and then remove all effects."""
+    ledger.blocked = True
+    await ledger.publish(SURVIVING)
+    await anyio.to_thread.run_sync(broker.snapshot)
+    snapshot_time = time.time()
+
+    ledger.blocked = False
+    await ledger.publish(LOST)
+    await ledger.wait_until_booked(LOST[-1])
+    await ledger.wait_until_idle()
+    with anyio.fail_after(RECOVERY_SECONDS):
+        while await ledger.checkpoint() < snapshot_time * 1000:
+            await anyio.sleep(0.1)
+
+    await ledger.forget_effects()
+
+
+async def test_a_running_worker_handles_everything_after_a_restore(broker, tmp_path, caplog):
+    ledger = Ledger(broker.url, f"sqlite:///{tmp_path}/app.db")
+
+    async with ledger.running():
+        await snapshot_and_go_on(ledger, broker)
+        assert loss_reports(caplog) == [], "a restart without a loss is no loss"
+
+        await anyio.to_thread.run_sync(broker.restore)
+        await ledger.publish(LATER)
+
+        await ledger.wait_until_booked(LATER[-1])
+        assert await ledger.booked() == [*SURVIVING, *LATER]
+        assert "payments" in await wait_for_loss_report(caplog)
+
+
+async def test_a_restarted_worker_handles_everything_after_a_restore(broker, tmp_path, caplog):
+    ledger = Ledger(broker.url, f"sqlite:///{tmp_path}/app.db")
+    async with ledger.running():
+        await snapshot_and_go_on(ledger, broker)
+
+    await anyio.to_thread.run_sync(broker.restore)
+    async with ledger.running(worker=False):
+        await ledger.publish(LATER)
+
+    caplog.clear()
+    async with ledger.running():
+        await ledger.wait_until_booked(LATER[-1])
+        assert await ledger.booked() == [*SURVIVING, *LATER]
+        assert "payments" in await wait_for_loss_report(caplog)
+
+
+async def test_a_checkpoint_only_grows(broker):
+    stage = Stage(lambda: open_backend(broker.url))
+    await stage.declare("first", "second", durability=Durability.DEVELOPMENT)
+    first, second = (stage.topic, "first"), (stage.topic, "second")
+    now = time.time_ns() // 1_000_000
+
+    async with stage.backend.checkpoints() as checkpoints, stage.make_backend().checkpoints() as other:
+        assert list(await checkpoints.read([first, second])) == [0, 0]
+
+        await checkpoints.write([first], now + 2)
+        await other.write([first, second], now + 1)
+
+        assert list(await checkpoints.read([first, second])) == [now + 2, now + 1]

@@ -1,0 +1,1 @@
+from tests.support.local_app import app as app, broker as broker

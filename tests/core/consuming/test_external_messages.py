@@ -1,0 +1,257 @@
+"""How plain bodies and structured CloudEvents are read and written, whatever the broker is."""
+
+from __future__ import annotations
+
+import json
+from base64 import b64encode
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Annotated, Any
+
+import pytest
+from pydantic import BaseModel, BeforeValidator, create_model
+from sqlalchemy.ext.asyncio import AsyncSession
+
+from reliamq import (
+    CloudEvents,
+    ConfigurationError,
+    Delivery,
+    InBody,
+    InHeader,
+    InvalidMessage,
+    Message,
+    Plain,
+    Reliamq,
+    Topic,
+)
+from reliamq.backends import open_backend
+from reliamq.spi import NotSupported, Undecodable, message_from_attributes
+from reliamq.testing.faults.fault import Fault
+from tests.core.consuming.test_hard_cases import dead_letters_of
+from tests.support.local_app import Cancelled, Order, eventually, settings, working
+
+pytestmark = pytest.mark.anyio
+EVENT = {"specversion": "1.0", "id": "17", "source": "/shop", "type": "Order", "data": {"number": 1}}
+
+
+def raw(body: object, place: str = "orders/0/1", key: bytes | None = None, **headers: str) -> Message:
+    """What a backend makes of a record that is no CloudEvent."""
+    data = body if isinstance(body, bytes) else json.dumps(body).encode()
+    return Message("orders", data, place, "", "broker", datetime.now(UTC), key, headers=headers)
+
+
+def as_backend_reads(topic: Topic[Any], message: Message) -> tuple[str, str, bytes | None]:
+    foreign = topic.reader.for_backend()
+    assert foreign is not None
+    read = foreign.read(message)
+    return read.type, read.id, read.key
+
+
+async def test_a_foreign_topic_runs_on_the_embedded_broker_like_any_other(app: Reliamq) -> None:
+    """C13 I1 C11: with messages as the other program would write them."""
+    orders, seen = app.topic("orders", Order, foreign=Plain(id=InBody("number")), key=lambda _: "ada"), []
+
+    @app.handler(orders, group="g", effects="transaction")
+    async def take(order: Order, session: AsyncSession, delivery: Delivery) -> None:
+        seen.append(delivery.message.id)
+
+    async with working(app):
+        for place, body in enumerate([{"number": 1}, {"number": 1}, {"nomber": 2}]):
+            await app.publish(raw(body, str(place), b"ada"))
+        await orders.publish(Order(number=3))
+        await eventually(lambda: len(seen) == 2)
+        (letter,) = await dead_letters_of(app)
+
+    assert seen == ["1", "3"]
+    assert [spec.name for spec in app.specs()] == ["orders"]
+    assert letter.message.body == b'{"nomber": 2}'
+    assert "it has no id: there is no field 'number'" in letter.reason
+
+
+async def test_a_structured_event_is_handled_once_on_any_topic(app: Reliamq) -> None:
+    """I1"""
+    orders, seen = app.topic("orders", Order), list[Message]()
+
+    @app.handler(orders, group="g", effects="transaction", concurrency=1)
+    async def take(order: Order, session: AsyncSession, delivery: Delivery) -> None:
+        seen.append(delivery.message)
+
+    async with working(app):
+        for place, more in enumerate([{"subject": "first"}, {}, {"source": "/branch"}]):
+            await app.publish(raw(EVENT | more, str(place), b"k"))
+        await eventually(lambda: len(seen) == 2)
+
+    assert [(one.id, dict(one.headers)) for one in seen] == [("/shop 17", {"subject": "first"}), ("/branch 17", {})]
+
+
+def test_a_backend_that_cannot_join_foreign_topics_says_so_before_it_declares_any() -> None:
+    """C13"""
+    app = Reliamq(backend=Fault(frozenset()).wrap(open_backend("kafka://localhost")))
+    app.topic("orders", Order, foreign=CloudEvents())
+
+    with pytest.raises(NotSupported, match="topic 'orders' is foreign, and backend 'kafka' cannot"):
+        app.specs()
+
+
+@pytest.mark.parametrize(
+    ("plain", "found"),
+    [
+        (Plain(type=InHeader("kind")), ("Cancelled", "orders/0/1", b"record")),
+        (Plain(type=InBody("meta.kind"), id=InBody("meta.id")), ("Order", "Order 7", b"record")),
+        (Plain(type=lambda one: Order, id=InHeader("uuid"), key=InBody("account")), ("Order", "u-1", b"ada")),
+        (Plain(type=InBody("a.b"), key=InHeader("lacking")), ("dotted", "orders/0/1", None)),
+    ],
+)
+def test_type_id_and_key_of_a_plain_message_are_where_the_topic_says(plain: Plain, found: tuple[object, ...]) -> None:
+    body = {"number": 1, "account": "ada", "meta": {"kind": "Order", "id": 7}, "a.b": "dotted"}
+    message = raw(body, key=b"record", kind="Cancelled", uuid="u-1")
+
+    assert as_backend_reads(Topic("orders", Order, Cancelled, foreign=plain), message) == found
+
+
+def test_the_key_function_of_a_topic_wins_over_the_key_of_the_record() -> None:
+    """C3: a routing key such as order.placed says nothing about order."""
+    orders = Topic("orders", Order, key=lambda order: order.account, foreign=Plain())
+
+    assert as_backend_reads(orders, raw({"number": 1, "account": "bob"}, key=b"order.placed"))[2] == b"bob"
+    assert as_backend_reads(orders, raw({}, key=b"order.placed"))[2] == b"order.placed"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+def test_json_is_read_in_every_encoding_that_programs_write(encoding: str) -> None:
+    body = {"number": 1, "account": "Zoë"}
+    for foreign, document in ((Plain(id=InBody("number")), body), (CloudEvents(), EVENT | {"data": body})):
+        message = raw(json.dumps(document, ensure_ascii=False).encode(encoding))
+
+        assert Topic("orders", Order, foreign=foreign).decode(message) == Order(number=1, account="Zoë")
+
+
+def test_an_id_that_no_table_holds_becomes_its_hash() -> None:
+    """I1"""
+    orders = Topic("orders", Order, foreign=Plain(id=InHeader("id")))
+    ids = [as_backend_reads(orders, raw({}, id=text))[1] for text in ("a" * 300, "a" * 301, "a\n", "a" * 300)]
+
+    assert [len(one) for one in ids] == [32] * 4
+    assert len(set(ids)) == 3
+
+
+@pytest.mark.parametrize(
+    ("foreign", "body", "says"),
+    [
+        (Plain(id=InHeader("uuid")), {}, "it has no id: there is no header 'uuid', or it is empty"),
+        (Plain(id=InBody("id")), {"id": 1.5}, "its id must be text or a whole number, not float 1.5"),
+        (Plain(id=InBody("id")), b"\xff<xml>", "its body is no JSON"),
+        (Plain(id=InBody("id")), b"[" * 100_000, "its body is no JSON"),
+        (Plain(type=InBody("t")), {"t": "a\nb"}, "its type must be 1 to 255 printable characters"),
+        (Plain(type=lambda one: one.headers["t"]), {}, "the function for its type failed: KeyError: 't'"),
+        (Plain(type=lambda one: None), {}, "it has no type: the function returned none"),
+        (Plain(), b"", "body is no valid Order"),
+        (CloudEvents(), {"number": 1}, "it has no CloudEvents attribute 'id'"),
+        (CloudEvents(), EVENT | {"source": None}, "its structured CloudEvent has no attribute 'source'"),
+        (CloudEvents(), EVENT | {"x" * 201: 1}, "an attribute's name of more than 200 bytes"),
+        (CloudEvents(), EVENT | {"time": "noon"}, "attribute 'time' is no time"),
+        (CloudEvents(), EVENT | {"data_base64": "?"}, "data_base64 that is no Base64"),
+    ],
+)
+def test_what_cannot_be_read_says_why_and_never_raises_in_a_backend(foreign: Any, body: object, says: str) -> None:
+    """C11"""
+    orders = Topic("orders", Order, foreign=foreign, key=lambda order: order.account)
+
+    assert as_backend_reads(orders, raw(body))[1] == "orders/0/1"
+    with pytest.raises(Undecodable, match=says):
+        orders.decode(raw(body))
+
+
+def test_a_structured_event_may_have_its_data_in_base64_a_time_and_a_key() -> None:
+    more = {"data_base64": b64encode(b'{"number": 2}').decode(), "time": "2026-01-02T03:04:05+00:00"}
+    event = raw({**EVENT, **more, "data": None, "partitionkey": "ada", "datacontenttype": "application/json"})
+    orders = Topic("orders", Order, foreign=CloudEvents())
+
+    assert as_backend_reads(orders, event) == ("Order", "/shop 17", b"ada")
+    assert orders.decode(event) == Order(number=2)
+
+
+def test_a_plain_message_is_published_with_what_its_readers_look_for() -> None:
+    plain = Plain(type=InHeader("kind"), id=InHeader("uuid"), key=InHeader("who"))
+    orders = Topic("orders", Order, Cancelled, key=lambda _: "ada", foreign=plain)
+
+    assert orders.message(Order(number=1), id="u-1").headers == {"kind": "Order", "uuid": "u-1", "who": "ada"}
+
+
+def test_a_plain_message_that_readers_would_misread_is_refused() -> None:
+    class Tagged(BaseModel):
+        kind: str = "tagged"
+
+    with pytest.raises(InvalidMessage, match="readers would take it for type 'tagged', and its model is 'Tagged'"):
+        Topic("orders", Tagged, foreign=Plain(type=InBody("kind"))).message(Tagged())
+
+
+@pytest.mark.parametrize(
+    ("declare", "says"),
+    [
+        (lambda: Topic("t", Order, foreign=True), r"topic 't': foreign must be CloudEvents\(\) or Plain"),
+        (lambda: Topic("t", Order, Cancelled, foreign=Plain()), "must say which of .* a message is"),
+        (lambda: Plain(id="number"), r"Plain: id must be InHeader\(…\), InBody\(…\) or a plain function"),
+        (lambda: Plain(routes="a.*"), "Plain: routes must be a list of patterns"),
+        (lambda: CloudEvents(routes=["a"], queue="q"), "CloudEvents: routes must be left out beside queue"),
+        (lambda: InBody(""), "InBody: path must be a name"),
+    ],
+)
+def test_a_wrong_declaration_names_the_argument(declare: Any, says: str) -> None:
+    with pytest.raises(ConfigurationError, match=says):
+        declare()
+
+
+async def test_renaming_the_only_model_of_a_plain_topic_repeats_no_effect(broker: str, tmp_path: Path) -> None:
+    """I1"""
+    seen: list[int] = []
+    for last, name in enumerate(("Invoice", "Bill"), 1):
+        app = Reliamq(settings(broker, tmp_path))
+        model = create_model(name, number=int)
+
+        async def take(one: Any, session: AsyncSession) -> None:
+            seen.append(one.number)
+
+        take.__annotations__ |= {"one": model}
+        orders = app.topic("orders", model, foreign=Plain(id=InBody("number")))
+        app.handler(orders, group="g", effects="transaction")(take)
+        async with working(app):
+            for number in range(1, last + 1):
+                await app.publish(raw({"number": number}, f"{name} {number}", b"k"))
+            await eventually(lambda: last in seen)  # noqa: B023
+
+    assert seen == [1, 2]
+
+
+def test_a_validator_that_crashes_does_not_reach_the_backend() -> None:
+    """C11"""
+
+    class Careless(BaseModel):
+        account: Annotated[str, BeforeValidator(lambda value: value.strip())]
+
+    orders = Topic("orders", Careless, key=lambda one: one.account, foreign=Plain())
+
+    assert as_backend_reads(orders, raw({"account": None})) == ("Careless", "orders/0/1", None)
+
+
+def test_a_number_is_a_key_and_a_key_function_that_fails_is_logged(caplog: pytest.LogCaptureFixture) -> None:
+    """C3"""
+    orders = Topic("orders", Order, key=lambda order: 10 // order.number, foreign=Plain())
+
+    assert [as_backend_reads(orders, raw({"number": number}))[2] for number in (5, 0, 0)] == [b"2", None, None]
+    assert caplog.text.count("its key function fails") == 1
+
+
+def test_an_event_of_another_time_zone_is_never_taken_for_one_of_reliamqs_own() -> None:
+    """I1"""
+    attributes = {"id": "1", "type": "Order", "source": "/a", "time": "2026-01-02T03:04:05+02:00"}
+    event = message_from_attributes("orders", b"{}", None, attributes | {"datacontenttype": "application/json"}, {})
+
+    assert as_backend_reads(Topic("orders", Order, foreign=CloudEvents()), event)[1] == "/a 1"
+
+
+def test_the_header_with_the_id_may_be_given_by_the_caller() -> None:
+    """P4"""
+    message = Topic("orders", Order, foreign=Plain(id=InHeader("id"))).message(Order(number=1), headers={"id": "mine"})
+
+    assert (message.id, message.headers) == ("mine", {"id": "mine"})

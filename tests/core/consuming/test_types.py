@@ -1,0 +1,277 @@
+"""Types that a group does not want, types that nobody knows yet, and old versions of a type."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import anyio
+import pytest
+from pydantic import BaseModel
+from sqlalchemy.ext.asyncio import AsyncSession
+
+from reliamq import Backoff, ConfigurationError, Delivery, Reliamq, Topic, message
+from reliamq.consuming import unknown
+from reliamq.spi import Undecodable
+from tests.core.consuming.test_hard_cases import dead_letters_of
+from tests.support.local_app import Cancelled, Order, eventually, settings, working
+
+pytestmark = pytest.mark.anyio
+
+
+class Refund(BaseModel):
+    number: int
+    account: str = "ada"
+
+
+@pytest.fixture(autouse=True)
+def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(unknown, "SHORTEST_SECONDS", 0.02)
+
+
+def by_account(model: Any) -> str:
+    return getattr(model, "account", "ada")
+
+
+def with_patience(broker: str, folder: Path, seconds: float) -> Reliamq:
+    usual = settings(broker, folder)
+    worker = usual.worker.model_copy(update={"unknown_patience": timedelta(seconds=seconds)})
+    return Reliamq(usual.model_copy(update={"worker": worker}))
+
+
+def noting(app: Reliamq, topic: Topic[Any], seen: list[int]) -> None:
+    @app.handler(topic, group="g", effects="repeatable")
+    async def take(order: Order) -> None:
+        seen.append(order.number)
+
+
+NEWER = Topic("orders", Order, Refund, key=by_account)
+
+
+async def test_a_group_passes_over_types_without_a_handler_and_says_so_at_its_start(
+    app: Reliamq, caplog: pytest.LogCaptureFixture
+) -> None:
+    """C14"""
+    caplog.set_level(logging.INFO, "reliamq")
+    orders, seen = app.topic("orders", Order, Cancelled, key=by_account), list[int]()
+    noting(app, orders, seen)
+
+    async with working(app), app.dead_letters() as desk:
+        await orders.publish(Cancelled(number=1))
+        await orders.publish(Order(number=2))
+        await eventually(lambda: seen == [2])
+        assert await desk.list() == []
+
+    assert [one.unfinished for one in (await app.status()).groups or ()] == [0]
+    assert "group 'g' has no handler for ['Cancelled'], and passes them over" in caplog.text
+    assert [one for one in caplog.records if one.levelno >= logging.WARNING and "development" not in one.message] == []
+
+
+async def test_an_unknown_type_waits_with_its_key_until_a_new_version_handles_it(
+    broker: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """C14 C3: other keys go on, and the new version has all its attempts."""
+    old, new, seen = Reliamq(settings(broker, tmp_path)), Reliamq(settings(broker, tmp_path)), list[int]()
+    noting(old, old.topic("orders", Order, key=by_account), seen)
+    noting(new, orders := new.topic("orders", Order, Refund, key=by_account), seen)
+
+    @new.handler(orders, group="g", effects="repeatable")
+    async def refund(refund: Refund, delivery: Delivery) -> None:
+        seen.append(refund.number * delivery.attempt)
+
+    async with new, anyio.create_task_group() as tasks:
+        async with working(old):
+            for model in (Refund(number=1), Order(number=2), Order(number=3, account="bob")):
+                await orders.publish(model)
+            await eventually(lambda: seen == [3])
+            await anyio.sleep(0.2)
+        tasks.start_soon(new.run_worker, stop := anyio.Event())
+        await eventually(lambda: len(seen) == 3)
+        stop.set()
+
+    assert seen == [3, 1, 2]
+    assert caplog.text.count("does not know type 'Refund'") == 1
+
+
+async def test_an_unknown_type_becomes_dead_letters_after_one_wait_for_all_its_messages(
+    broker: str, tmp_path: Path
+) -> None:
+    """C14 C5"""
+    app, seen = with_patience(broker, tmp_path, 0.5), list[int]()
+    noting(app, orders := app.topic("orders", Order, key=by_account), seen)
+
+    async with working(app):
+        for number in range(40):  # one wait for each would take 20 seconds
+            await app.publish(NEWER.message(Refund(number=number)))
+        await orders.publish(Order(number=40))
+        await eventually(lambda: seen == [40])
+        letters = await dead_letters_of(app)
+
+    assert letters[0].message.type == "Refund"
+    assert "the topic does not know type 'Refund', and no newer worker came" in letters[0].reason
+
+
+@pytest.mark.parametrize(("choice", "left"), [("give way", 1), ("pass", 0)])
+async def test_a_topic_can_let_the_key_of_an_unknown_type_go_on(app: Reliamq, choice: Any, left: int) -> None:
+    """C14"""
+    orders, seen = app.topic("orders", Order, key=by_account, unknown=choice), list[int]()
+    noting(app, orders, seen)
+
+    async with working(app):
+        await app.publish(NEWER.message(Refund(number=1)))
+        await orders.publish(Order(number=2))
+        await eventually(lambda: seen == [2])
+
+    assert [(one.unfinished, one.dead_letters) for one in (await app.status()).groups or ()] == [(left, 0)]
+
+
+def test_a_flood_of_different_unknown_types_takes_bounded_memory_and_still_ends(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """C10 C14"""
+    clock = [0.0]
+    moved = type("Moved", (), {"monotonic": staticmethod(lambda: clock[0])})
+    monkeypatch.setattr(unknown.logger, "disabled", True)
+    types, delivery = unknown.UnknownTypes(timedelta(minutes=1), moved, keep_order=True), NEWER.message(Order(number=1))
+
+    def waiting() -> int:
+        return sum(types.wait(Delivery(delivery, "g", "", 1), f"type {n}") is not None for n in range(3000))
+
+    assert waiting() == 3000
+    clock[0] = 61
+    assert waiting() == 0
+    clock[0] = 3600
+    assert waiting() == 3000
+    assert len(types._timers) == unknown.MOST_TYPES + 1
+
+
+# --- versions ---------------------------------------------------------------------------------------------------------
+
+
+@message(type="order-placed")
+class Placed(BaseModel):
+    number: int
+    currency: str
+
+
+@message(type="order-placed")
+class PlacedInBrief(BaseModel):
+    number: int
+
+
+async def test_each_group_reads_a_type_with_its_own_class(app: Reliamq) -> None:
+    orders, seen = app.topic("orders", Placed, PlacedInBrief), list[BaseModel]()
+
+    @app.handler(orders, group="whole", effects="repeatable")
+    async def whole(order: Placed) -> None:
+        seen.append(order)
+
+    @app.handler(orders, group="brief", effects="repeatable")
+    async def brief(order: PlacedInBrief) -> None:
+        seen.append(order)
+
+    async with working(app):
+        await orders.publish(Placed(number=1, currency="EUR"))
+        await eventually(lambda: len(seen) == 2)
+
+    assert sorted(seen, key=repr) == [Placed(number=1, currency="EUR"), PlacedInBrief(number=1)]
+
+
+def test_a_type_that_a_class_only_inherits_is_refused_beside_its_parent() -> None:
+    class Urgent(Placed): ...
+
+    for models in ((Placed, Urgent), (Urgent, Placed)):
+        with pytest.raises(ConfigurationError, match="two models named 'order-placed'; give each its own"):
+            Topic("orders", *models)
+
+
+async def test_a_message_that_took_effect_under_its_old_type_has_none_after_an_upcast(
+    broker: str, tmp_path: Path
+) -> None:
+    """I1: a worker died before its acknowledgement, and the new version gets the message again."""
+    old, new = Reliamq(settings(broker, tmp_path)), Reliamq(settings(f"embedded:///{tmp_path}/again.db", tmp_path))
+    before, after, seen = old.topic("orders", Order, key=by_account), new.topic("orders", Refund, key=by_account), []
+    after.upcast("Order")(lambda body: (Refund, body))
+
+    @old.handler(before, group="g", effects="transaction")
+    async def order(order: Order, session: AsyncSession) -> None:
+        seen.append(order)
+
+    @new.handler(after, group="g", effects="transaction")
+    async def refund(refund: Refund, session: AsyncSession) -> None:
+        seen.append(refund)
+
+    first, second = before.message(Order(number=1)), before.message(Order(number=2))
+    async with working(old):
+        await old.publish(first)
+        await eventually(lambda: len(seen) == 1)
+    async with working(new):
+        await new.publish(first)
+        await new.publish(second)
+        await eventually(lambda: len(seen) == 2)
+
+    assert seen == [Order(number=1), Refund(number=2)]
+
+
+async def test_an_upcast_message_has_the_policy_of_its_new_handler_and_dies_with_its_own_bytes(app: Reliamq) -> None:
+    """C5"""
+    orders = app.topic("orders", Refund)
+    orders.upcast("Order")(lambda body: ("Refund", body | {"number": 7}))
+
+    @app.handler(orders, group="g", effects="repeatable", retry=Backoff(attempts=1))
+    async def refuse(refund: Refund) -> None:
+        raise ValueError(refund.number)
+
+    async with working(app):
+        await app.publish(sent := NEWER.message(Order(number=1)))
+        (letter,) = await dead_letters_of(app)
+
+    assert (letter.message.type, letter.message.body, letter.reason) == ("Order", sent.body, "ValueError: 7")
+    assert letter.handler.endswith("refuse")
+
+
+def test_upcasts_follow_one_another_and_none_runs_twice() -> None:
+    orders = Topic("orders", Placed)
+    orders.upcast("Order")(lambda body: (Placed, body))
+    orders.upcast(Placed)(lambda body: {"currency": "EUR", "number": body["number"] + 10**30})
+
+    assert orders.decode(NEWER.message(Order(number=1))) == Placed(number=1 + 10**30, currency="EUR")
+
+
+@pytest.mark.parametrize(
+    ("upcast", "body", "says"),
+    [
+        (lambda body: body["lacking"], b"{}", "the upcast of type 'Order' failed: KeyError: 'lacking'"),
+        (lambda body: None, b"{}", "it must return a dict, or a type and a dict, not None"),
+        (lambda body: {"number": object()}, b"{}", "the upcast of type 'Order' failed"),
+        (lambda body: ("Gone", body), b"{}", "type 'Gone' is none of"),
+        (lambda body: body, b"[1]", "its body is no JSON object"),
+        (lambda body: body, b"{", "its body is no JSON"),
+    ],
+)
+def test_an_upcast_that_fails_says_why(upcast: Any, body: bytes, says: str) -> None:
+    """C11"""
+    orders = Topic("orders", Order)
+    orders.upcast(Order)(upcast)
+
+    with pytest.raises(Undecodable, match=says):
+        orders.decode(replace(orders.message(Order(number=1)), body=body))
+
+
+def test_wrong_declarations_of_versions_name_what_is_wrong() -> None:
+    orders = Topic("orders", Order)
+    orders.upcast(Order)(dict)
+
+    with pytest.raises(ConfigurationError, match="the upcast of type 'Order' is there twice"):
+        orders.upcast("Order")(dict)
+    with pytest.raises(ConfigurationError, match="the type of an upcast must be 1 to 255 printable"):
+        orders.upcast(lambda body: body)  # the decorator without its argument
+    with pytest.raises(ConfigurationError, match="message: type must be"):
+        message(type="")
+    with pytest.raises(ConfigurationError, match="what @message decorates must be a model"):
+        message(type="a")(dict)
+    with pytest.raises(ConfigurationError, match="topic 'orders': unknown must be one of"):
+        Topic("orders", Order, unknown="drop")

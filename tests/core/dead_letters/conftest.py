@@ -1,0 +1,50 @@
+"""Brokers of a test's own, because very many dead letters would slow down the other tests on a shared one."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from tests.support.servers.cluster import Cluster, free_ports
+from tests.support.servers.kafka import KafkaCluster
+from tests.support.servers.nats import PORTS, NatsCluster
+from tests.support.servers.own_redis import OwnPair
+from tests.support.servers.postgresql import PostgresqlBroker, run_postgresql
+
+NAMES = ("embedded", "kafka", "rabbitmq", "redis", "nats", "postgresql")
+
+
+def own_cluster(kind: type[Cluster], folder: Path, stack: ExitStack) -> str:
+    kind.prepare(folder)
+    cluster = kind.of(folder)
+    stack.callback(cluster.stop)
+    cluster.start()
+    return cluster.url
+
+
+@pytest.fixture(params=[pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in NAMES])
+def own_broker(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
+    """The URL of an empty broker of each kind."""
+    with ExitStack() as stack:
+        match request.param:
+            case "embedded":
+                yield f"embedded:///{tmp_path}/broker.db"
+            case "kafka":
+                yield own_cluster(KafkaCluster, tmp_path / "kafka", stack)
+            case "nats":
+                yield own_cluster(NatsCluster, tmp_path / "nats", stack)
+            case "rabbitmq":
+                cluster = request.getfixturevalue("rabbitmq")
+                host = stack.enter_context(cluster.virtual_host())
+                yield f"{cluster.url}/{host}?management_url={cluster.management_url}"
+            case "redis":
+                pair = OwnPair(tmp_path, "redis")
+                stack.callback(pair.stop)
+                yield pair.url
+            case "postgresql":
+                yield PostgresqlBroker(
+                    stack.enter_context(run_postgresql(port=free_ports(1, PORTS)[0], fsync="on"))
+                ).url

@@ -1,0 +1,71 @@
+"""A connection that was reset is an error of the database also on uvloop, on which it cannot be written to."""
+
+from __future__ import annotations
+
+from asyncio import selector_events
+from collections.abc import Iterator
+from typing import Any
+
+import anyio
+import pytest
+from sqlalchemy import make_url, text
+from sqlalchemy.exc import OperationalError
+from sqlalchemy.ext.asyncio import AsyncEngine
+
+from reliamq.database import open_engine
+from reliamq.idempotency import TransactionGuard
+from tests.support.databases import MARIADB
+from tests.support.servers.cluster import free_ports
+from tests.support.servers.mariadb import PORTS, MariadbServer
+from tests.support.servers.proxy import Proxy
+
+from .conftest import effects, identity, record
+
+pytestmark = [pytest.mark.anyio, pytest.mark.parametrize("database", [MARIADB], indirect=True)]
+
+
+@pytest.fixture(autouse=True)
+def as_on_uvloop(monkeypatch: pytest.MonkeyPatch) -> None:
+    """uvloop is not in the extra ``dev``.  It raises where asyncio drops the bytes."""
+    transports = vars(selector_events)["_SelectorSocketTransport"]
+    usual = transports.write
+
+    def write(transport: Any, data: bytes) -> None:
+        if transport.is_closing():
+            raise RuntimeError("the handler is closed")
+        usual(transport, data)
+
+    monkeypatch.setattr(transports, "write", write)
+
+
+@pytest.fixture
+def proxy(mariadb_server: MariadbServer, database: str) -> Iterator[Proxy]:
+    with Proxy(free_ports(1, PORTS)[0], make_url(mariadb_server.encrypted(database)).port or 0) as proxy:
+        yield proxy
+
+
+async def reset(proxy: Proxy, driver: Any) -> None:
+    """Reset a connection of aiomysql, and wait until the event loop has noticed it."""
+    proxy.cut()
+    while not driver._writer.is_closing():
+        await anyio.sleep(0.01)
+
+
+async def test_a_reset_is_no_attempt_in_the_pool_and_the_databases_error_in_use(
+    engine: AsyncEngine, proxy: Proxy
+) -> None:
+    """C4 O5"""
+    async with open_engine(f"mysql://root@127.0.0.1:{proxy.listen}/{engine.url.database}") as through:
+        guard, first, second = TransactionGuard(through), identity(), identity()
+        assert await guard.apply(first, record(first)) is True
+        async with through.connect() as connection:
+            driver = (await connection.get_raw_connection()).driver_connection
+        await reset(proxy, driver)
+        assert await guard.apply(second, record(second)) is True
+
+        async with through.connect() as connection:
+            await reset(proxy, (await connection.get_raw_connection()).driver_connection)
+            with pytest.raises(OperationalError):
+                await connection.execute(text("SELECT 1"))
+
+    assert await effects(engine) == 2

@@ -1,0 +1,53 @@
+"""The proof on the brokers that keep logs, while processes and servers are killed."""
+
+from __future__ import annotations
+
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor, wait
+
+import pytest
+
+from tests.integrations.proving.test_prove import prove
+from tests.integrations.proving.test_prove_cluster import NONE_WRONG
+from tests.support.effort import slow
+from tests.support.servers.nats import NatsCluster
+from tests.support.servers.postgresql import PostgresqlBroker
+
+pytestmark = [pytest.mark.timeout(600), pytest.mark.parametrize("seed", [1, *slow(*range(2, 11))])]
+
+
+def check(url: str, seed: int, *more: str) -> dict[str, int]:
+    options = ("--seed", str(seed), "--seconds", "8", "--kill-every", "1", *more)
+    code, counters = prove("--broker", f"{url}?member_timeout_seconds=2", *options, timeout=580)
+
+    assert {name: counters[name] for name in NONE_WRONG} == NONE_WRONG
+    assert (code, counters["kills"] >= 3) == (0, True)
+    assert counters["committed"] == counters["effects"] > 0
+    return counters
+
+
+@pytest.mark.xdist_group("nats")
+def test_on_nats_nothing_is_lost_doubled_or_reordered_while_servers_are_killed(nats: NatsCluster, seed: int) -> None:
+    counters = check(
+        nats.url, seed, "--kill-broker", f"{sys.executable} -m tests.support.servers nats", "--kill-broker-every", "3"
+    )
+
+    assert counters["broker_kills"] >= 1
+
+
+@pytest.mark.xdist_group("postgresql")
+def test_on_postgresql_nothing_is_lost_doubled_or_reordered_while_it_restarts(
+    postgresql: PostgresqlBroker, seed: int
+) -> None:
+    (server,), restarts = postgresql.servers, 0
+    with ThreadPoolExecutor(1) as pool:  # the server must be started from this thread
+        proof = pool.submit(check, postgresql.url, seed)
+        while restarts < 2 and not wait([proof], timeout=4).done:
+            server.kill() if (seed + restarts) % 2 else server.stop()
+            time.sleep(0.5)
+            server.start()
+            restarts += 1
+
+    proof.result()
+    assert restarts == 2

@@ -1,0 +1,201 @@
+"""Traces and metrics, as OpenTelemetry's SDK exports them."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from tests.core.monitoring.conftest import Service
+from tests.core.monitoring.service import Job
+from tests.support.broker_app import Broker, wait_until
+
+ID, OUTCOME = "messaging.message.id", "reliamq.outcome"
+
+
+def exported(service: Service, **variables: str) -> dict[str, Any]:
+    command = [sys.executable, "-m", "tests.core.monitoring.traced"]
+    environment = service.environment | variables
+    done = subprocess.run(command, cwd=service.folder, env=environment, capture_output=True, text=True, timeout=110)
+    assert done.returncode == 0, done.stderr
+    assert "Failed to detach" not in done.stderr
+    return json.loads(done.stdout)
+
+
+def of(spans: list[dict[str, Any]], message_id: str) -> list[dict[str, Any]]:
+    """The spans of a message: where it was made, the relay's, the attempts."""
+    found = [span for span in spans if span.get(ID) == message_id]
+    return sorted(found, key=lambda span: ["PRODUCER", "CLIENT", "CONSUMER"].index(span["kind"]))
+
+
+def check_one_picture(spans: list[dict[str, Any]], system: str) -> None:
+    (request,) = (span for span in spans if span["name"] == "request")
+    created, *later = added = of(spans, "added")
+    assert [(span["name"], span.get(OUTCOME), span.get("error.type"), span["failed"]) for span in added] == [
+        ("create", None, None, False),
+        ("send", "confirmed", None, False),
+        ("process", "retried", "KeyError", True),
+        ("process", "dead", "KeyError", True),
+    ]
+    assert [span.get("reliamq.attempt") for span in later] == [None, 1, 2]
+    assert {(span["parent"], span["messaging.system"]) for span in later} == {(created["id"], system)}
+    sent, processed = of(spans, "published")
+    assert (created["parent"], sent["parent"], processed["parent"]) == (request["id"], request["id"], sent["id"])
+    assert {span["trace"] for span in [*added, sent, processed]} == {request["trace"]}
+
+
+def check_silence(spans: list[dict[str, Any]]) -> None:
+    """The statements of request and handlers have spans, and those of polls and cleaning have none."""
+    assert {span["name"] for span in spans if span["parent"] is None} <= {"request", "send", "process"}
+    assert {span["parent"] for span in spans} <= {None, *(span["id"] for span in spans)}
+    attempts = {span["id"] for span in spans if span["name"] == "process"}
+    assert {span["parent"] for span in spans if "SELECT 42" in span.values()} == attempts
+
+
+def test_a_request_is_one_trace_through_outbox_relay_broker_retry_and_dead_letter(
+    broker: Broker, topic: str, tmp_path: Path
+) -> None:
+    service = Service(tmp_path, f"{broker.url}?{broker.shares}=1{broker.query}", topic)
+
+    spans = exported(service, RELIAMQ_TRACES="continue")["spans"]
+
+    check_one_picture(spans, broker.name)
+    check_silence(spans)
+
+
+def test_so_it_is_on_the_embedded_broker_and_a_message_at_the_limit_travels_without_its_trace(service: Service) -> None:
+    spans = exported(service, RELIAMQ_TRACES="continue")["spans"]
+
+    check_one_picture(spans, "embedded")
+    sent, processed = of(spans, "too large for its trace")
+    assert (sent["failed"], processed[OUTCOME], processed["parent"], processed["links"]) == (False, "done", None, [])
+
+
+def series(page: str) -> dict[tuple[str, frozenset], float]:
+    samples = [one for family in text_string_to_metric_families(page) for one in family.samples]
+    return {
+        (one.name, frozenset(pair for pair in one.labels.items() if pair[1] and "otel_" not in pair[0])): one.value
+        for one in samples
+        if one.name.startswith(("reliamq", "messaging"))
+    }
+
+
+def test_by_default_spans_link_to_their_message_and_the_sdk_has_the_metrics_of_the_own_page(service: Service) -> None:
+    found = exported(service, OTEL_TRACES_SAMPLER="always_on")
+
+    created, *later = of(found["spans"], "added")
+    assert [(span["parent"], span["links"]) for span in later] == [(None, [created["id"]])] * 3
+    check_silence(found["spans"])
+    own, sdk = series(found["own"]), series(found["sdk"])
+    assert own.keys() == sdk.keys()
+    assert own == pytest.approx(sdk)
+
+
+@pytest.mark.parametrize(("flags", "sampler", "spans"), [("01", "always_off", 4), ("00", "always_on", 0)])
+def test_relay_and_handler_are_sampled_as_the_request_was(
+    service: Service, flags: str, sampler: str, spans: int
+) -> None:
+    caller = f"00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-{flags}"
+
+    found = exported(service, SERVICE_CALLER=caller, OTEL_TRACES_SAMPLER=f"parentbased_{sampler}")
+
+    assert len(of(found["spans"], "added")) == spans
+    # Three attempts at messages of the request, and one at the message that was too large for its trace
+    assert sum("SELECT 42" in span.values() for span in found["spans"]) == (3 if spans else 1)
+
+
+@pytest.mark.parametrize("before", ["", "import opentelemetry.trace, opentelemetry.metrics"])
+def test_without_an_sdk_nothing_is_loaded_counted_or_added_to_a_message(before: str) -> None:
+    program = f"""
+{before}
+import sys, anyio
+from pydantic import BaseModel
+from reliamq import Delivery, Reliamq, Settings
+class Order(BaseModel): ...
+app = Reliamq(Settings(broker="memory://"))
+orders = app.topic("orders", Order)
+@app.handler(orders, group="g", effects="repeatable")
+async def handle(order: Order, delivery: Delivery):
+    print(dict(delivery.message.headers))
+    stop.set()
+async def main():
+    global stop
+    stop = anyio.Event()
+    async with app:
+        await orders.publish(Order())
+        await app.run_worker(stop)
+anyio.run(main)
+from reliamq.telemetry.registry import tally
+print(tally.read(), "opentelemetry" in sys.modules, "prometheus_client" in sys.modules)
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
+
+    assert done.stdout == f"{{}}\n{{}} {bool(before)} False\n", done.stderr
+
+
+OUTSIDE_OF_ANY_TRACE = """
+import anyio, json
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider, export, sampling
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from pydantic import BaseModel
+from reliamq import Delivery, Reliamq, Settings
+provider, exporter, carried = TracerProvider(sampling.ParentBasedTraceIdRatio(0.5)), InMemorySpanExporter(), []
+provider.add_span_processor(export.SimpleSpanProcessor(exporter))
+trace.set_tracer_provider(provider)
+class Order(BaseModel): ...
+app = Reliamq(Settings(broker="memory://", traces="continue"))
+orders = app.topic("orders", Order)
+@app.handler(orders, group="g", effects="repeatable")
+async def handle(order: Order, delivery: Delivery):
+    carried.append(delivery.message.headers["traceparent"].split("-")[1::2])
+    if len(carried) == 100:
+        stop.set()
+async def main():
+    global stop
+    stop = anyio.Event()
+    async with app:
+        for _ in range(100):
+            await orders.publish(Order())
+        await app.run_worker(stop)
+anyio.run(main)
+print(json.dumps([carried, [f"{span.context.trace_id:032x}" for span in exporter.get_finished_spans()]]))
+"""
+
+
+def test_a_message_outside_of_any_trace_begins_one_that_the_sampler_judges_by_its_id() -> None:
+    done = subprocess.run([sys.executable, "-c", OUTSIDE_OF_ANY_TRACE], capture_output=True, text=True, timeout=60)
+    carried, spans = json.loads(done.stdout)
+
+    sampled = [trace for trace, flags in carried if int(flags, 16) & 1]
+    assert len({trace for trace, _ in carried}) == 100
+    assert sampled == [trace for trace, _ in carried if int(trace[16:], 16) < 2**63]
+    assert sorted(spans) == sorted(sampled * 2)  # one span for sending, and one for the attempt
+
+
+EXPORTING = """
+import os
+from opentelemetry import metrics
+from opentelemetry.sdk.metrics import MeterProvider, export
+out = open(f"exported-{os.getpid()}", "w")
+reader = export.PeriodicExportingMetricReader(export.ConsoleMetricExporter(out=out), export_interval_millis=200)
+metrics.set_meter_provider(MeterProvider([reader]))
+"""
+
+
+def test_the_supervisor_does_not_export_again_what_its_workers_have_counted(service: Service) -> None:
+    (service.folder / "sitecustomize.py").write_text(EXPORTING)
+    service.environment["PYTHONPATH"] += f":{service.folder}"
+    service.publish(Job(number=1))
+    with service.running("run", "--metrics", "0") as run:
+        wait_until(lambda: run.number("reliamq_deliveries_total") == 1)
+        of_worker = service.folder / f"exported-{run.workers[0]}"
+        wait_until(lambda: "reliamq.group.unfinished" in of_worker.read_text())
+
+    assert "reliamq.deliveries" in of_worker.read_text()
+    assert "reliamq.deliveries" not in (service.folder / f"exported-{run.process.pid}").read_text()

@@ -1,0 +1,182 @@
+"""A real Prometheus scrapes workers and relay, and runs the alerts and the dashboard of the folder ``monitoring``."""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import re
+import signal
+import subprocess
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import httpx
+import psutil
+import pytest
+
+from reliamq.telemetry.names import METRICS
+from tests import ROOT
+from tests.core.monitoring.conftest import Running, Service
+from tests.core.monitoring.service import Job
+from tests.support.broker_app import wait_until
+from tests.support.servers.cluster import free_ports
+from tests.support.servers.installing import program
+
+ALERTS, DASHBOARD = ROOT / "monitoring" / "alerts.yml", ROOT / "monitoring" / "dashboard.json"
+PORTS = range(10_000, 11_000)
+DONE = 'sum(reliamq_deliveries_total{reliamq_outcome="done"})'
+
+
+class Prometheus:
+    def __init__(self, port: int) -> None:
+        self._url = f"http://127.0.0.1:{port}/api/v1"
+
+    def ask(self, path: str, **parameters: str) -> Any:
+        answer = httpx.get(f"{self._url}/{path}", params=parameters, trust_env=False, verify=False, timeout=30)  # noqa: S501  # no TLS
+        assert answer.status_code == 200, answer.text
+        return answer.json()["data"]
+
+    def answers(self) -> bool:
+        with suppress(httpx.TransportError, AssertionError):
+            return bool(self.ask("query", query="1"))
+        return False
+
+    def values(self, query: str) -> list[float]:
+        return [float(one["value"][1]) for one in self.ask("query", query=query)["result"]]
+
+    def firing(self) -> set[str]:
+        return {one["labels"]["alertname"] for one in self.ask("alerts")["alerts"] if one["state"] == "firing"}
+
+    def histories(self, job: str) -> list[list[float]]:
+        """All values that each counter and each histogram of a job ever had."""
+        found = self.ask("query", query=f'{{job="{job}", __name__=~".*_(total|count|bucket|sum)"}}[1h]')["result"]
+        return [[float(value) for _, value in one["values"]] for one in found]
+
+
+@contextmanager
+def scraping(folder: Path, **jobs: str) -> Iterator[Prometheus]:
+    """jobs: the address of each."""
+    configuration = {
+        "global": {"scrape_interval": "1s", "evaluation_interval": "1s"},
+        "rule_files": [str(ALERTS)],
+        "scrape_configs": [{"job_name": job, "static_configs": [{"targets": [at]}]} for job, at in jobs.items()],
+    }
+    (folder / "prometheus.yml").write_text(json.dumps(configuration))
+    (port,) = free_ports(1, PORTS)
+    options = ["--config.file=prometheus.yml", "--storage.tsdb.path=series", f"--web.listen-address=127.0.0.1:{port}"]
+    with (folder / "prometheus.log").open("wb") as log:
+        process = subprocess.Popen([program("prometheus", "prometheus"), *options], cwd=folder, stderr=log)
+    try:
+        prometheus = Prometheus(port)
+        wait_until(lambda: process.poll() is not None or prometheus.answers())
+        assert process.poll() is None, (folder / "prometheus.log").read_text()
+        yield prometheus
+    finally:
+        process.kill()
+        process.wait()
+
+
+def queries() -> list[str]:
+    """Those of the dashboard, with what Grafana puts in place of its variables, and that of KEDA."""
+    found = [target["expr"] for panel in json.loads(DASHBOARD.read_text())["panels"] for target in panel["targets"]]
+    found += re.findall("query: (.*)", (ROOT / "docs" / "kubernetes.md").read_text("utf-8"))
+    return [re.sub(r"\$topic|\$group", ".*", one).replace("$__rate_interval", "1m") for one in found]
+
+
+@pytest.mark.timeout(900)  # it may have to be installed
+def test_prometheus_counts_what_happened_loads_the_alerts_and_fills_every_panel(service: Service) -> None:
+    service.publish(Job(number=100, does="fail"))
+    service.add(*(Job(number=number) for number in range(20)))
+    with (
+        service.running("run", "--workers", "2", "--metrics", "0") as run,
+        service.running("relay", "--metrics", "0") as relay,
+        scraping(service.folder, run=run.address, relay=relay.address) as prometheus,
+    ):
+        wait_until(lambda: prometheus.values(DONE) == [20] and all(map(prometheus.values, queries())))
+        wait_until(lambda: prometheus.firing() == {"ReliamqDeadLetters"})
+        (group,) = prometheus.ask("rules")["groups"]
+        assert [rule["health"] for rule in group["rules"]] == ["ok"] * 6
+
+        wait_until(lambda: run.number("reliamq_deliveries_total", reliamq_outcome="dead") == 1)
+        assert run.number("reliamq_deliveries_total", reliamq_outcome="retried", reliamq_message_type="Job") == 1
+        assert run.number("reliamq_failures_total", error_type="KeyError") == 2
+        assert run.number("reliamq_effect_delay_seconds_count") == 20
+        assert relay.number("messaging_client_sent_messages_total", reliamq_outcome="confirmed") == 20
+
+        os.kill(run.workers[0], signal.SIGKILL)
+        os.kill(run.workers[1], signal.SIGKILL)
+        service.add(Job(number=21))
+        wait_until(lambda: prometheus.values(DONE) == [21])
+        assert run.number("reliamq_worker_restarts_total") == 2
+
+
+def test_alerts_dashboard_and_manual_name_only_metrics_that_exist() -> None:
+    known = {metric.in_prometheus for metric in METRICS.values()}
+    labels = {"reliamq_outcome", "reliamq_message_type", "messaging_destination_name", "messaging_consumer_group_name"}
+    labels |= {"reliamq_broker"}
+
+    def named(*paths: Path) -> set[str]:
+        found = re.findall(r"\b(?:reliamq|messaging)_\w+", "".join(path.read_text("utf-8") for path in paths))
+        return {name.removesuffix("_bucket") for name in found} - labels
+
+    assert named(ALERTS, DASHBOARD, ROOT / "docs" / "kubernetes.md") <= known
+    assert named(ROOT / "docs" / "watching.md") == known
+
+
+def alive(run: Running) -> list[psutil.Process]:
+    return [one for one in psutil.Process(run.process.pid).children() if one.status() != psutil.STATUS_ZOMBIE]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_no_counter_goes_backwards_and_no_traffic_is_invented_while_processes_are_killed(service: Service) -> None:
+    service.publish()
+    service.environment["RELIAMQ_RELAY__LEASE"] = "2s"
+    chance, added, port = random.Random(1), 0, str(free_ports(1, PORTS)[0])
+    with (
+        service.running("run", "--workers", "4", "--metrics", "0") as run,
+        scraping(service.folder, run=run.address, relay=f"127.0.0.1:{port}") as prometheus,
+    ):
+        for _ in range(10):
+            with service.running("relay", "--metrics", port) as relay:
+                wait_until(lambda: "relaying from" in relay.log.read_text())
+                for _ in range(4):
+                    service.add(*(Job(number=number) for number in range(added, added + 200)))
+                    added += 200
+                    time.sleep(1)
+                wait_until(lambda: len(alive(run)) == 4)
+                for worker in chance.sample(alive(run), 2):
+                    worker.kill()
+                relay.process.kill()
+        with service.running("relay", "--metrics", port):
+            wait_until(lambda: len(set(service.started())) == added, 180)
+            wait_until(lambda: prometheus.values("max(reliamq_group_unfinished)") == [0])
+
+        wait_until(lambda: prometheus.values("reliamq_worker_restarts_total") == [20])
+        assert all(before <= after for one in prometheus.histories("run") for before, after in pairwise(one))
+        # A killed worker takes the numbers of its last second with it
+        assert added / 2 < prometheus.values(DONE)[0] <= len(service.started())
+        sent = prometheus.ask("query", query='messaging_client_sent_messages_total{reliamq_outcome="confirmed"}[1h]')
+        values = [0, *(float(value) for _, value in sent["result"][0]["values"])]
+        # As Prometheus reads it: a lower value is a new process, which began at zero
+        assert 0 < sum(after - before if after >= before else after for before, after in pairwise(values)) <= added
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_the_alert_for_old_messages_fires_while_a_handler_hangs_and_clears(service: Service) -> None:
+    (service.folder / "stuck").touch()
+    service.publish(Job(number=1, does="hang"), age=timedelta(seconds=285))
+    with (
+        service.running("run", "--workers", "4", "--metrics", "0") as run,
+        scraping(service.folder, run=run.address) as prometheus,
+    ):
+        wait_until(lambda: prometheus.firing() == {"ReliamqOldestMessageTooOld"}, 150)
+        (service.folder / "stuck").unlink()
+        wait_until(lambda: not prometheus.firing())

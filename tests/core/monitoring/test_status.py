@@ -1,0 +1,173 @@
+"""``reliamq status`` shows what waits (S4).  What each broker tells is in the conformance kit."""
+
+from __future__ import annotations
+
+import json
+import signal
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+from sqlalchemy import update
+
+from reliamq import Reliamq, Settings
+from reliamq.backends import open_backend
+from reliamq.database import open_sync_engine
+from reliamq.outbox import OutboxMessage
+from reliamq.spi import Retry
+from reliamq.testing.harness import Stage
+from reliamq_kafka.catalog.groups import DeclaredGroup, Groups
+from reliamq_kafka.settings import read_settings
+from reliamq_kafka.wire.admin import open_admin
+from reliamq_redis.catalog.names import ShareKeys
+from tests.core.monitoring.conftest import TARGET, Service
+from tests.core.monitoring.service import Job
+from tests.support.broker_app import Broker, wait_until
+from tests.support.servers.kafka import KafkaCluster
+from tests.support.servers.nowhere import NOWHERE
+from tests.support.servers.redis import RedisServers
+
+
+def test_the_status_shows_groups_beside_the_outbox_and_says_what_is_too_old(service: Service) -> None:
+    service.publish(*(Job(number=number) for number in range(3)), age=timedelta(minutes=10))
+    service.add(Job(number=9))
+
+    young, old = (service.reliamq("status", TARGET, "--max-age", age) for age in ("1h", "5m"))
+
+    assert (young.returncode, young.stderr) == (0, "")
+    assert young.stdout.splitlines()[:3] == [
+        "topic  group  unfinished  oldest  retrying  dead  members",
+        "jobs   g               3     10m         0     0       ~0",
+        "",
+    ]
+    assert young.stdout.splitlines()[3].startswith("outbox: 1 waiting, the oldest for ")
+    assert (old.returncode, old.stderr) == (
+        1,
+        "reliamq: topic 'jobs', group 'g': the oldest message has waited for 10m\n",
+    )
+
+
+def test_a_row_that_waits_in_the_outbox_can_be_too_old_too(service: Service) -> None:
+    service.publish()
+    service.add(Job(number=1))
+
+    done = service.reliamq("status", TARGET, "--max-age", "0", "--json")
+
+    assert (done.returncode, "the outbox: the oldest row" in done.stderr) == (1, True)
+    assert json.loads(done.stdout)["outbox"]["waiting"] == 1
+
+
+def test_before_the_first_start_the_status_says_so_and_creates_nothing(service: Service) -> None:
+    del service.environment["RELIAMQ_DATABASE"]
+
+    done = service.reliamq("status", TARGET)
+
+    assert (done.returncode, done.stdout.startswith("jobs/g: not declared on the broker")) == (0, True)
+    assert not list(service.folder.glob("*.db"))
+
+
+@pytest.mark.parametrize("age", ["soon", "-5s", ""])
+def test_an_age_that_is_none_is_refused(service: Service, age: str) -> None:
+    done = service.reliamq("status", TARGET, f"--max-age={age}")
+
+    assert (done.returncode, "must be a length of time" in done.stderr) == (2, True)
+
+
+def test_a_broker_that_is_away_is_no_empty_backlog(tmp_path: Path) -> None:
+    done = Service(tmp_path, f"redis://:hush@{NOWHERE}").reliamq("status", TARGET, "--max-age", "1m")
+
+    assert (done.returncode, done.stdout, "hush" in done.stderr) == (2, "", False)
+
+
+def test_watching_prints_a_line_of_json_again_and_again_until_it_is_interrupted(service: Service) -> None:
+    service.publish()
+    with service.running("status", "--watch", "--json") as watch:
+        wait_until(lambda: '"unfinished": 0' in watch.log.read_text())
+        service.publish(Job(number=1))
+        wait_until(lambda: '"unfinished": 1' in watch.log.read_text())
+        watch.process.send_signal(signal.SIGINT)
+        assert watch.process.wait(30) == 130
+
+
+@pytest.mark.anyio
+async def test_a_backend_that_was_written_before_there_was_a_status_goes_on_without() -> None:
+    class Older:
+        def __init__(self) -> None:
+            backend = open_backend("memory://older")
+            for name in ("name", "url", "capabilities", "storage", "publisher", "subscription", "dead_letters"):
+                setattr(self, name, getattr(backend, name))
+
+    app = Reliamq(Settings(), backend=Older())  # type: ignore[arg-type]
+    app.topic("jobs", Job, groups=["g"])
+
+    async with app:
+        status = await app.status()
+
+    assert (status.groups, status.undeclared, status.outbox) == (None, [], None)
+
+
+def test_the_status_names_a_hanging_message_a_dead_letter_and_the_worker(
+    broker: Broker, topic: str, tmp_path: Path
+) -> None:
+    service = Service(tmp_path, f"{broker.url}?{broker.shares}=2{broker.query}", topic)
+    (tmp_path / "stuck").touch()
+    service.publish(Job(number=1, does="hang"), Job(number=2, does="give up"), Job(number=3))
+
+    def group() -> dict:
+        done = service.reliamq("status", TARGET, "--json")
+        assert done.returncode == 0, done.stderr
+        return json.loads(done.stdout)["groups"][0]
+
+    assert service.reliamq("status", TARGET, "--max-age", "0").returncode == 1
+    with service.running("run"):
+        wait_until(lambda: len(set(service.started())) == 3)
+        wait_until(lambda: group()["unfinished"] == 1)
+        status = group()
+
+    assert (status["dead_letters"], status["retrying"], status["oldest_seconds"] > 0) == (1, 0, True)
+    assert [member["shares"] for member in status["members"]] == [[0, 1]]
+
+
+@pytest.mark.anyio
+@pytest.mark.xdist_group("redis")
+async def test_a_late_retry_that_is_due_and_that_nobody_fetches_has_an_age(redis: RedisServers) -> None:
+    stage = Stage(lambda: open_backend(redis.url, {"redis": {"lanes": 1}}))
+    async with stage.member_for(stage.message(key=b"key")) as member:
+        (delivery,) = await member.take(1)
+        await member.settle(Retry(delivery, timedelta(hours=1), keep_order=False))
+    async with stage.backend.status() as reader:
+        (waiting,) = await reader.read([stage.spec()])
+        with redis.client(redis.primary) as client:
+            delayed = ShareKeys(stage.topic, 0, "g").delayed
+            client.zincrby(delayed, -2 * 3_600_000, client.zrange(delayed, 0, 0)[0])  # two hours pass
+        (due,) = await reader.read([stage.spec()])
+
+    assert (waiting.unfinished, waiting.retrying, waiting.oldest_seconds) == (1, 1, None)
+    assert (due.unfinished, due.retrying, due.oldest_seconds > 3600) == (1, 0, True)
+
+
+@pytest.mark.anyio
+@pytest.mark.xdist_group("kafka")
+async def test_a_kafka_group_whose_offsets_were_deleted_has_all_its_messages_before_it(kafka: KafkaCluster) -> None:
+    stage = Stage(lambda: open_backend(kafka.url, {"kafka": {"partitions": 2}}))
+    await stage.declare()
+    await stage.publish(*stage.numbered(3))
+    settings = read_settings(kafka.url, {})
+    async with open_admin(settings) as admin:
+        await Groups(admin, settings).add([DeclaredGroup(stage.topic, "forgotten", (0, 0), timedelta(days=7))])
+
+    async with stage.backend.status() as reader:
+        (status,) = await reader.read([stage.spec("forgotten")])
+
+    assert (status.unfinished, status.oldest_seconds > 0) == (3, True)
+
+
+def test_the_status_says_when_no_relay_sends_the_outbox(service):
+    service.publish()
+    assert "no relay" not in service.reliamq("status", TARGET).stdout
+
+    service.add(Job(number=1))
+    with open_sync_engine(service.settings["database"]) as engine, engine.begin() as connection:
+        connection.execute(update(OutboxMessage).values(created_at=OutboxMessage.created_at - 60))
+
+    assert "no relay is running" in service.reliamq("status", TARGET).stdout

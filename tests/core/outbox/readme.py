@@ -1,0 +1,62 @@
+"""The README's application on a database, as a process of its own: it starts, adds orders, relays and handles them."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.system.test_readme import quickstart
+
+DRIVER = """
+import sys
+
+import anyio
+import orders
+from sqlalchemy.ext.asyncio import AsyncSession
+from reliamq.database import open_engine
+
+COUNT, ACCOUNTS = int(sys.argv[1]), 4
+
+async def add(engine, account):
+    for number in range(COUNT // ACCOUNTS):
+        async with AsyncSession(engine) as session, session.begin():
+            order = orders.OrderPlaced(order=number, account=f"account {account}", amount=number)
+            await orders.place_order(session, order)
+
+async def main():
+    stop, lines = anyio.Event(), []
+    orders.print = lines.append
+    async with orders.app as app, open_engine(app.settings.database) as engine:
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(app.run_relay, stop)
+            tasks.start_soon(app.run_worker, stop)
+            async with anyio.create_task_group() as writers:
+                for account in range(ACCOUNTS):
+                    writers.start_soon(add, engine, account)
+            while len(lines) < COUNT:
+                await anyio.sleep(0.02)
+            stop.set()
+    print(*lines, sep="\\n")
+
+anyio.run(main)
+"""
+
+
+def configure(folder: Path, url: str) -> None:
+    """Put the application into a folder, with settings that name the database."""
+    (folder / "orders.py").write_text(quickstart())
+    (folder / "reliamq.toml").write_text(f'broker = "embedded:///broker.db"\ndatabase = "{url}"\n')
+
+
+def run_readme(folder: Path, url: str, *, orders: int = 40) -> None:
+    """Run it once.  Each order is handled once, and those of an account are handled in their order."""
+    configure(folder, url)
+    (folder / "driver.py").write_text(DRIVER)
+    command = [sys.executable, "driver.py", str(orders)]
+    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=60)
+    assert done.returncode == 0, done.stderr
+    handled = done.stdout.splitlines()
+    for account in range(4):
+        of_account = [line for line in handled if line.startswith(f"account {account} ")]
+        assert of_account == [f"account {account} pays {number}" for number in range(orders // 4)]

@@ -1,0 +1,117 @@
+"""Adding a message whose id is already pending in the outbox."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+from sqlalchemy import text
+from sqlalchemy.exc import IntegrityError
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
+
+from reliamq import outbox
+from reliamq.outbox import SqlOutboxStore
+from tests.core.schedules.conftest import DAY, PAST, add, order, sent
+from tests.support.connections import all_connections, server_connections, transaction, wait_for_blocked
+from tests.support.outbox import Booking, Order, every_driver, orders
+
+pytestmark = pytest.mark.anyio
+now_and_delayed = pytest.mark.parametrize("when", [{}, {"at": PAST}], ids=["now", "delayed"])
+
+
+async def pending_numbers(engine: AsyncEngine) -> list[int]:
+    rows = await SqlOutboxStore(engine).claim("relay", limit=100, lease=DAY)
+    return [Order.model_validate_json(row.message.body).number for row in rows]
+
+
+@every_driver
+@now_and_delayed
+async def test_a_duplicate_raises_a_short_integrity_error(engine: AsyncEngine, when: dict[str, Any]) -> None:
+    await add(engine, "mail-7", **when)
+
+    with pytest.raises(IntegrityError) as raised:
+        await add(engine, "mail-7", account="confidential", **when)
+
+    (line,) = str(raised.value).splitlines()
+    assert "topic 'orders'" in line
+    assert "'mail-7'" in line
+    assert "ignore_duplicate=True" in line
+    assert "confidential" not in line
+    assert raised.value.orig is not None
+
+
+async def test_other_integrity_errors_are_unchanged(engine: AsyncEngine) -> None:
+    async with AsyncSession(engine) as session:
+        await session.execute(text("INSERT INTO booking VALUES (1)"))
+        session.add(Booking(number=1))
+        outbox.add(session, orders, order(1))
+
+        with pytest.raises(IntegrityError, match="INSERT INTO booking"):
+            await session.flush()
+
+
+@all_connections
+async def test_every_connection_explains_a_duplicate(engine: AsyncEngine, database: str, kind: str) -> None:
+    await add(engine, "mail-7")
+
+    with pytest.raises(Exception, match=r"'mail-7'.*ignore_duplicate=True") as raised:
+        async with transaction(kind, engine, database) as second:
+            await second.add(orders, order(2), id="mail-7")
+
+    assert any(base.__name__.startswith("Integrity") for base in raised.type.__mro__)
+
+
+@all_connections
+async def test_an_ignored_duplicate_keeps_the_first_message(engine: AsyncEngine, database: str, kind: str) -> None:
+    for number in (1, 2):
+        async with transaction(kind, engine, database) as attempt:
+            assert await attempt.add(orders, order(number), id="now", ignore_duplicate=True) == "now"
+            await attempt.add(orders, order(10 + number), id="due", at=PAST, ignore_duplicate=True)
+            await attempt.add(orders, order(20 + number), id="tomorrow", delay=DAY, ignore_duplicate=True)
+
+    assert await pending_numbers(engine) == [1, 11]
+    assert await SqlOutboxStore(engine).later() == 1
+
+
+@every_driver
+@now_and_delayed
+async def test_a_flush_that_ignores_duplicates_keeps_the_order(engine: AsyncEngine, when: dict[str, Any]) -> None:
+    await add(engine, "old", **when)
+
+    async with AsyncSession(engine) as session, session.begin():
+        outbox.add(session, orders, order(2), id="a", **when)
+        outbox.add(session, orders, order(3), id="b", ignore_duplicate=True, **when)
+        for duplicate in ("old", "a", "b"):
+            outbox.add(session, orders, order(0), id=duplicate, ignore_duplicate=True, **when)
+        outbox.add(session, orders, order(4), id="c", **when)
+
+    assert await pending_numbers(engine) == [1, 2, 3, 4]
+
+
+async def test_the_option_applies_only_to_its_own_message(engine: AsyncEngine) -> None:
+    await add(engine, "old")
+
+    async with AsyncSession(engine) as session:
+        outbox.add(session, orders, order(2), id="new", ignore_duplicate=True)
+        outbox.add(session, orders, order(3), id="old")
+
+        with pytest.raises(IntegrityError, match="ignore_duplicate"):
+            await session.commit()
+
+    assert await sent(engine) == ["old"]
+
+
+@server_connections
+async def test_a_concurrent_duplicate_is_ignored(engine: AsyncEngine, database: str, kind: str) -> None:
+    async def add_again() -> None:
+        async with transaction(kind, engine, database) as second:
+            await second.add(orders, order(2, "other key"), id="mail-7", ignore_duplicate=True)
+
+    async with transaction(kind, engine, database) as first:
+        await first.add(orders, order(1), id="mail-7", ignore_duplicate=True)
+        adding = asyncio.create_task(add_again())
+        await wait_for_blocked(engine)
+    await adding
+
+    assert await pending_numbers(engine) == [1]

@@ -1,0 +1,128 @@
+"""The tables that the stores need, where somebody else has made them: what is missing is named at the start."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from alembic.autogenerate import compare_metadata
+from alembic.migration import MigrationContext
+from sqlalchemy import Engine, MetaData, UniqueConstraint, func, select
+from sqlalchemy.orm import Session
+
+import reliamq
+from reliamq import ConfigurationError, idempotency, outbox
+from reliamq.database import open_sync_engine
+from tests.support.outbox import Order, orders, unordered
+
+
+@pytest.fixture
+def made(database: str) -> Iterator[Engine]:
+    """A database whose tables are whole."""
+    with open_sync_engine(database) as engine:
+        outbox.create_tables(engine, keep=True)
+        idempotency.create_tables(engine)
+        yield engine
+
+
+def test_whole_tables_are_accepted_again(made: Engine) -> None:
+    outbox.create_tables(made, keep=True)
+    idempotency.create_tables(made)
+
+
+def test_processes_that_start_at_once_create_the_tables_once(database: str) -> None:
+    together = threading.Barrier(6)
+
+    def start() -> None:
+        with open_sync_engine(database) as engine:
+            engine.connect().close()
+            together.wait()
+            outbox.create_tables(engine, keep=True)
+            idempotency.create_tables(engine)
+
+    with ThreadPoolExecutor(together.parties) as pool:
+        for started in [pool.submit(start) for _ in range(together.parties)]:
+            started.result()
+
+
+@pytest.mark.parametrize(
+    "named", [[reliamq.metadata], [outbox.metadata, idempotency.metadata]], ids=["whole", "in two parts"]
+)
+def test_a_migration_that_alembic_writes_leaves_the_tables_alone(made: Engine, named: list[MetaData]) -> None:
+    with made.connect() as connection:
+        context = MigrationContext.configure(connection, opts={"compare_type": True})
+        assert compare_metadata(context, [MetaData(), *named]) == []  # type: ignore[arg-type]  # env.py gives lists too
+
+
+@pytest.mark.parametrize(
+    ("table", "change", "missing"),
+    [
+        ("reliamq_outbox", "DROP COLUMN error", "column reliamq_outbox.error"),
+        ("reliamq_outbox_sent", "DROP COLUMN source", "column reliamq_outbox_sent.source"),
+    ],
+)
+def test_a_missing_column_is_named(made: Engine, table: str, change: str, missing: str) -> None:
+    with made.begin() as connection:
+        connection.exec_driver_sql(f"ALTER TABLE {table} {change}")
+    with pytest.raises(ConfigurationError, match=missing):
+        outbox.create_tables(made, keep=True)
+
+
+def test_a_missing_primary_key_is_named(database: str) -> None:
+    """I1: it is what keeps an effect from happening twice; PostgreSQL drops it with any of its columns."""
+    changed = (
+        "CREATE TABLE reliamq_processed (topic VARCHAR(150) NOT NULL, group_name VARCHAR(150) NOT NULL, "
+        "message_type VARCHAR(255) NOT NULL, message_id VARCHAR(200) NOT NULL, expires_at DOUBLE PRECISION NOT NULL)"
+    )
+    with open_sync_engine(database) as engine:
+        with engine.begin() as connection:
+            connection.exec_driver_sql(changed)
+            connection.exec_driver_sql("CREATE INDEX reliamq_processed_expiry ON reliamq_processed (expires_at)")
+        named = r"lacks the primary key \(topic, group_name, message_type, message_id\) of reliamq_processed"
+        with pytest.raises(ConfigurationError, match=named):
+            idempotency.create_tables(engine)
+
+
+def drop_index(engine: Engine, table: str, name: str) -> None:
+    on_table = f" ON {table}" if engine.dialect.name == "mysql" else ""
+    with engine.begin() as connection:
+        connection.exec_driver_sql(f"DROP INDEX {name}{on_table}")
+
+
+def test_a_missing_index_is_named(made: Engine) -> None:
+    """O6 I5: without it relays and cleaning get slower with what is there."""
+    drop_index(made, "reliamq_outbox", "reliamq_outbox_waiting")
+    with pytest.raises(ConfigurationError, match=r"index of reliamq_outbox on \(bucket, position\)"):
+        outbox.create_tables(made)
+    drop_index(made, "reliamq_processed", "reliamq_processed_expiry")
+    with pytest.raises(ConfigurationError, match=r"index of reliamq_processed on \(expires_at\)"):
+        idempotency.create_tables(made)
+
+
+MIGRATIONS = {  # for tables that are older than the first release
+    "postgresql": "DROP CONSTRAINT reliamq_outbox_message_id_key, ADD UNIQUE (message_id, topic)",
+    "mysql": "DROP INDEX message_id, ADD UNIQUE (message_id, topic)",
+}
+
+
+def test_a_table_whose_ids_are_unique_over_all_topics_is_accepted_and_can_be_changed(database: str) -> None:
+    """Older versions have made it so."""
+    older = MetaData()
+    table = outbox.metadata.tables["reliamq_outbox"].to_metadata(older)
+    table.constraints = {one for one in table.constraints if not isinstance(one, UniqueConstraint)}
+    table.append_constraint(UniqueConstraint("message_id"))
+    with open_sync_engine(database) as engine:
+        older.create_all(engine)
+        outbox.create_tables(engine)
+        with Session(engine) as session, session.begin():
+            outbox.add(session, orders, Order(account="a", number=1), id="one")
+        if change := MIGRATIONS.get(engine.dialect.name):
+            with engine.begin() as connection:
+                connection.exec_driver_sql(f"ALTER TABLE reliamq_outbox {change}")
+            outbox.create_tables(engine)
+            with Session(engine) as session, session.begin():
+                outbox.add(session, unordered, Order(account="a", number=2), id="one")
+        with engine.connect() as connection:
+            assert connection.scalar(select(func.count()).select_from(table)) == (2 if change else 1)

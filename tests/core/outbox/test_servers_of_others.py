@@ -1,0 +1,30 @@
+"""Databases as others run them: behind a pool, or with encrypted connections alone."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.core.outbox.readme import run_readme
+from tests.support.servers.mariadb import MariadbServer
+from tests.support.servers.pgbouncer import run_pgbouncer
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+def test_the_application_runs_through_a_pool_of_transactions(postgresql_url: str, tmp_path: Path, driver: str) -> None:
+    """Its connections keep what a process before has prepared there, so the second start is the hard one."""
+    with run_pgbouncer(postgresql_url) as url:
+        for _ in range(2):
+            run_readme(tmp_path, url.replace("postgresql:", f"postgresql+{driver}:"))
+
+
+@pytest.mark.xdist_group("mariadb")
+def test_the_application_runs_where_connections_must_be_encrypted(
+    mariadb_server: MariadbServer, mariadb_url: str, tmp_path: Path
+) -> None:
+    mariadb_server.execute("SET GLOBAL require_secure_transport = ON")  # a socket is secure by itself
+    try:
+        run_readme(tmp_path, mariadb_server.encrypted(mariadb_url))
+    finally:
+        mariadb_server.execute("SET GLOBAL require_secure_transport = OFF")

@@ -1,0 +1,33 @@
+"""What a topic that the broker does not take costs the other topics."""
+
+from __future__ import annotations
+
+import pytest
+from sqlalchemy.ext.asyncio import AsyncEngine
+
+from reliamq.outbox import SqlOutboxStore, topic_backoff
+from reliamq.spi import Message, Outcome, RejectionReason
+from tests.support.outbox import Recorder, add, relaying, until
+
+from .test_relay import add_stuck, rejection
+
+pytestmark = pytest.mark.anyio
+
+
+async def test_a_backlog_beside_a_topic_that_rests_is_sent_without_pauses(
+    engine: AsyncEngine, store: SqlOutboxStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for name in ("FIRST_REST_SECONDS", "LONGEST_REST_SECONDS", "IDLE_AFTER_ROWS"):
+        monkeypatch.setattr(topic_backoff, name, 1e9)  # a pause after a claim that found rows would never end
+
+    def judge(message: Message) -> Outcome | None:
+        return rejection(message, RejectionReason.UNAVAILABLE) if message.topic == "stuck" else None
+
+    async def is_nearly_sent() -> bool:
+        return len(recorder.stored) > 190  # the last claim need not be full
+
+    recorder = Recorder(judge)
+    await add_stuck(engine, 1)
+    await add(engine, *(("ada", number) for number in range(210)))
+    async with relaying(store, recorder, batch=10):
+        await until(is_nearly_sent)

@@ -1,0 +1,202 @@
+"""Messages that wait for later, and their cancellation."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from datetime import UTC, datetime, timedelta
+from typing import Any
+
+import asyncpg
+import psycopg
+import pytest
+from sqlalchemy import create_engine
+from sqlalchemy.exc import IntegrityError
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
+from sqlalchemy.orm import Session
+
+from reliamq import ConfigurationError, outbox
+from reliamq.database import open_sync_engine
+from reliamq.outbox import SqlOutboxStore
+from reliamq.outbox.delayed import LaterRows
+from reliamq.settings import DEFAULT_TABLES
+from reliamq.spi import TransactionRequired
+from tests.support.databases import MARIADB
+from tests.support.outbox import every_driver, orders, unordered
+
+from .conftest import DAY, HOUR, PAST, DatabaseClock, add, cancel, execute, only_postgresql, only_sqlite, order, sent
+
+pytestmark = pytest.mark.anyio
+NOON = datetime(2031, 5, 1, 12, tzinfo=UTC)
+SECOND = timedelta(seconds=1)
+on_servers = pytest.mark.parametrize("database", ["psycopg", MARIADB], indirect=True)
+
+
+@every_driver
+async def test_a_message_is_sent_at_its_time_by_the_clock_of_the_database(clock: DatabaseClock) -> None:
+    """O8 O9"""
+    await clock.set(NOON)
+    async with clock.open() as engine:
+        await add(engine, "at", at=NOON + 2 * HOUR)
+        await add(engine, "delay", delay=HOUR)
+        await add(engine, "now")
+        seen = []
+        for passed in (HOUR - SECOND, HOUR + SECOND, 2 * HOUR - SECOND, 2 * HOUR + SECOND):
+            await clock.set(NOON + passed)
+            seen.append(await sent(engine))
+
+    assert seen == [["now"], ["delay"], [], ["at"]]
+
+
+async def test_the_messages_of_a_key_go_by_their_times_and_then_as_they_were_added(engine: AsyncEngine) -> None:
+    """O3"""
+    async with AsyncSession(engine) as session, session.begin():
+        last = outbox.add(session, orders, order(0), at=PAST + HOUR)
+        first = outbox.add_all(session, orders, map(order, range(300)), at=PAST)
+
+    assert await sent(engine) == [*first, last]
+
+
+async def test_a_cancellation_says_whether_the_message_was_waiting(engine: AsyncEngine) -> None:
+    await add(engine, "gone", at=PAST)
+    assert await sent(engine) == ["gone"]
+    await add(engine, "waits", at=PAST)
+    await add(engine, "waits", topic=unordered, at=PAST)
+    await add(engine, "at once")
+
+    answers = [await cancel(engine, id) for id in ("waits", "waits", "gone", "at once", "unknown")]
+
+    assert answers == [True, False, False, False, False]
+    assert sorted(await sent(engine)) == ["at once", "waits"]
+
+
+async def test_adding_and_cancelling_share_the_fate_of_the_transaction(engine: AsyncEngine) -> None:
+    """O1"""
+    await add(engine, "kept", at=PAST)
+    async with AsyncSession(engine) as session:
+        outbox.add(session, orders, order(1), at=PAST)
+        assert await outbox.cancel(session, orders, "kept")
+        await session.rollback()
+
+    assert await sent(engine) == ["kept"]
+
+
+async def test_a_message_is_moved_by_cancelling_and_adding_in_one_transaction(
+    engine: AsyncEngine, database: str
+) -> None:
+    await add(engine, "one", delay=DAY)
+    with pytest.raises(IntegrityError):
+        await add(engine, "one", delay=HOUR)
+    with open_sync_engine(database) as plain, Session(plain, autoflush=False) as session, session.begin():
+        for at in (NOON, NOON, PAST):
+            assert outbox.cancel(session, orders, "one") is True
+            outbox.add(session, orders, order(1), id="one", at=at)
+
+    assert await sent(engine) == ["one"]
+    assert not await cancel(engine, "one")
+
+
+async def test_an_id_that_the_outbox_has_waits_for_it_and_holds_up_nothing(engine: AsyncEngine) -> None:
+    await add(engine, "twin")
+    await execute(engine, "UPDATE reliamq_outbox SET parked_at = 1")
+    await add(engine, "twin", at=PAST)
+    await add(engine, "other", at=PAST + HOUR)
+
+    assert await sent(engine) == ["other"]
+    await SqlOutboxStore(engine).purge(None)
+    assert await sent(engine) == ["twin"]
+
+
+@on_servers
+async def test_an_open_transaction_holds_up_only_the_keys_that_it_has_touched(engine: AsyncEngine) -> None:
+    """O3"""
+    for id in ("a1", "a2", "b1", "c1"):
+        await add(engine, id, id[0], at=PAST)
+    async with AsyncSession(engine) as cancelling, AsyncSession(engine) as adding:
+        assert await outbox.cancel(cancelling, orders, "a1")
+        outbox.add(adding, orders, order(1, "b"), id="b0")
+        await adding.flush()
+        assert await sent(engine) == ["c1"]
+        await cancelling.rollback()
+        await adding.commit()
+
+    assert sorted(await sent(engine), key=lambda id: id[0]) == ["a1", "a2", "b0", "b1"]
+
+
+async def test_the_age_of_a_message_counts_from_its_due_time(clock: DatabaseClock) -> None:
+    await clock.set(NOON)
+    async with clock.open() as engine:
+        store = SqlOutboxStore(engine)
+        await add(engine, "soon", delay=HOUR)
+        await add(engine, "tomorrow", delay=DAY)
+        assert ((await store.status()).waiting, await store.later()) == (0, 2)
+        await clock.set(NOON + HOUR + 30 * SECOND)
+        await add(engine, "added late", at=PAST)
+
+        for _ in ("before a relay has moved them", "afterwards"):
+            status = await store.status()
+            assert (status.waiting, round(status.oldest_seconds or 0), await store.later()) == (2, 30, 1)
+            await store.claim("relay", limit=10, lease=DAY)
+
+
+async def test_chosen_rows_are_released_whatever_the_clock_says(engine: AsyncEngine) -> None:
+    await add(engine, "second", delay=DAY)
+    await add(engine, "first", delay=HOUR, headers={"h": "ü"})
+    rows = LaterRows(engine, DEFAULT_TABLES)
+    first, _ = await rows.waiting()
+
+    assert (first.message.headers, round(first.due_at - first.created_at)) == ({"h": "ü"}, 3600)
+    assert [await rows.release([first]) for _ in range(2)] == [1, 0]
+    assert await sent(engine) == ["first"]
+
+
+async def test_a_plain_connection_adds_for_later_and_cancels(engine: AsyncEngine, database: str) -> None:
+    with open_sync_engine(database) as plain, plain.begin() as open_one:
+        connection = open_one.connection.driver_connection
+        outbox.insert(connection, orders, order(1), id="due", at=PAST)
+        outbox.insert(connection, orders, order(2), id="waits", delay=DAY)
+        outbox.insert(connection, orders, order(3), id="cancelled", delay=timedelta(0))
+        assert [outbox.cancel_inserted(connection, orders, "cancelled") for _ in range(2)] == [True, False]
+
+    assert (await sent(engine), await SqlOutboxStore(engine).later()) == (["due"], 1)
+
+
+@only_postgresql
+@pytest.mark.parametrize("connect", [asyncpg.connect, psycopg.AsyncConnection.connect], ids=["asyncpg", "psycopg"])
+async def test_an_asynchronous_connection_does_so_too(engine: AsyncEngine, postgresql_url: str, connect: Any) -> None:
+    connection = await connect(postgresql_url)
+    async with connection.transaction():
+        await outbox.insert_async(connection, orders, order(1), id="due", at=PAST)
+        await outbox.insert_async(connection, orders, order(2), id="waits", delay=DAY)
+        await outbox.insert_async(connection, orders, order(3), id="cancelled", at=PAST)
+        assert [await outbox.cancel_inserted_async(connection, orders, "cancelled") for _ in range(2)] == [True, False]
+    await connection.close()
+
+    assert (await sent(engine), await SqlOutboxStore(engine).later()) == (["due"], 1)
+
+
+@pytest.mark.parametrize(
+    ("when", "said"),
+    [
+        ({"at": datetime(2031, 1, 1)}, "at must be a datetime with a time zone"),
+        ({"at": "tomorrow"}, "at must be a datetime with a time zone"),
+        ({"at": NOON, "delay": HOUR}, "at must be None if there is a delay"),
+        ({"delay": 5}, r"delay must be a timedelta.*timedelta\(seconds=5\)"),
+        ({"delay": -HOUR}, "delay must not be negative"),
+    ],
+)
+def test_a_wrong_time_is_refused_by_its_name(when: dict[str, Any], said: str) -> None:
+    session = Session(create_engine("sqlite://"))
+    with pytest.raises(ConfigurationError, match=f"topic 'orders': {said}"):
+        outbox.add(session, orders, order(1), **when)
+    assert not session.new
+
+
+@only_sqlite
+async def test_a_cancellation_needs_an_id_and_a_transaction(engine: AsyncEngine) -> None:
+    with pytest.raises(ConfigurationError, match="id must be the text"):
+        await cancel(engine, 7)  # type: ignore[arg-type]  # on purpose
+    with pytest.raises(TransactionRequired):
+        await cancel(engine.execution_options(isolation_level="AUTOCOMMIT"), "one")
+    with closing(sqlite3.connect(":memory:")) as empty, pytest.raises(ConfigurationError, match="has no table"):
+        outbox.insert(empty, orders, order(1), delay=HOUR)

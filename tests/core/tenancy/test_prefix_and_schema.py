@@ -1,0 +1,204 @@
+"""Services that share a database keep their tables apart by a prefix or a schema."""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import AsyncIterator, Iterator
+from contextlib import closing
+from datetime import timedelta
+from pathlib import Path
+
+import anyio
+import psycopg
+import pytest
+from sqlalchemy import event, inspect
+from sqlalchemy.ext.asyncio import AsyncSession
+
+import reliamq
+from reliamq import ConfigurationError, FencingToken, Reliamq, Settings, Topic, outbox
+from reliamq.audit import audit_database
+from reliamq.audit.database import TABLES
+from reliamq.database import open_engine, open_sync_engine
+from reliamq.outbox.listening import listening
+from reliamq.outbox.target import configured_tables
+from reliamq.outbox.wakeup import Wakeup, ringing
+from reliamq.settings import OutboxSettings, TableSettings
+from tests.support.databases import DRIVERS, database_url
+from tests.support.outbox import running
+from tests.support.tenants import Order, sql, until
+
+pytestmark = pytest.mark.anyio
+HOUR = timedelta(hours=1)
+
+
+class Shop:
+    """An application with both kinds of guarded effects.  All shops use the same names for topics and groups."""
+
+    def __init__(self, url: str, tables: TableSettings) -> None:
+        keep = OutboxSettings(keep=HOUR)
+        self.app = Reliamq(Settings(broker=f"memory://{uuid.uuid4().hex}", database=url, tables=tables, outbox=keep))
+        self.orders = self.app.topic("orders", Order, key=lambda order: order.account)
+        self.handled: list[int] = []
+
+        @self.app.handler(self.orders, group="books", effects="transaction")
+        async def book(order: Order, session: AsyncSession) -> None:
+            self.handled.append(order.number)
+
+        @self.app.handler(self.orders, group="mail", effects="lease")
+        async def mail(order: Order, token: FencingToken) -> None:
+            self.handled.append(order.number)
+
+    async def counts(self) -> tuple[int, int]:
+        """Return how many rows wait, and how many are kept."""
+        async with self.app.outbox_store() as store:
+            status = await store.status()
+        return status.waiting, status.kept
+
+
+@pytest.fixture(params=DRIVERS)
+def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
+    return database_url(request, request.param, tmp_path)
+
+
+@pytest.fixture
+async def elsewhere(url: str) -> AsyncIterator[TableSettings]:
+    """Names that need quotes: the table ``lock``, and a schema with upper case and a hyphen."""
+    schema = None if url.startswith("sqlite") else f"Order-{uuid.uuid4().hex}"
+    yield TableSettings(prefix="", schema=schema)
+    if url.startswith(("mysql", "mariadb")):
+        await sql(url, f"DROP DATABASE IF EXISTS `{schema}`")
+
+
+async def test_two_services_in_one_database_touch_none_of_each_others_rows(url: str, elsewhere: TableSettings) -> None:
+    first, second = Shop(url, TableSettings(prefix="x" * 31 + "_")), Shop(url, elsewhere)
+    async with first.app, second.app, open_engine(url) as engine:
+        async with AsyncSession(engine) as session, session.begin():
+            outbox.add(session, first.orders, Order(number=1), id="same")
+            outbox.add(session, second.orders, Order(number=2), id="same")
+        async with AsyncSession(engine) as session, session.begin():
+            outbox.add(session, second.orders, Order(number=3))
+        async with running(first.app.run_relay, first.app.run_worker):
+            await until(lambda: len(first.handled) == 2)
+        assert (await first.counts(), await second.counts()) == ((0, 1), (2, 0))
+        async with running(second.app.run_relay, second.app.run_worker):
+            await until(lambda: len(second.handled) == 4)
+        async with second.app.outbox_store() as store:
+            assert await store.replay(since=HOUR) == 2
+        async with first.app.lock("nightly"), second.app.lock("nightly", wait=timedelta(0)):
+            assert (await first.counts(), await second.counts()) == ((0, 1), (2, 0))
+        async with engine.connect() as connection:
+            names = await connection.run_sync(lambda plain: inspect(plain).get_table_names())
+        found = await audit_database(engine, tables=elsewhere)
+
+    assert (first.handled, sorted(second.handled)) == ([1, 1], [2, 2, 3, 3])
+    assert not [name for name in names if "reliamq" in name]
+    assert not [finding for finding in found if "tables" in finding.setting]
+
+
+async def test_plain_connections_add_to_the_outbox_of_the_topics_application(postgresql_url: str) -> None:
+    shop = Shop(postgresql_url, TableSettings(prefix="shop_", schema="user"))
+    await shop.app.create_tables()
+    async with await psycopg.AsyncConnection.connect(postgresql_url) as connection:
+        await outbox.insert_async(connection, shop.orders, Order(number=1))
+    with closing(psycopg.connect(postgresql_url)) as plain, plain.transaction():
+        outbox.insert(plain, shop.orders, Order(number=2))
+
+    assert await sql(postgresql_url, 'SELECT count(*) FROM "user".shop_outbox') == [2]
+
+
+@pytest.mark.parametrize("messages", [1, 2])
+async def test_a_locked_key_holds_up_its_own_outbox_and_no_other(postgresql_url: str, messages: int) -> None:
+    first, second = (Shop(postgresql_url, TableSettings(schema=name)) for name in ("first", "second"))
+    async with first.app, second.app, open_engine(postgresql_url) as engine, AsyncSession(engine) as session:
+        outbox.add_all(session, first.orders, [Order(number=number) for number in range(messages)])
+        await session.flush()
+        with closing(psycopg.connect(postgresql_url, options="-c lock_timeout=50")) as other:
+            outbox.insert(other, second.orders, Order(number=1))
+            with pytest.raises(psycopg.errors.LockNotAvailable):
+                outbox.insert(other, first.orders, Order(number=1))
+
+
+async def test_a_commit_wakes_the_relays_of_its_own_outbox(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    url, rung = f"sqlite:///{tmp_path}/app.db", list[Wakeup]()
+    shop = Shop(url, TableSettings(prefix="shop_"))
+    monkeypatch.setattr(Wakeup, "ring", lambda bell: rung.append(bell))
+    async with shop.app, open_engine(url) as engine, AsyncSession(engine) as session:
+        with ringing(TableSettings(prefix="shop_")) as own, ringing(TableSettings()):
+            outbox.add(session, shop.orders, Order(number=1))
+            await session.commit()
+
+    assert rung == [own]
+
+
+async def test_each_outbox_has_a_trigger_and_a_channel_of_its_own(postgresql_url: str) -> None:
+    places = [TableSettings(schema="A" * 63), TableSettings(schema="b"), TableSettings(prefix="shop_")]
+    with open_sync_engine(postgresql_url) as engine:
+        for tables in places:
+            outbox.create_tables(engine, tables=tables)
+            outbox.create_notify_trigger(engine, tables=tables)
+        bodies = await sql(postgresql_url, "SELECT DISTINCT prosrc FROM pg_proc WHERE proname LIKE '%outbox_notify'")
+        outbox.drop_notify_trigger(engine, tables=places[1])
+    with anyio.fail_after(10), ringing(places[0]) as bell:
+        async with listening(postgresql_url, places[0]):
+            await bell.wait()  # it listens
+            await sql(postgresql_url, f'INSERT INTO "{"A" * 63}".reliamq_outbox SELECT * FROM b.reliamq_outbox')
+            await bell.wait()
+
+    assert len(bodies) == 3
+
+
+async def test_the_audit_looks_at_the_tables_of_the_application_alone(postgresql_url: str) -> None:
+    own, other = TableSettings(prefix="shop_", schema="a"), TableSettings(prefix="shop_", schema="b")
+    async with open_engine(postgresql_url) as engine:
+        await outbox.create_tables_async(engine, tables=own)
+        await sql(postgresql_url, "ALTER TABLE a.shop_outbox SET UNLOGGED")
+        found = [await audit_database(engine, tables=tables) for tables in (own, other)]
+
+    assert [[one.found for one in some if one.setting == "unlogged tables"] for some in found] == [["shop_outbox"], []]
+    assert {f"reliamq_{name}" for name in TABLES} == set(reliamq.metadata.tables)
+
+
+def test_the_metadata_for_a_migration_has_the_prefix_in_every_name() -> None:
+    tables = reliamq.metadata_for(TableSettings(prefix="shop_", schema="sales")).sorted_tables
+    indexes = [str(index.name) for table in tables for index in table.indexes]
+
+    assert {table.fullname for table in tables} == {f"sales.shop_{name}" for name in TABLES}
+    assert len(indexes) == 7
+    assert all(name.startswith("shop_") for name in indexes)
+    assert "reliamq_outbox_waiting" in {index.name for index in reliamq.metadata.tables["reliamq_outbox"].indexes}
+
+
+@pytest.fixture
+def configured(monkeypatch: pytest.MonkeyPatch) -> Iterator[TableSettings]:
+    monkeypatch.setenv("RELIAMQ_TABLES__PREFIX", "shop_")
+    configured_tables.cache_clear()
+    yield TableSettings(prefix="shop_")
+    configured_tables.cache_clear()
+
+
+async def test_a_topic_without_an_application_follows_the_configured_settings(
+    tmp_path: Path, configured: TableSettings
+) -> None:
+    statements: list[str] = []
+    async with open_engine(f"sqlite:///{tmp_path}/app.db") as engine:
+        await outbox.create_tables_async(engine, tables=configured)
+        event.listen(engine.sync_engine, "before_cursor_execute", lambda *given: statements.append(given[2]))
+        async with AsyncSession(engine) as session, session.begin():
+            outbox.add(session, Topic("orders", Order), Order(number=1))
+
+    assert statements[-1].startswith("INSERT INTO shop_outbox ")
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [*(("prefix", one) for one in ("Shop_", "1_", "a b", "a" * 33, "sqlite_", "a\n"))]
+    + [("schema", one) for one in ("a.b", "a'b", 'a"b', "a" * 64)],
+)
+def test_a_name_that_would_not_stay_a_name_is_refused(name: str, value: str) -> None:
+    with pytest.raises(ConfigurationError, match=f"setting 'tables.{name}' in code must be"):
+        Settings(tables={name: value})  # type: ignore[arg-type]
+
+
+def test_a_schema_on_sqlite_is_refused() -> None:
+    with pytest.raises(ConfigurationError, match="SQLite has no schemas"):
+        Settings(database="sqlite:///app.db", tables=TableSettings(schema="shop"))

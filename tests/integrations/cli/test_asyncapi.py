@@ -1,0 +1,257 @@
+"""``reliamq asyncapi``: the document, and what it says about changes."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+from datetime import datetime
+from decimal import Decimal
+from enum import StrEnum
+from pathlib import Path
+from typing import Annotated, Any, Generic, Literal, TypeVar
+from uuid import UUID
+
+import pytest
+from pydantic import BaseModel, ConfigDict, Field, InstanceOf, computed_field, create_model
+
+from reliamq import InBody, Plain, Reliamq, Settings, message
+from reliamq.asyncapi import breaking_changes, document_of
+from reliamq.asyncapi.fitting import resolved
+from tests.support.docs import commands, reliamq, titled
+from tests.support.servers.installing import node_modules, program
+
+T = TypeVar("T")
+
+
+class Colour(StrEnum):
+    RED = "red"
+
+
+class Card(BaseModel):
+    kind: Literal["card"]
+    number: str
+
+
+class Cash(BaseModel):
+    kind: Literal["cash"]
+
+
+class Page(BaseModel, Generic[T]):
+    items: list[T]
+
+
+class Tree(BaseModel):
+    children: list[Tree] = []
+
+
+@message(type="shop/order placed: ü")
+class Everything(BaseModel):
+    id: UUID
+    at: datetime
+    amount: Annotated[Decimal, Field(gt=0)]
+    colour: Colour | None = None
+    pair: tuple[int, str]
+    payment: Annotated[Card | Cash, Field(discriminator="kind")]
+    page: Page[Card]
+    tree: Tree
+    anything: InstanceOf[int]
+    counts: dict[str, int]
+
+
+class Aliased(BaseModel):
+    order_id: int = Field(alias="orderId")
+    card: Card
+
+
+def shop(*, reverse: bool = False) -> Reliamq:
+    app = Reliamq(Settings())
+    declared = [
+        lambda: app.topic("orders", *[Everything, Aliased][:: -1 if reverse else 1]),
+        lambda: app.topic("{tenant}:invoices#1", Card, foreign=Plain(id=InBody("number"))),
+    ]
+    for declare in declared[:: -1 if reverse else 1]:
+        declare()
+
+    @app.handler(app.topics["orders"], group="books:eu", effects="repeatable")
+    async def book(order: Aliased) -> None: ...
+
+    @app.handler(app.topics["{tenant}:invoices#1"], group="books", effects="repeatable")
+    async def note(card: Card) -> None: ...
+
+    return app
+
+
+def test_the_document_says_who_receives_what_and_has_the_fields_as_they_are_published() -> None:
+    app = shop()
+    document = document_of(app, title="shop")
+    operations = [
+        (
+            one["action"],
+            resolved(document, one["channel"])["address"],
+            [resolved(document, m)["name"] for m in one["messages"]],
+        )
+        for one in document["operations"].values()
+    ]
+    payload = resolved(document, document["channels"]["orders"]["messages"]["Aliased"]["payload"])
+    published = app.topics["orders"].message(Aliased(orderId=1, card=Card(kind="card", number="1")))
+
+    assert operations == [
+        ("send", "orders", ["Aliased", "shop/order placed: ü"]),
+        ("receive", "orders", ["Aliased"]),
+        ("receive", "%7Btenant%7D:invoices%231", ["Card"]),
+    ]
+    assert list(payload["properties"]) == list(json.loads(published.body)) == ["orderId", "card"]
+
+
+def test_the_order_of_declarations_changes_nothing() -> None:
+    one, other = (document_of(shop(reverse=reverse), title="shop") for reverse in (False, True))
+
+    assert json.dumps(one) == json.dumps(other)
+    assert breaking_changes(json.loads(json.dumps(one)), other) == []
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_the_parser_of_the_specification_finds_no_error(tmp_path: Path) -> None:
+    """It does find one in a document that is wrong."""
+    script = """
+        const { Parser } = require("@asyncapi/parser");
+        new Parser().validate(require("fs").readFileSync(0, "utf8"))
+            .then(found => found.filter(one => one.severity === 0).map(one => one.message))
+            .then(errors => console.log(JSON.stringify(errors)));
+    """
+    variables = os.environ | {"NODE_PATH": str(node_modules("@asyncapi/parser", "3.4.0"))}
+
+    def errors(document: object) -> list[str]:
+        command = [program("node", "nodejs"), "-e", script]
+        done = subprocess.run(command, input=json.dumps(document), env=variables, capture_output=True, text=True)
+        return json.loads(done.stdout or json.dumps([done.stderr]))
+
+    document = document_of(shop(), title="shop")
+    assert errors(document) == errors(document_of(Reliamq(Settings()), title="empty")) == []
+    document["components"]["schemas"]["Card"]["type"] = "card"
+    assert errors(document) != []
+
+
+def version(*, handles: bool = False, extra: Any = "ignore", **fields: Any) -> dict[str, Any]:
+    app, model = Reliamq(Settings()), create_model("Order", __config__=ConfigDict(extra=extra), **fields)
+    orders = app.topic("orders", model)
+
+    async def take(order: Any) -> None: ...
+
+    take.__annotations__["order"] = model
+    if handles:
+        app.handler(orders, group="g", effects="repeatable")(take)
+    return document_of(app, title="shop")
+
+
+def says(old: dict[str, Any], new: dict[str, Any]) -> list[str]:
+    return [line.removeprefix("topic 'orders': type 'Order': ") for line in breaking_changes(old, new)]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "why"),
+    [
+        (int, str, "'a' may be string, where integer is expected"),
+        (int, float, "'a' may be number, where integer is expected"),
+        (int, int | None, "'a' may be null, where integer is expected"),
+        (int, Any, "'a' may be anything, where integer is expected"),
+        (
+            dict[Literal["x"], int],
+            dict[Literal["x", "y"], int],
+            """'a.(keys)' may be "y", where one of ["x"] is expected""",
+        ),
+        (Literal["x"], Literal["x", "y"], """'a' may be "y", where one of ["x"] is expected"""),
+        (Colour, str, """'a' may have any value, where one of ["red"] is expected"""),
+        (UUID, str, "'a' has format none, where uuid is expected"),
+        (Annotated[int, Field(le=5)], Annotated[int, Field(le=6)], "'a' has maximum 6, where 5 is expected"),
+        (list[int], list[str], "'a[]' may be string, where integer is expected"),
+        (tuple[int, str], tuple[int, int], "'a[]' may be integer, where string is expected"),
+        (dict[str, int], dict[str, str], "'a.*' may be string, where integer is expected"),
+        (Page[int] | None, Page[str] | None, "'a.items[]' may be string, where integer is expected"),
+        (Card, create_model("Card", kind=Literal["card"]), "'a.number' is required, and is missing"),
+        (Cash, Card | Cash, """'a.kind' may be "card", where one of ["cash"] is expected"""),
+    ],
+)
+def test_a_field_that_allows_more_breaks_old_consumers_and_one_that_allows_less_does_not(
+    old: Any, new: Any, why: str
+) -> None:
+    assert says(version(a=old), version(a=new)) == [f"for old consumers, field {why}"]
+    if not {old, new} & {str, list[str], tuple[int, int], dict[str, str], Page[str] | None} or old in (Colour, UUID):
+        assert says(version(a=new), version(a=old)) == []
+
+
+def test_a_new_field_breaks_consumers_that_forbid_it_and_waiting_messages_if_it_is_required() -> None:
+    assert says(version(a=int), version(a=int, b=int)) == []
+    assert says(version(a=int, handles=True), version(a=int, b=(int, 0), handles=True)) == []
+    assert says(version(a=int, extra="forbid"), version(a=int, b=int)) == [
+        "for old consumers, field 'b' is there, and other fields are forbidden"
+    ]
+    assert says(version(a=int, handles=True), version(a=int, b=int, handles=True)) == [
+        "in messages that still wait, field 'b' is required, and is missing; add an upcast"
+    ]
+
+
+def test_a_new_default_and_a_computed_field_break_nothing() -> None:
+    class Summed(BaseModel):
+        limit: float = float("inf")
+
+        @computed_field
+        def total(self) -> int:
+            return 1
+
+    new = version(a=(int, 0), b=Summed, handles=True)
+
+    assert says(version(a=int, b=create_model("Summed"), handles=True), new) == []
+    assert "Infinity" not in json.dumps(new)
+
+
+def test_models_that_all_refer_to_one_another_are_compared_once_each() -> None:
+    def tangled(number: type) -> dict[str, Any]:
+        fields: Any = {f"to{one}": (f"M{one} | None", None) for one in range(12)}
+        models = {f"M{one}": create_model(f"M{one}", **fields, n=number if one == 11 else int) for one in range(12)}
+        for model in models.values():
+            model.model_rebuild(_types_namespace=models)
+        return version(a=models["M0"])
+
+    assert says(tangled(int), tangled(int)) == []
+    assert says(tangled(int), tangled(str))[0].endswith("to11.n' may be string, where integer is expected")
+
+
+def test_a_topic_that_is_gone_is_named() -> None:
+    assert says(version(a=int), document_of(Reliamq(Settings()), title="shop")) == ["topic 'orders': it is gone"]
+
+
+def test_the_commands_of_the_manual_name_what_its_change_breaks(tmp_path: Path) -> None:
+    """The file is UTF-16, as PowerShell writes it."""
+    for name in ("before.py", "after.py"):
+        (tmp_path / name).write_text(titled("versions.md", name))
+    write, compare = commands("versions.md", "reliamq")
+    (tmp_path / write[-1]).write_text(reliamq(tmp_path, *write[:-2]).stdout, "utf-16")
+
+    changed, same = reliamq(tmp_path, *compare), reliamq(tmp_path, *write[:2], *compare[2:])
+
+    assert (changed.returncode, same.returncode, same.stdout) == (1, 0, "")
+    assert [line.split(",")[0] for line in changed.stdout.splitlines()] == [
+        "topic 'orders': type 'OrderChanged': it is no longer published",
+        "topic 'orders': type 'order-paid': it is new",
+        "topic 'orders': type 'order-shipped': it is new",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("content", "why"),
+    [
+        (None, "cannot be read: No such file"),
+        ("asyncapi: 3.0.0", "give a file with the JSON"),
+        ("[]", "is no document"),
+    ],
+)
+def test_an_old_document_that_cannot_be_used_is_named(folder: Path, content: str | None, why: str) -> None:
+    if content is not None:
+        (folder / "old.json").write_text(content)
+
+    done = reliamq(folder, "asyncapi", "orders:app", "--diff", "old.json")
+
+    assert (done.returncode, "old.json" in done.stderr, why in done.stderr) == (2, True, True)

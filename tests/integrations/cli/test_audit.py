@@ -1,0 +1,44 @@
+"""What ``reliamq audit`` shows to somebody at a terminal of 80 columns."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.integrations.cli.conftest import Run
+
+COMMAND = "kafka-configs.sh --bootstrap-server k1:9092 --entity-type topics --entity-name orders --add-config a=2"
+APPLICATION = f"""
+from reliamq import Reliamq
+from reliamq.spi import Finding, Severity
+
+class Audited(Reliamq):
+    async def audit(self):
+        why = "One broker alone confirms a message. When its disk is lost, so is the message."
+        return [
+            Finding(Severity.NOTE, "cluster", "racks", "[red]\\x1b[2J", "three", "A rack may fail.", "Name them."),
+            Finding(Severity.LOSES, "topic orders", "min.insync.replicas", "1", "2", why,
+                "{COMMAND}; then start its workers again."),
+        ]
+
+app = Audited()
+"""
+
+
+def test_a_finding_is_a_short_paragraph_with_its_command_on_a_line_of_its_own(run: Run, folder: Path) -> None:
+    (folder / "audited.py").write_text(APPLICATION)
+    (folder / "reliamq.toml").write_text('broker = "embedded:///broker.db"\n')
+
+    done = run("audit", "audited:app")
+
+    assert done.returncode == 1, done.stderr
+    assert done.stdout.splitlines() == [
+        "loses-messages:",
+        "topic orders: min.insync.replicas is 1, required 2. One broker alone confirms a",
+        "message. When its disk is lost, so is the message.",
+        COMMAND,
+        "then start its workers again.",
+        "",
+        "note:",
+        r"cluster: racks is [red]\x1b[2J, required three. A rack may fail.",
+        "Name them.",
+    ]

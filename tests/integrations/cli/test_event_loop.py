@@ -1,0 +1,37 @@
+"""Which event loop workers and relays run on.
+
+uvloop is not in the extra ``dev``, because all other tests of the commands would then run on it alone.  So a module of
+that name stands in for it here, and ``make interpreter WITH=uvloop`` runs the commands on the real one.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.integrations.cli.test_run import log_of, running_worker, wait_until
+
+UVLOOP = """
+import asyncio
+from pathlib import Path
+
+class new_event_loop(asyncio.SelectorEventLoop):
+    def run_forever(self):
+        Path("ran on uvloop").touch()
+        super().run_forever()
+"""
+RUNS = {"run": "consuming from", "relay": "relaying from"}
+
+
+@pytest.mark.parametrize("command", RUNS)
+@pytest.mark.parametrize(("setting", "is_used"), [("", True), ("uvloop = false\n", False)], ids=["default", "off"])
+def test_an_installed_uvloop_is_used_unless_it_is_turned_off(
+    folder: Path, command: str, setting: str, is_used: bool
+) -> None:
+    (folder / "uvloop.py").write_text(UVLOOP)
+    (folder / "reliamq.toml").write_text(setting + (folder / "reliamq.toml").read_text())
+    with running_worker(folder, command=command):
+        wait_until(lambda: RUNS[command] in log_of(folder))
+    assert (folder / "ran on uvloop").exists() is is_used
+    assert ("the event loop is uvloop" in log_of(folder)) is is_used

@@ -1,0 +1,173 @@
+"""``reliamq outbox parked``, ``show``, ``requeue`` and ``purge``: looking after what the broker will not have (O5)."""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+
+import anyio
+import pytest
+from pydantic import BaseModel
+from sqlalchemy import update
+from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
+
+from reliamq import outbox
+from reliamq.database import now_seconds, open_engine
+from reliamq.outbox import OutboxMessage
+from reliamq.topics import Topic
+from tests.integrations.cli.conftest import Run
+
+
+class Order(BaseModel):
+    number: int
+    account: str = "ada"
+
+
+orders = Topic("orders", Order, key=lambda order: order.account)
+mails = Topic("mails", Order)
+APP = ("--app", "orders:app")
+PARK_WHILE_ASKING = """
+import contextlib, sqlite3, time, reliamq.cli.outbox
+
+def park(question, yes):
+    with contextlib.closing(sqlite3.connect("database.db")) as database, database:
+        database.execute("UPDATE reliamq_outbox SET parked_at = ? WHERE parked_at IS NULL", [time.time() + 1])
+
+reliamq.cli.outbox.ask = park
+"""
+REPORT_PEAK = """
+import atexit, pathlib, tracemalloc
+import reliamq.outbox, sqlalchemy.dialects.sqlite
+tracemalloc.start()
+atexit.register(lambda: pathlib.Path("peak").write_text(str(tracemalloc.get_traced_memory()[1])))
+"""
+
+
+@pytest.fixture
+def parked(folder: Path) -> list[str]:
+    """The ids of three rows that are parked, beside one that waits."""
+    return anyio.run(_park, f"sqlite:///{folder}/database.db")
+
+
+async def _park(url: str) -> list[str]:
+    async with open_engine(url) as engine:
+        await outbox.create_tables_async(engine)
+        async with AsyncSession(engine) as session, session.begin():
+            ids = [outbox.add(session, orders, Order(number=number), headers={"colour": "red"}) for number in range(4)]
+        await _set_aside(engine, ids[:3])
+    return ids[:3]
+
+
+async def _set_aside(engine: AsyncEngine, ids: list[str]) -> None:
+    async with engine.begin() as connection:
+        it = update(OutboxMessage).where(OutboxMessage.message_id.in_(ids))
+        await connection.execute(it.values(parked_at=now_seconds(), attempts=10, error="invalid: too odd"))
+
+
+async def _park_another(url: str, id: str) -> None:
+    """One of another topic with the same id."""
+    async with open_engine(url) as engine:
+        async with AsyncSession(engine) as session, session.begin():
+            outbox.add(session, mails, Order(number=0), id=id)
+        await _set_aside(engine, [id])
+
+
+def counts(run: Run) -> tuple[int, int]:
+    """How many wait, how many are parked."""
+    found = json.loads(run("outbox", "status", *APP, "--json").stdout)
+    return found["waiting"], found["parked"]
+
+
+def test_a_parked_row_is_shown_whole(run: Run, parked: list[str]) -> None:
+    shown = json.loads(run("outbox", "show", parked[1], *APP).stdout)
+
+    assert (shown["message"], shown["topic"], shown["key"], shown["attempts"]) == (parked[1], "orders", "ada", 10)
+    assert shown["error"] == "invalid: too odd"
+    assert json.loads(shown["body"]) == {"number": 1, "account": "ada"}
+    assert shown["headers"] == {"colour": "red"}
+
+
+def test_parked_rows_are_sent_again_or_removed_as_named(run: Run, parked: list[str]) -> None:
+    assert counts(run) == (1, 3)
+    assert run("outbox", "requeue", parked[0], *APP).stdout == "1 requeued\n"
+    assert counts(run) == (2, 2)
+    assert run("outbox", "purge", parked[1], *APP, "--yes").stdout == "1 removed\n"
+    assert counts(run) == (2, 1)
+    assert run("outbox", "purge", "--all", *APP, "--yes").stdout == "1 removed\n"
+    assert counts(run) == (2, 0)
+
+
+def test_nothing_is_removed_unasked_or_where_an_id_is_wrong(run: Run, parked: list[str]) -> None:
+    asked = run("outbox", "purge", "--all", *APP)
+    assert asked.returncode == 1
+    assert "Remove 3 messages that were never sent?" in asked.stdout + asked.stderr
+    wrong = run("outbox", "purge", parked[0], "nope", *APP, "--yes")
+    assert wrong.returncode == 2
+    assert counts(run) == (1, 3)
+
+
+def test_an_id_that_topics_share_names_the_rows_of_all(run: Run, parked: list[str], folder: Path) -> None:
+    anyio.run(_park_another, f"sqlite:///{folder}/database.db", parked[0])
+
+    asked = run("outbox", "purge", parked[0], *APP)
+    assert "Remove 2 messages that were never sent?" in asked.stdout + asked.stderr
+    assert run("outbox", "purge", parked[0], *APP, "--yes").stdout == "2 removed\n"
+    assert counts(run) == (1, 2)
+
+
+@pytest.mark.parametrize("command", [["purge", "--yes"], ["requeue"]])
+def test_all_means_the_applications_topics_because_others_may_use_the_database(
+    run: Run, parked: list[str], folder: Path, command: list[str]
+) -> None:
+    anyio.run(_park_another, f"sqlite:///{folder}/database.db", parked[0])
+
+    done = run("outbox", *command, "--all", *APP)
+
+    assert done.stdout.startswith("3 "), done.stderr
+    assert "left out 1 of topics that the application does not have (mails)" in done.stderr
+    assert json.loads(run("outbox", "show", parked[0], *APP).stdout)["topic"] == "mails"
+
+
+@pytest.mark.parametrize("change", [("max_message_bytes=1000", "sensitive=True"), ('"orders"', '"renamed"')])
+def test_the_body_of_a_sensitive_or_unknown_topic_is_shown_only_on_request(
+    run: Run, parked: list[str], folder: Path, change: tuple[str, str]
+) -> None:
+    source = folder / "orders.py"
+    source.write_text(source.read_text().replace(*change))
+
+    hidden = run("outbox", "show", parked[1], *APP)
+    revealed = run("outbox", "show", parked[1], *APP, "--reveal")
+
+    assert json.loads(hidden.stdout)["body"] is None
+    assert "--reveal" in hidden.stderr
+    assert json.loads(json.loads(revealed.stdout)["body"])["number"] == 1
+
+
+@pytest.mark.parametrize(
+    "command", [["show", "small"], ["requeue", "--all"], ["purge", "--all", "--yes"]], ids=" ".join
+)
+def test_commands_do_not_load_the_bodies_of_other_parked_rows(
+    run: Run, parked: list[str], folder: Path, command: list[str]
+) -> None:
+    anyio.run(_park_another, f"sqlite:///{folder}/database.db", "small")
+    with closing(sqlite3.connect(folder / "database.db")) as database, database:
+        database.execute("UPDATE reliamq_outbox SET body = zeroblob(10000000) WHERE topic = 'orders'")
+    with (folder / "orders.py").open("a") as source:
+        source.write(REPORT_PEAK)
+
+    done = run("outbox", *command, *APP, env={})
+
+    assert done.returncode == 0, done.stderr
+    assert int((folder / "peak").read_text()) < 10_000_000
+
+
+def test_purge_spares_rows_that_are_parked_while_it_asks(run: Run, parked: list[str], folder: Path) -> None:
+    with (folder / "orders.py").open("a") as source:
+        source.write(PARK_WHILE_ASKING)
+
+    done = run("outbox", "purge", "--all", *APP, "--yes")
+
+    assert done.stdout == "3 removed\n", done.stderr
+    assert counts(run) == (0, 1)

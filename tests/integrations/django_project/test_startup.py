@@ -1,0 +1,85 @@
+"""Workers start as the project's ``manage.py`` does, and with the project's logging."""
+
+from __future__ import annotations
+
+from tests.integrations.django_project.project import Project, eventually
+from tests.support.servers.nowhere import NOWHERE
+
+ADD = """
+from django.db import transaction
+from reliamq.django import outbox
+from shop.topics import OrderPlaced, orders
+
+with transaction.atomic():
+    outbox.add(orders, OrderPlaced(order=1, account="ada", amount=5))
+"""
+CONFIGURATIONS = """
+import trial_settings
+from configurations import Configuration
+
+Production = type("Production", (Configuration,), {k: v for k, v in vars(trial_settings).items() if k.isupper()})
+"""
+LOGGING = {
+    "version": 1,
+    "handlers": {"console": {"class": "logging.StreamHandler"}},
+    "root": {"handlers": ["console"], "level": "INFO"},
+}
+
+
+def edit_manage_py(project: Project, old: str, new: str) -> None:
+    script = project.folder / "manage.py"
+    script.write_text(script.read_text().replace(old, new))
+
+
+def test_workers_run_the_setup_in_manage_py(project: Project) -> None:
+    setup = "print('set up in', os.getpid(), flush=True)"
+    edit_manage_py(project, "    execute_from", f"    {setup}\n    execute_from")
+    project.manage("migrate")
+
+    with project.running("reliamq", "run") as run:
+        eventually(lambda: "consuming from" in run.log.read_text())
+
+        (worker,) = run.workers()
+        assert f"set up in {worker}\n" in run.log.read_text()
+        assert run.stop() == 0
+
+
+def test_a_script_with_fixed_arguments_does_not_start_supervisors_recursively(project: Project) -> None:
+    project.manage("migrate")
+    edit_manage_py(project, "    execute_from", "    sys.argv[1:] = ['reliamq', 'run']\n    execute_from")
+
+    with project.running() as run:
+        eventually(lambda: "consuming from" in run.log.read_text())
+
+        assert len(run.workers()) == 1
+        assert run.stop() == 0
+
+
+def test_commands_and_workers_work_with_django_configurations(project: Project) -> None:
+    project.manage("migrate")
+    (project.folder / "configured.py").write_text(CONFIGURATIONS)
+    edit_manage_py(project, "django.core.management", "configurations.management")
+    project.environment["DJANGO_SETTINGS_MODULE"] = "configured"
+
+    assert "0 waiting" in project.manage("reliamq", "outbox", "status", "--configuration=Production")
+    with project.running("reliamq", "run", "--configuration", "Production") as run:
+        eventually(lambda: "consuming from" in run.log.read_text())
+        assert run.stop() == 0
+
+
+def test_logging_that_disables_existing_loggers_does_not_silence_the_worker(project: Project) -> None:
+    project.configure(f"LOGGING = {LOGGING}")
+    project.manage("migrate")
+
+    with project.running("reliamq", "run") as run:
+        eventually(lambda: "consuming from" in run.log.read_text() and run.workers(), seconds=45)
+        assert run.stop() == 0
+
+
+def test_the_outbox_needs_no_broker(project: Project) -> None:
+    project.configure(f"RELIAMQ['broker'] = 'redis://{NOWHERE}'")
+    project.manage("migrate")
+
+    project.manage("shell", "-c", ADD)
+
+    assert project.rows("SELECT topic FROM reliamq_outbox") == [("orders",)]

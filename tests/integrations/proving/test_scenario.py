@@ -1,0 +1,90 @@
+"""The prover's own business: what it counts is in the order of commits; what it leaves behind is in nobody's way."""
+
+from __future__ import annotations
+
+import threading
+from datetime import UTC, datetime
+from pathlib import Path
+
+import pytest
+from sqlalchemy import event, insert, select, text
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
+
+from reliamq import outbox
+from reliamq.database import open_engine, open_sync_engine
+from reliamq.outbox import OutboxMessage
+from reliamq.proving.scenario import (
+    Order,
+    accounts,
+    effects,
+    order_topic,
+    orders,
+    record_effect,
+    remove_unsent,
+    tables,
+)
+from reliamq.spi import ConfigurationError, Delivery, Message
+from tests.support.databases import KINDS, database_url
+
+
+def test_places_of_effects_are_in_the_order_of_their_commits(postgresql_url: str) -> None:
+    """While one effect is being made, that of the key's next message is made and committed, if it can be."""
+    with open_sync_engine(postgresql_url) as engine:
+        tables.create_all(engine)
+        with engine.begin() as connection:
+            connection.execute(insert(accounts).values(name="ada"))
+        committed: list[int] = []
+
+        def apply(number: int) -> None:
+            order = Order(order=number, account="ada", amount=1, number=number)
+            delivery = Delivery(
+                Message("prove", b"", f"m{number}", "Order", "tests", datetime.now(UTC)), "accounting", "", number
+            )
+            with Session(engine) as session, session.begin():
+                record_effect(session, order, delivery)
+                committed.append(number)  # while the account is locked: after the commit the other may be faster
+
+        second = threading.Thread(target=apply, args=[2])
+
+        def overtake(*_: object) -> None:
+            """After the first statement of the first effect."""
+            if not second.ident:
+                second.start()
+                second.join(1)
+
+        event.listen(engine, "after_cursor_execute", overtake)
+        apply(1)
+        second.join()
+
+        with Session(engine) as session:
+            assert list(session.scalars(select(effects.c.number).order_by(effects.c.place))) == committed
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("driver", KINDS)
+async def test_what_an_interrupted_proof_left_in_the_outbox_is_removed_and_nothing_else(
+    request: pytest.FixtureRequest, tmp_path: Path, driver: str
+) -> None:
+    order, topic = Order(order=1, account="ada", amount=1, number=1), order_topic("prove-1")
+    async with open_engine(database_url(request, driver, tmp_path)) as engine:
+        await outbox.create_tables_async(engine)
+        await remove_unsent(engine)  # the first proof there
+        async with AsyncSession(engine) as session, session.begin():
+            left, others = (outbox.add(session, topic, order) for _ in range(2))
+            await session.execute(insert(orders).values(order=1, message_id=left, account="ada", number=1, amount=1))
+
+        await remove_unsent(engine)
+
+        async with AsyncSession(engine) as session:
+            assert list(await session.scalars(select(OutboxMessage.message_id))) == [others]
+
+
+@pytest.mark.anyio
+async def test_a_table_of_somebody_else_is_not_replaced(tmp_path: Path) -> None:
+    async with open_engine(f"sqlite:///{tmp_path}/theirs.db") as engine:
+        async with engine.begin() as connection:
+            await connection.execute(text("CREATE TABLE prove_accounts (name TEXT, owner TEXT)"))
+
+        with pytest.raises(ConfigurationError, match="prove_accounts of somebody else"):
+            await remove_unsent(engine)

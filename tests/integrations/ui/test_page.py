@@ -1,0 +1,316 @@
+"""What the page tells and does, asked as JSON."""
+
+from __future__ import annotations
+
+import base64
+import json
+from contextlib import aclosing
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import anyio
+import httpx
+import jsonschema
+import pytest
+from openapi_spec_validator import validate
+from sqlalchemy import update
+from starlette.applications import Starlette
+from starlette.routing import Mount
+
+from reliamq import Reliamq, Settings, Tenant, outbox
+from reliamq.outbox import OutboxMessage
+from reliamq.ui import Page, jobs
+from reliamq.ui.routes import ROUTES
+from tests.integrations.ui.conftest import LOGINS, PASSWORD, Order, Shop, client_of, ended, operating, read, start
+from tests.integrations.ui.test_browser import NASTY
+from tests.support.broker_app import eventually, working
+from tests.support.servers.nowhere import NOWHERE
+
+pytestmark = pytest.mark.anyio
+HTML = {"accept": "text/html"}
+
+
+async def park(app: Reliamq, topic: object, *numbers: int, tenant: str | None = None) -> None:
+    async with app.transaction(tenant=tenant) as session:
+        for number in numbers:
+            outbox.add(session, topic, Order(number=number), id=f"row-{number}")
+        await session.flush()
+        await session.execute(update(OutboxMessage).values(parked_at=1e9, attempts=10, error="refused: no right"))
+
+
+async def test_the_overview_tells_groups_outbox_audit_and_what_it_has_seen(shop: Shop, ada: httpx.AsyncClient) -> None:
+    await shop.bury([shop.letter(1), shop.letter(2)])
+    async with shop.app:
+        await shop.orders.publish(Order(number=3))
+        await park(shop.app, shop.orders, 4)
+    await shop.app.pause("billing", by="bo")
+
+    with anyio.fail_after(60):
+        while (seen := (await ada.get("/")).json())["findings"] is None or seen["troubles"] or not seen["history"]:
+            await anyio.sleep(0.05)
+
+    (row,) = seen["groups"]
+    assert (row["group"], row["paused_by"], row["status"]["unfinished"], row["status"]["dead_letters"]) == (
+        "billing",
+        "bo",
+        1,
+        2,
+    )
+    assert (seen["outbox"]["parked"], seen["history"][0]["dead_letters"]) == (1, 2)
+    assert "only what this process has seen itself" in (await ada.get("/", headers=HTML)).text
+
+
+async def test_a_broker_that_is_away_is_named_and_is_never_taken_for_an_empty_one(tmp_path: Path) -> None:
+    shop = Shop(tmp_path, broker=f"redis://user:hunter2@{NOWHERE}")
+    await shop.app.create_tables()
+    async with operating(shop.app) as ada:
+        with anyio.fail_after(60):
+            while "The broker cannot be read" not in (overview := await ada.get("/", headers=HTML)).text:
+                await anyio.sleep(0.05)
+        counting = await ada.post("/jobs", json={"action": "drop", "scope": "all"})
+        failures, message = [await ada.get(path, headers=HTML) for path in ("/failures", "/message?id=1")]
+
+    assert (counting.status_code, "nothing was done" in counting.text) == (503, True)
+    assert "There are none" not in failures.text
+    assert "dead letters cannot be read" in message.text
+    assert "It is no dead letter" not in message.text
+    assert not any("hunter2" in one.text for one in (overview, counting, failures, message))
+
+
+async def test_of_several_brokers_one_that_is_away_is_named_beside_the_dead_letters_of_the_others(shop: Shop) -> None:
+    await shop.bury([shop.letter(1)])
+    app = Reliamq(Settings(broker=shop.app.settings.broker, brokers={"legacy": f"redis://{NOWHERE}"}))
+    app.topic("orders", Order, groups=["billing"])
+    app.topic("old", Order, groups=["billing"], broker="legacy")
+    async with operating(app) as ada:
+        with anyio.fail_after(60):
+            while not (seen := await read(ada, "/failures"))["reading"]["away"]:
+                await anyio.sleep(0.05)
+        page = await ada.get("/failures", headers=HTML)
+        job = await ended(ada, await start(ada, action="replay", scope="all"))
+
+    assert (seen["count"], seen["reading"]["away"], job["state"]) == (1, ["Broker 'legacy'"], "done")
+    assert "its dead letters may be missing" in page.text
+
+
+async def test_failures_are_grouped_by_error_and_handler_without_those_of_other_applications(
+    shop: Shop, ada: httpx.AsyncClient
+) -> None:
+    crashes = [f"its handler was started {n} times and the process died {n} times in it" for n in (3, 12)]
+    reasons = ["KeyError: 'fr'", "KeyError: 'it'", "KeyError: 'es'", *crashes, "TimeoutError"]
+    letters = [shop.letter(number, reason) for number, reason in enumerate(reasons)]
+    now = shop.letter(6, handler="shop.refund", died_at=datetime.now(UTC))
+    await shop.bury([*letters, now, shop.letter(7, group="of-another-application")])
+
+    seen = await read(ada, "/failures")
+
+    found = {(one["latest"]["error"][:30], one["latest"]["handler"]): one for one in seen["groups"]}
+    assert {name: one["count"] for name, one in found.items()} == {
+        ("KeyError", "shop.bill"): 3,
+        ("its handler was started N time", "shop.bill"): 2,
+        ("TimeoutError", "shop.bill"): 1,
+        ("KeyError", "shop.refund"): 1,
+    }
+    largest = seen["groups"][0]
+    assert (largest["first_at"][11:19], largest["latest"]["id"], sum(largest["trend"])) == ("00:00:00", "order-2", 0)
+    assert sum(found["KeyError", "shop.refund"]["trend"][-2:]) == 1
+
+
+async def test_messages_are_found_by_id_key_error_traceback_and_body_and_come_in_pages(
+    shop: Shop, ada: httpx.AsyncClient
+) -> None:
+    noted = shop.orders.message(Order(number=0, note="Größe XL"), id="noted")
+    special = [shop.letter(200, message=noted), shop.letter(201, "OSError: disk"), shop.letter(202, traceback="in pay")]
+    await shop.bury([*(shop.letter(number) for number in range(120)), *special])
+
+    async def found(**parameters: object) -> list[str]:
+        return [one["id"] for one in (await read(ada, "/messages", **parameters))["failures"]]
+
+    assert await found(q="order-117") == ["order-117"]
+    assert await found(q="account-17") == ["order-117", "order-17"]
+    assert await found(q=" DISK ") == ["order-201"]
+    assert await found(q="in pay") == ["order-202"]
+    assert await found(q="GRÖSSE") == ["noted"]
+    assert await found(group="nobody") == []
+    assert await found(page=3) == await found(page=99) == [f"order-{number}" for number in range(22, -1, -1)]
+
+
+async def test_a_message_is_told_wherever_dead_letters_and_outbox_have_it(shop: Shop, ada: httpx.AsyncClient) -> None:
+    traced = {"traceparent": f"00-{'ab' * 16}-{'cd' * 8}-01"}
+    await shop.bury([shop.letter(1, message=shop.orders.message(Order(number=1), id="dead", headers=traced))])
+    async with shop.app:
+        await park(shop.app, shop.orders, 2)
+        async with shop.app.transaction() as session:
+            outbox.add(session, shop.orders, Order(number=3), id="waiting")
+            outbox.add(session, shop.orders, Order(number=4), id="later", delay=timedelta(days=1))
+
+    ids = ("dead", "row-2", "waiting", "later", "unknown")
+    seen = [(await ada.get("/message", params={"id": one})).json()["sightings"] for one in ids]
+
+    assert [[one["state"] for one in own] for own in seen] == [["dead"], ["parked"], ["waiting"], ["later"], []]
+    dead = seen[0][0]
+    assert (dead["attempts"], dead["message"]["trace_id"], dead["message"]["headers"]) == (3, "ab" * 16, traced)
+    assert json.loads(base64.b64decode(dead["message"]["body_base64"]))["number"] == 1
+    assert {(await ada.get("/message", params={"id": one}, headers=HTML)).status_code for one in ids} == {200}
+
+
+@pytest.mark.parametrize(
+    ("body", "shown"),
+    [
+        (b'{"amount": 0.1000000000000000055, "a": 1, "a": null}', "0.1000000000000000055"),
+        (b"\xff\x00binary", "ff 00 62"),
+        (b"[" * 100_000, "more bytes"),
+        (b"[" * 50 + b"]" * 50, "1 more"),
+        (json.dumps(list(range(100_000))).encode(), "98,000 more"),
+        (b'"\\ud800"', "\\ud800"),
+        (b"", "0 bytes"),
+    ],
+    ids=["exact", "binary", "too deep to read", "deep", "long", "surrogate", "empty"],
+)
+async def test_any_body_is_shown_within_limits(shop: Shop, ada: httpx.AsyncClient, body: bytes, shown: str) -> None:
+    await shop.bury([shop.letter(1, message=replace(shop.letter(1).message, body=body))])
+
+    page = (await ada.get("/message?id=order-1", headers=HTML)).text
+
+    assert (shown in page, len(page) < 300_000) == (True, True)
+
+
+async def test_json_and_log_keep_whatever_a_message_holds_as_text(
+    shop: Shop, ada: httpx.AsyncClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    message = shop.orders.message(Order(number=1, account=NASTY, note=NASTY), headers={"h": NASTY})
+    await shop.bury([shop.letter(1, NASTY, message=replace(message, id=NASTY))])
+
+    answer = await ada.get("/message", params={"id": NASTY})
+    job = await ended(ada, await start(ada, action="drop", scope="all", q=NASTY))
+
+    (seen,) = answer.json()["sightings"]
+    told = seen["error"], seen["message"]["key"], seen["message"]["headers"]["h"]
+    assert (*told, json.loads(seen["message"]["body_text"])["note"], job["done"]) == (*[NASTY] * 4, 1)
+    assert (answer.headers["content-type"], answer.headers["x-content-type-options"]) == ("application/json", "nosniff")
+    (line,) = [one for one in caplog.messages if "has started" in one]
+    for text in (answer.text, line):
+        assert (text.isascii(), text.isprintable(), "<" in text) == (True, True, False)
+    assert json.loads(line.partition(": drop ")[2])["q"] == NASTY
+
+
+async def test_a_job_changes_what_was_counted_and_leaves_what_failed_since(shop: Shop, ada: httpx.AsyncClient) -> None:
+    await shop.bury([shop.letter(1), shop.letter(2, "OSError"), shop.letter(3)])
+    order = {"action": "replay", "scope": "all", "kind": (await read(ada, "/failures"))["groups"][0]["kind"]}
+    counted = (await ada.post("/jobs", json=order)).json()
+    assert (counted["count"], len(await shop.dead())) == (2, 3)
+    await shop.bury([shop.letter(4)])
+
+    job = await ended(ada, (await ada.post("/jobs", json={**order, "until": counted["until"]})).json())
+
+    assert (job["state"], job["done"], await shop.dead()) == ("done", 2, ["order-2", "order-4"])
+    assert (await read(ada, "/failures"))["count"] == 2
+
+
+async def test_a_job_that_does_not_fit_into_memory_goes_in_rounds_and_keeps_the_order(
+    shop: Shop, ada: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(jobs, "ROUND_BYTES", 5000)
+    await shop.bury([shop.letter(number) for number in range(1900, -1, -100)])  # all have one key
+
+    async with shop.app, working(shop.app):
+        job = await ended(ada, await start(ada, action="replay", scope="all"))
+        await eventually(lambda: len(shop.handled) == 20)
+
+    assert (job["done"], job["total"], shop.handled, await shop.dead()) == (20, 20, list(range(0, 2000, 100)), [])
+
+
+async def test_a_replay_that_the_broker_rejects_fails_with_the_reason_and_loses_nothing(tmp_path: Path) -> None:
+    shop = Shop(tmp_path, max_message_bytes=200)
+    await shop.bury([shop.letter(1, message=replace(shop.letter(1).message, body=b" " * 300))])
+    async with operating(shop.app) as ada:
+        job = await ended(ada, await start(ada, action="replay", scope="all"))
+
+    assert (job["state"], "200" in job["trouble"], await shop.dead()) == ("failed", True, ["order-1"])
+
+
+async def test_parked_rows_of_all_tenants_are_requeued_and_dropped(tmp_path: Path) -> None:
+    tenants = [Tenant(name, database=f"sqlite:///{tmp_path}/{name}.db") for name in ("north", "south")]
+    app = Reliamq(Settings(broker=f"embedded:///{tmp_path}/broker.db"), tenants=lambda: tenants)
+    orders = app.topic("orders", Order, groups=["billing"])
+    async with app:
+        for tenant in tenants:
+            await park(app, orders, 1, 2, tenant=tenant.name)
+    async with operating(app) as ada:
+        rows = (await read(ada, "/messages", place="parked"))["failures"]
+        (ref,) = [one["ref"] for one in rows if (one["tenant"], one["id"]) == ("south", "row-1")]
+        dropped = await ended(ada, await start(ada, place="parked", action="drop", scope="only", only=[ref]))
+        requeued = await ended(ada, await start(ada, place="parked", action="requeue", scope="all"))
+        (left,) = (await ada.get("/message?id=row-1")).json()["sightings"]
+        assert (await ada.get("/", headers=HTML)).status_code == 200
+
+    assert (dropped["done"], requeued["done"], left["tenant"], left["state"]) == (1, 3, "north", "waiting")
+
+
+@pytest.mark.parametrize(
+    ("path", "sent", "status", "said"),
+    [
+        ("/jobs", b'{"action": "drop", "scope": "all", "topics": "x"}', 400, "topics: Extra inputs"),
+        ("/jobs", b"action=drop", 400, "scope: Field required"),
+        ("/jobs", b"action=drop&scope=only", 400, "no message is selected"),
+        ("/jobs", b"action=drop&scope=all&only=1", 400, "scope must be 'only'"),
+        ("/jobs", b"action=requeue&scope=all", 400, "must be 'replay' or 'drop'"),
+        ("/jobs", b"action=drop&scope=all&until=soon", 400, "until: "),
+        ("/jobs", b"{broken", 400, "neither a form nor"),
+        ("/jobs", b"\xff", 400, "neither a form nor"),
+        ("/jobs", b"x" * 200_000, 413, "over 100000 bytes"),
+        ("/pause", b"group=nobody", 400, "billing"),
+        ("/cancel", b"id=1", 404, "no such job"),
+    ],
+    ids=range(11),
+)
+async def test_a_wrong_request_is_refused_with_its_fault(
+    ada: httpx.AsyncClient, path: str, sent: bytes, status: int, said: str
+) -> None:
+    answer = await ada.post(path, content=sent)
+
+    assert (answer.status_code, said in answer.json()["error"]) == (status, True), answer.text
+    assert (await ada.post(path, content=sent, headers=HTML)).status_code == status
+
+
+async def test_every_answer_is_as_the_valid_openapi_document_describes_it(shop: Shop, ada: httpx.AsyncClient) -> None:
+    await shop.bury([shop.letter(1), shop.letter(2)])
+    validate(document := (await ada.get("/openapi.json")).json())
+    job = await ended(ada, await start(ada, action="drop", scope="all", q="order-2"))
+    group, its_id = {"group": "billing"}, {"id": job["id"]}
+    asked = {"message": {"id": "order-1"}, "job": its_id, "cancel": its_id, "pause": group, "resume": group}
+    asked["order"] = {"action": "drop", "scope": "all"}
+
+    for route in ROUTES:
+        operation = document["paths"][route.path][route.method.lower()]
+        answer = await ada.request(route.method, route.path, params=asked.get(operation["operationId"]))
+        schema = operation["responses"][str(answer.status_code)]["content"]["application/json"]["schema"]
+        jsonschema.validate(answer.json(), {**schema, "components": document["components"]})
+
+
+async def test_the_page_works_below_any_path_of_another_application(shop: Shop) -> None:
+    await shop.bury([shop.letter(1)])
+    async with aclosing(Page(shop.app, LOGINS)) as page:
+        site = Starlette(routes=[Mount("/ops/queues", page)])
+        async with client_of(site, auth=("ada", PASSWORD), headers=HTML, follow_redirects=True) as ada:
+            pages = [await ada.get(f"/ops/queues{path}") for path in ("", "/login", "/messages", "/page.css")]
+            paused = await ada.post("/ops/queues/pause", data={"group": "billing"})
+
+    assert {one.status_code for one in pages} == {200}
+    assert not any(
+        '="/' in one.text or "//" in one.text.replace("sqlite://", "").replace("embedded://", "") for one in pages
+    )
+    assert (paused.url.path, list(await shop.app.paused())) == ("/ops/queues/", ["billing"])
+
+
+async def test_the_group_of_another_service_has_no_pause_button(tmp_path):
+    shop = Shop(tmp_path, groups=["shipping"])
+    await shop.app.create_tables()
+
+    async with operating(shop.app) as client:
+        page = (await client.get("/", headers=HTML)).text
+
+    assert "<code>shipping</code>" in page
+    assert "Pause group billing" in page
+    assert "Pause group shipping" not in page

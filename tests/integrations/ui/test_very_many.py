@@ -1,0 +1,102 @@
+"""The page beside 100,000 dead letters, and beside a backlog of a million.  Times are printed, and not judged."""
+
+from __future__ import annotations
+
+import statistics
+import sys
+import time
+from pathlib import Path
+
+import anyio
+import httpx
+import psutil
+import pytest
+from playwright.async_api import Browser, expect
+
+from tests.core.dead_letters.conftest import own_broker as own_broker
+from tests.core.dead_letters.test_very_many import receive
+from tests.integrations.ui.conftest import Order, Shop, ended, read, start, tab_of
+from tests.integrations.ui.served import Served, served, write_shop
+from tests.integrations.ui.test_browser import press
+
+pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(1200)]
+COUNT = 100_000
+
+
+def client_for(page: Served) -> httpx.AsyncClient:
+    options = {"headers": {"accept": "application/json"}, "timeout": 200, "trust_env": False}
+    return httpx.AsyncClient(base_url=page.url, auth=page.login, **options)
+
+
+def tell(what: str, value: float, unit: str) -> None:
+    sys.stdout.write(f"{what}: {value:.2f} {unit}\n")
+
+
+async def test_a_hundred_thousand_are_grouped_while_read_and_their_replay_survives_closing_cancelling_and_a_kill(
+    own_broker: str, browser: Browser, tmp_path: Path
+) -> None:
+    """C5"""
+    shop, everything = Shop(tmp_path, broker=own_broker), {f"order-{number}" for number in range(COUNT)}
+    write_shop(tmp_path, "orders", own_broker)
+    await shop.app.create_tables()
+    messages = (shop.orders.message(Order(number=n, account=f"a{n % 5000}"), id=f"order-{n}") for n in range(COUNT))
+    await shop.bury([shop.letter(n, f"Error{n % 4}: no", message=message) for n, message in enumerate(messages)])
+
+    with served(tmp_path) as page:
+        async with tab_of(browser, page.login) as tab, client_for(page) as client:
+            await tab.goto(f"{page.url}login")
+            memory, began = psutil.Process(page.process.pid).memory_info().rss, time.monotonic()
+            await tab.goto(f"{page.url}failures")
+            first = int((await tab.locator("#count").inner_text()).replace(",", ""))
+            tell(f"the first {first} in groups", time.monotonic() - began, "s")
+            await expect(tab.locator("#count")).to_have_text("100,000", timeout=200_000)
+            tell("all", time.monotonic() - began, "s")
+            tell("memory", (psutil.Process(page.process.pid).memory_info().rss - memory) / 1e6, "MB")
+            assert (0 < first < COUNT, await tab.locator("tbody tr").count()) == (True, 4)
+            await press(tab, "Replay all 100,000…")
+            await press(tab, "Replay 100,000")
+            await tab.close()
+            (job,) = (await client.get("/jobs")).json()["jobs"]
+            job = await ended(client, job, or_done=10_000)
+            assert (job["state"], job["total"]) == ("running", COUNT)
+
+            job = await ended(client, (await client.post("/cancel", json={"id": job["id"]})).json())
+            left = (await read(client, "/failures"))["count"]
+            assert (job["state"], 0 < left < COUNT) == ("cancelled", True)
+            job = await ended(client, await start(client, action="replay", scope="all"), or_done=20_000)
+            page.process.kill()
+            assert (job["state"], page.process.wait() != 0) == ("running", True)
+
+    dead = await shop.dead()
+    await receive(shop.app, everything - set(dead))
+    with served(tmp_path) as page:
+        async with client_for(page) as client:
+            began = time.monotonic()
+            job = await ended(client, await start(client, action="replay", scope="all"))
+            tell(f"counting, finding and replaying the last {len(dead)}", time.monotonic() - began, "s")
+    assert (job["state"], job["done"], await shop.dead()) == ("done", len(dead), [])
+
+
+async def test_the_pages_load_beside_a_backlog_of_a_million(shop: Shop, tmp_path: Path) -> None:
+    write_shop(tmp_path, "orders", str(shop.app.settings.broker))
+    async with shop.app.backend.publisher() as publisher:
+        for part in range(200):
+            batch = [
+                shop.orders.message(Order(number=n, account=f"a{n}")) for n in range(part * 5000, part * 5000 + 5000)
+            ]
+            await publisher.send(batch, deadline=time.monotonic() + 60)
+    await shop.bury([shop.letter(number) for number in range(500)])
+
+    with served(tmp_path) as page:
+        async with client_for(page) as client:
+            for path in ("/", "/failures", "/messages", "/message?id=order-1"):
+                times = []
+                for _ in range(30):
+                    began = time.monotonic()
+                    (await client.get(path, headers={"accept": "text/html"})).raise_for_status()
+                    times.append(1000 * (time.monotonic() - began))
+                    await anyio.sleep(0.4)
+                tell(f"{path} at most {max(times):.0f} ms, median", statistics.median(times), "ms")
+            (row,) = (await client.get("/")).json()["groups"]
+
+    assert row["status"]["unfinished"] == 1_000_000

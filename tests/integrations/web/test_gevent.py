@@ -1,0 +1,63 @@
+"""``reliamq.sync`` in a process that gevent has patched, as in gunicorn's gevent workers."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.databases import KINDS, database_url
+
+PROGRAM = """
+from gevent import monkey
+monkey.patch_all()
+
+import sys
+from contextlib import asynccontextmanager
+
+import gevent
+from pydantic import BaseModel
+from sqlalchemy import text
+
+from reliamq import ConfigurationError, Reliamq, Settings, outbox, sync
+
+class Placed(BaseModel):
+    number: int
+
+@asynccontextmanager
+async def lifespan(app):
+    try:
+        sync.publish(app, orders, Placed(number=0))
+    except ConfigurationError:
+        print("refused in the event loop")
+    yield
+
+app = Reliamq(Settings(broker=sys.argv[1], database=sys.argv[2]), lifespan=lifespan)
+orders = app.topic("orders", Placed, groups=["billing"])
+
+def view(number):
+    with sync.transaction(app) as session:
+        outbox.add(session, orders, Placed(number=number))
+        session.flush()
+        gevent.sleep(0.01)
+    return sync.publish(app, orders, Placed(number=number)).message_id
+
+view(0)
+requests = gevent.joinall([gevent.spawn(view, number) for number in range(1, 11)], raise_error=True)
+with sync.transaction(app) as session:
+    print(session.scalar(text("SELECT count(*) FROM reliamq_outbox")), len({request.value for request in requests}))
+"""
+
+
+@pytest.mark.parametrize("driver", KINDS)
+def test_concurrent_greenlets_use_transactions_and_publish(
+    driver: str, request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
+    urls = [f"embedded:///{tmp_path}/broker.db", database_url(request, driver, tmp_path)]
+
+    done = subprocess.run([sys.executable, "-c", PROGRAM, *urls], capture_output=True, text=True, timeout=100)
+
+    assert (done.returncode, done.stderr) == (0, "")
+    assert done.stdout.splitlines() == ["refused in the event loop", "11 10"]

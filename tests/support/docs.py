@@ -1,0 +1,110 @@
+"""Reads the code blocks of the manual, and runs them as a reader would."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+import textwrap
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from signal import SIGTERM
+from tempfile import mkdtemp
+
+import pytest
+
+from tests import ROOT
+from tests.support.forked_cli import RunningCommand, run_forked
+
+DOCS = ROOT / "docs"
+BLOCK = re.compile(
+    r'^(?P<indent> *)```(?P<language>\w+)(?: title="(?P<title>.+?)")?\n(?P<text>.*?)^ *```$', re.M | re.S
+)
+COMMAND = re.compile(r"^\$ ((?:.*\\\n)*.*)$", re.M)
+
+
+@dataclass(frozen=True)
+class Block:
+    """One block of code.  title: the name of its file, or empty."""
+
+    page: str
+    language: str
+    title: str
+    text: str
+
+
+BLOCKS = [
+    Block(page.name, found["language"], found["title"] or "", textwrap.dedent(found["text"]))
+    for page in sorted(DOCS.glob("*.md"))
+    for found in BLOCK.finditer(page.read_text("utf-8"))
+]
+
+
+def titled(page: str, title: str) -> str:
+    (found,) = (block.text for block in BLOCKS if (block.page, block.title) == (page, title))
+    return found
+
+
+def untitled(page: str, language: str, beginning: str) -> str:
+    (found,) = (
+        block.text
+        for block in BLOCKS
+        if (block.page, block.language, block.title) == (page, language, "") and block.text.startswith(beginning)
+    )
+    return found
+
+
+def commands(page: str, program: str = "") -> list[list[str]]:
+    """The commands of a page, in order, as a shell splits them.  program: only this one's, without its name."""
+    consoles = [block.text for block in BLOCKS if (block.page, block.language) == (page, "console")]
+    lines = [line for console in consoles for line in COMMAND.findall(console)]
+    split = [shlex.split(line.replace("\\\n", " "), comments=True) for line in lines]
+    return [words[1:] for words in split if words[0] == program] if program else split
+
+
+# --- an application as the quickstart makes it -----------------------------------------------------------------------
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    """With all programs and settings that the pages for users have."""
+    for block in BLOCKS:
+        if block.title and block.page in ("quickstart.md", "departure.md", "testing.md", "handlers.md"):
+            (tmp_path / block.title).write_text(block.text)
+    return tmp_path
+
+
+def python(folder: Path, *arguments: str, **variables: str) -> str:
+    """What a program prints; it must end well."""
+    done = subprocess.run(
+        [sys.executable, *arguments],
+        cwd=folder,
+        capture_output=True,
+        text=True,
+        timeout=100,
+        env=os.environ | variables,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def reliamq(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+    """``reliamq`` in a folder, until it ends."""
+    return run_forked(arguments, folder=folder, files=Path(mkdtemp(dir=folder)), timeout=300)
+
+
+@contextmanager
+def running(folder: Path, *arguments: str) -> Iterator[Path]:
+    """``reliamq`` beside the test, until the end of the block.  Gives the file that it prints to."""
+    log = folder / f"{arguments[0]}.log"
+    log.touch()
+    command_line = RunningCommand(arguments, folder=folder, log=log)
+    try:
+        yield log
+    finally:
+        command_line.send_signal(SIGTERM)
+        assert command_line.wait() == 0, log.read_text()

@@ -1,0 +1,79 @@
+"""One broker of Kafka 2.8 with ZooKeeper, on 127.0.0.1: what older clusters are made of."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from filelock import FileLock
+
+from tests.support.servers.cluster import answers, free_ports
+from tests.support.servers.installing import HOME, program
+from tests.support.servers.short_lived import ShortLived, serve
+
+__all__ = ["ZookeeperKafka", "run_zookeeper_kafka"]
+
+POM = Path(__file__).parent / "zookeeper-kafka-pom.xml"
+PORTS = range(26_000, 27_000)
+JAVA_OPTIONS = ["-Xmx384m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]
+ZOOKEEPER = """\
+dataDir={folder}/zookeeper
+clientPort={zookeeper}
+clientPortAddress=127.0.0.1
+admin.enableServer=false
+"""
+BROKER = """\
+broker.id=1
+listeners=PLAINTEXT://127.0.0.1:{broker}
+zookeeper.connect=127.0.0.1:{zookeeper}
+log.dirs={folder}/data
+offsets.topic.replication.factor=1
+offsets.topic.num.partitions=4
+auto.create.topics.enable=false
+group.initial.rebalance.delay.ms=0
+"""
+
+
+@dataclass(frozen=True)
+class ZookeeperKafka:
+    """broker: its process, to be killed and started again.  url: reliamq's, with settings for a single node."""
+
+    broker: ShortLived
+    url: str
+
+
+@contextmanager
+def run_zookeeper_kafka(folder: Path) -> Iterator[ZookeeperKafka]:
+    """Run both servers, until the block ends."""
+    zookeeper, broker = free_ports(2, PORTS)
+    for name, properties in (("zookeeper", ZOOKEEPER), ("broker", BROKER)):
+        text = properties.format(folder=folder, zookeeper=zookeeper, broker=broker)
+        (folder / f"{name}.properties").write_text(text)
+    java = [program("java", "default-jre-headless"), *JAVA_OPTIONS, "-cp", f"{_jars()}/*"]
+    keeps = [*java, "org.apache.zookeeper.server.quorum.QuorumPeerMain", "zookeeper.properties"]
+    stores = [*java, "kafka.Kafka", "broker.properties"]
+    with (
+        serve("ZooKeeper", keeps, folder, None, lambda: answers(zookeeper), signal.SIGTERM),
+        serve("Kafka 2.8", stores, folder, None, lambda: answers(broker), signal.SIGTERM) as server,
+    ):
+        single = "replication_factor=1&min_insync_replicas=1&partitions=3"
+        yield ZookeeperKafka(server, f"kafka://127.0.0.1:{broker}?{single}")
+
+
+def _jars() -> Path:
+    """Downloaded if they are missing."""
+    jars = HOME / "zookeeper-kafka-jars"
+    HOME.mkdir(parents=True, exist_ok=True)
+    with FileLock(HOME / "zookeeper-kafka-jars.lock"):
+        if not jars.exists():
+            partial = jars.with_suffix(".partial")
+            shutil.rmtree(partial, ignore_errors=True)
+            goal = ["dependency:copy-dependencies", f"-DoutputDirectory={partial}"]
+            subprocess.run([program("mvn", "maven"), "-q", "-B", "-f", str(POM), *goal], check=True, timeout=600)
+            partial.rename(jars)  # whole or not at all
+    return jars

@@ -1,0 +1,31 @@
+"""A small application on the memory broker, whose tables and tenants each test chooses."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import anyio
+from pydantic import BaseModel
+from sqlalchemy import text
+
+from reliamq.database import open_engine
+from tests.support.outbox import PATIENCE_SECONDS
+
+
+class Order(BaseModel):
+    account: str = "a"
+    number: int
+
+
+async def sql(url: str, *statements: str) -> list[Any]:
+    """Run statements in one transaction, and return the first column of the last one's rows."""
+    async with open_engine(url) as engine, engine.begin() as connection:
+        results = [await connection.execute(text(statement)) for statement in statements]
+        return list(results[-1].scalars()) if results[-1].returns_rows else []
+
+
+async def until(condition: Callable[[], object]) -> None:
+    with anyio.fail_after(PATIENCE_SECONDS):
+        while not condition():
+            await anyio.sleep(0.01)

@@ -1,0 +1,144 @@
+"""A RabbitMQ cluster."""
+
+import json
+from base64 import b64encode
+from collections import Counter
+from contextlib import ExitStack, contextmanager
+from http.client import HTTPConnection, HTTPException
+
+from tests.support.servers.installing import in_debian
+from tests.support.servers.rabbitmq import RabbitmqCluster, link_installation
+from tests.system.chaos.clusters.base import Cluster
+from tests.system.chaos.infrastructure.commands import execute, wait_for
+from tests.system.chaos.infrastructure.sandbox import SCRATCH
+
+AMQP_PORT = 5672
+MANAGEMENT_PORT = 15672
+CREDENTIALS = "chaos:chaos"
+INSTALLATION = SCRATCH / "rabbitmq"
+ERLANG_OPTIONS = "+S 1:1 +SDcpu 1:1 +sbwt none +sbwtdcpu none +sbwtdio none"
+
+SETTINGS = """\
+default_user = chaos
+default_pass = chaos
+cluster_partition_handling = pause_minority
+net_ticktime = 15
+cluster_formation.peer_discovery_backend = classic_config
+cluster_formation.classic_config.nodes.1 = rabbit@rabbitmq-1
+cluster_formation.classic_config.nodes.2 = rabbit@rabbitmq-2
+cluster_formation.classic_config.nodes.3 = rabbit@rabbitmq-3
+log.file = false
+log.console = true
+"""
+
+
+class Rabbitmq(Cluster):
+    title = "RabbitMQ"
+    description = (
+        "RabbitMQ 4.0, three nodes with `cluster_partition_handling = pause_minority` and `net_ticktime = 15`, "
+        "and `heartbeat_seconds=5` in reliamq's URL. The operator restarts a node that reports a partition after it "
+        "was frozen, because `pause_minority` does not cover that case, and all nodes after their disks were full."
+    )
+
+    def __init__(self, network):
+        hosts = [network.add_host(f"rabbitmq-{number}", disk_megabytes=512) for number in (1, 2, 3)]
+        super().__init__(network, hosts)
+
+        self._victim = None
+        self._debian = RabbitmqCluster.debian()
+        link_installation(INSTALLATION, self._debian)
+
+        for host in hosts:
+            (host.folder / "rabbitmq.conf").write_text(SETTINGS)
+            (host.folder / "enabled_plugins").write_text("[rabbitmq_management].\n")
+            cookie = host.folder / ".erlang.cookie"
+            cookie.write_text("chaos")
+            cookie.chmod(0o400)
+
+    @classmethod
+    def install(cls):
+        RabbitmqCluster.debian()
+
+    @property
+    def url(self):
+        servers = ",".join(host.name for host in self.hosts)
+        management_url = f"http://{self.hosts[0].name}:{MANAGEMENT_PORT}"
+        return f"rabbitmq://{CREDENTIALS}@{servers}?heartbeat_seconds=5&management_url={management_url}"
+
+    def launch(self, host):
+        environment = {
+            "PATH": "/usr/sbin:/usr/bin:/sbin:/bin",
+            "HOME": str(host.folder),
+            "RUNNING_UNDER_SYSTEMD": "true",  # the script is replaced by the Erlang VM, which then gets the signals
+            "RABBITMQ_SCRIPTS_DIR": str(INSTALLATION / "sbin"),
+            "RABBITMQ_NODENAME": _node_name(host),
+            "RABBITMQ_CONF_ENV_FILE": "/dev/null",
+            "RABBITMQ_CONFIG_FILE": str(host.folder / "rabbitmq"),
+            "RABBITMQ_ENABLED_PLUGINS_FILE": str(host.folder / "enabled_plugins"),
+            "RABBITMQ_MNESIA_BASE": str(host.disk.path),
+            "RABBITMQ_LOG_BASE": str(host.folder),
+            "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": ERLANG_OPTIONS,
+        }
+        return host.start(*in_debian(self._debian), INSTALLATION / "sbin" / "rabbitmq-server", environment=environment)
+
+    def start(self):
+        super().start()
+
+        # A new node does not fsync its feature flags or its Mnesia schema, without which it cannot start again.
+        for host in self.hosts:
+            execute("sync", "--file-system", host.disk.path)
+
+    def is_healthy(self):
+        return all(map(self._sees_whole_cluster, self.hosts))
+
+    def leader(self):
+        queues = wait_for(lambda: _management_page(self.hosts[0], "queues?columns=name,node"), "the list of queues")
+        leaders = Counter(queue["node"] for queue in queues if not queue["name"].startswith("reliamq."))
+        self._victim = max(self.hosts, key=lambda host: leaders[_node_name(host)])
+        return self._victim
+
+    @contextmanager
+    def full_disks(self):
+        """Restart all nodes at the end: one that survives a full disk may have stopped Mnesia or some replicas."""
+        with ExitStack() as stack:
+            for host in self.hosts:
+                stack.enter_context(host.disk.full())
+            yield
+            self.kill()
+        self.start()
+
+    def _supervise(self):
+        if self._victim and any(map(_reports_partition, self.hosts)):
+            self.stop_server(self._victim)
+            self._victim = None
+        return super()._supervise()
+
+    def _sees_whole_cluster(self, host):
+        if not _management_page(host, f"health/checks/port-listener/{AMQP_PORT}"):
+            return False
+
+        nodes = _management_page(host, "nodes?columns=name,running,partitions") or []
+        connected = [node for node in nodes if node["running"] and not node.get("partitions")]
+        return len(connected) == len(self.hosts) and _management_page(host, "health/checks/node-is-quorum-critical")
+
+
+def _node_name(host):
+    return f"rabbit@{host.name}"
+
+
+def _reports_partition(host):
+    nodes = _management_page(host, "nodes?columns=name,partitions") or []
+    return any(node.get("partitions") for node in nodes)
+
+
+def _management_page(host, path):
+    connection = HTTPConnection(host.address, MANAGEMENT_PORT, timeout=10)
+    authorization = f"Basic {b64encode(CREDENTIALS.encode()).decode()}"
+    try:
+        connection.request("GET", f"/api/{path}", headers={"Authorization": authorization})
+        response = connection.getresponse()
+        return json.load(response) if response.status == 200 else None
+    except (OSError, HTTPException):
+        return None
+    finally:
+        connection.close()

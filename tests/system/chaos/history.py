@@ -1,0 +1,121 @@
+"""What was produced and what took effect, read from the application's own tables and files."""
+
+import json
+import time
+from collections import defaultdict
+from dataclasses import dataclass
+from itertools import pairwise
+
+from reliamq.proving.checker import Entry, Facts, check
+from tests.system.chaos.workload.streams import KEYS, SCHEDULE_SECONDS, STREAMS
+
+SEQUENCES = [(stream, key) for stream in STREAMS for key in ([None] if stream.timed else KEYS)]
+"""Progress is judged separately for each key of each stream, so that one stalled partition counts."""
+
+
+@dataclass(frozen=True)
+class History:
+    """The state at one moment. ``Entry.at`` is on the monotonic clock.
+
+    Attributes:
+        produced: By stream, the messages that must have an effect.
+        effects: By stream, in the order in which they happened.
+        vanished_orders: Orders whose commit succeeded, but which the database no longer has.
+        rolled_back: The numbers of the orders that were rolled back on purpose.
+    """
+
+    produced: dict[str, list[Entry]]
+    effects: dict[str, list[Entry]]
+    vanished_orders: list[Entry]
+    rolled_back: set[int]
+
+    def missing(self, stream, cutoff):
+        """Return the messages from before ``cutoff`` that have no effect."""
+        done = {effect.number for effect in self.effects[stream.name]}
+        return [entry for entry in self.produced[stream.name] if entry.at <= cutoff and entry.number not in done]
+
+    def repeated(self, stream):
+        return check(Facts(self.produced[stream.name], self.effects[stream.name])).doubled
+
+    def out_of_order(self, stream):
+        return 0 if stream.timed else check(Facts(self.produced[stream.name], self.effects[stream.name])).reordered
+
+    def phantoms(self, stream):
+        """Return the effects of orders that the database does not have."""
+        if stream.source != "outbox":
+            return []
+
+        orders = {entry.number for entry in self.produced[stream.name]}
+        return [effect for effect in self.effects[stream.name] if effect.number not in orders]
+
+    def effect_times(self, stream, key):
+        return sorted(effect.at for effect in self.effects[stream.name] if key in (None, effect.key))
+
+    def idle_since(self, moment, *, timed=True):
+        """Return the names of the sequences that have had no effect since a moment."""
+        return [
+            f"{stream.name}/{key or '*'}"
+            for stream, key in SEQUENCES
+            if (timed or not stream.timed) and max(self.effect_times(stream, key), default=0) <= moment
+        ]
+
+    def seconds_to_resume(self, moment):
+        """Return how long after a moment the slowest sequence had its next effect."""
+        return max(min(at for at in self.effect_times(*sequence) if at > moment) for sequence in SEQUENCES) - moment
+
+    def longest_pause(self, start, end, *, timed=True):
+        """Return the longest time between two moments in which one sequence had no effect."""
+        pauses = []
+        for stream, key in SEQUENCES:
+            if timed or not stream.timed:
+                times = [start, *(at for at in self.effect_times(stream, key) if start < at < end), end]
+                pauses += [later - earlier for earlier, later in pairwise(times)]
+        return max(pauses)
+
+
+def read_history(deployment):
+    # Each effect and each recorded commit is read before the table that must contain its order.
+    records = _by_stream(_read_file(deployment.records / "produced"))
+    external = _read_file(deployment.records / "external-effects")
+    with deployment.database.connect() as connection:
+        effect_rows = connection.execute("SELECT stream, number, key, at FROM effects ORDER BY position").fetchall()
+        order_rows = connection.execute("SELECT number, key FROM orders").fetchall()
+
+    effects = _by_stream([*effect_rows, *external])
+    orders = [Entry(str(number), key, number, at=number / 1000) for number, key in order_rows]
+    stored = {order.number for order in orders}
+
+    produced = {}
+    for stream in STREAMS:
+        if stream.source == "outbox":
+            produced[stream.name] = orders
+        elif stream.source == "direct":
+            produced[stream.name] = records[stream.name]
+        else:
+            produced[stream.name] = _scheduled_runs(effects[stream.name])
+
+    vanished = [order for order in records["order"] if order.number not in stored]
+    return History(produced, effects, vanished, {order.number for order in records["rolled-back"]})
+
+
+def _scheduled_runs(effects):
+    """With missed="all", every run from the first until now must happen. A run's number is its Unix time."""
+    if not effects:
+        return []
+
+    now = time.time()
+    clock_difference = now - time.monotonic()
+    numbers = range(min(effect.number for effect in effects), int(now) + 1, SCHEDULE_SECONDS)
+    return [Entry(str(number), "", number, at=number - clock_difference) for number in numbers]
+
+
+def _read_file(path):
+    *complete_lines, _ = path.read_text().split("\n")
+    return [json.loads(line) for line in complete_lines]
+
+
+def _by_stream(rows):
+    entries = defaultdict(list)
+    for stream, number, key, at in rows:
+        entries[stream].append(Entry(str(number), key, number, at=at))
+    return entries

@@ -1,0 +1,9 @@
+"""The command behind `make chaos-page`: publishes the latest results in build/chaos."""
+
+from tests.system.chaos.clusters import BROKERS
+from tests.system.chaos.publishing import page, records
+from tests.system.chaos.runner import OUTPUT
+
+for broker in BROKERS:
+    records.update(broker, OUTPUT / broker)
+page.PAGE.write_text(page.render())

@@ -1,0 +1,127 @@
+"""Fills template.md with the published results."""
+
+import re
+import textwrap
+from collections import defaultdict
+from pathlib import Path
+from string import Template
+
+from tests import ROOT
+from tests.system.chaos.clusters import BROKERS, broker_class
+from tests.system.chaos.deployment import LEASE_SECONDS
+from tests.system.chaos.experiment import FLOOD_LINES_PER_MINUTE, LONGEST_HOLD_SECONDS, STALL_SECONDS
+from tests.system.chaos.faults import CATALOG
+from tests.system.chaos.faults.definition import LONGER_THAN_LEASES
+from tests.system.chaos.publishing import records
+from tests.system.chaos.result import TARGET_SECONDS
+
+PAGE = ROOT / "docs" / "chaos.md"
+TEMPLATE = Path(__file__).with_name("template.md")
+
+
+def render():
+    results = {broker: records.load(broker) for broker in BROKERS}
+    takeovers = [name for name in CATALOG if any(_pause(results[broker].get(name)) for broker in BROKERS)]
+
+    return Template(TEMPLATE.read_text()).substitute(
+        totals=_totals([result for column in results.values() for result in column.values()]),
+        recovery=_matrix(results, CATALOG, _recovery),
+        takeover=_matrix(results, takeovers, lambda result: _pause(result) or "–"),
+        brokers="\n\n".join(_describe(broker, results[broker]) for broker in BROKERS),
+        target=TARGET_SECONDS,
+        lease=LEASE_SECONDS,
+        hold=LONGER_THAN_LEASES,
+        longest_hold=LONGEST_HOLD_SECONDS,
+        stall=STALL_SECONDS,
+        flood=FLOOD_LINES_PER_MINUTE,
+    )
+
+
+def _totals(results):
+    def total(attribute):
+        return f"{sum(getattr(result, attribute) for result in results):,}"
+
+    def out_of_order(*, replayed):
+        return sum(result.out_of_order for result in results if result.replayed == replayed)
+
+    applicable = sum(name not in broker_class(broker).not_applicable for broker in BROKERS for name in CATALOG)
+    unready = [result.unready_seconds for result in results if result.unready_seconds is not None]
+    rows = {
+        "Cells run": f"{len(results)} of {applicable}",
+        "Cells failed": sum(bool(result.failures) for result in results),
+        "Effects expected": total("produced"),
+        "Lost silently, or not recovered": total("lost"),
+        "Transactional effects duplicated": total("duplicated"),
+        "Out of order, without a replay": out_of_order(replayed=False),
+        "Out of order, after a replay": out_of_order(replayed=True),
+        "Lost by a server and reported: direct publishes and orders": total("reported_lost"),
+        "Effects of the lease handler repeated": total("repeated"),
+        "Cells where `/readyz` was wrong": sum(not result.readiness_true for result in results),
+        "Slowest `/readyz` to fail": f"{max(unready, default=0):.0f} s",
+        "Cells where no warning named the cause": sum(result.cause_logged is False for result in results),
+        "Most log lines of one process in a minute": max(result.log_lines_per_minute for result in results),
+        f"Cells that missed the {TARGET_SECONDS} s target": sum(not result.meets_target for result in results),
+    }
+    return _table(["", "All cells"], rows.items())
+
+
+def _matrix(results, names, cell):
+    def describe(broker, name):
+        if name in broker_class(broker).not_applicable:
+            return "n/a"
+        return cell(results[broker][name]) if name in results[broker] else "not run"
+
+    header = ["Fault", *(broker_class(broker).title for broker in BROKERS)]
+    return _table(header, [[CATALOG[name].title, *(describe(broker, name) for broker in BROKERS)] for name in names])
+
+
+def _recovery(result):
+    if result.failures:
+        return "**FAILED**"
+    return _seconds(result.resume_seconds) + (" R" if result.replayed else "")
+
+
+def _pause(result):
+    if result is None or result.pause_seconds is None:
+        return None
+    if result.paused_until_healed and result.pause_seconds > TARGET_SECONDS:
+        return f"**> {result.pause_seconds:.0f}**"
+    return _seconds(result.pause_seconds)
+
+
+def _seconds(seconds):
+    return f"**{seconds:.0f}**" if seconds > TARGET_SECONDS else f"{seconds:.0f}"
+
+
+def _describe(broker, results):
+    cluster = broker_class(broker)
+    minutes = sum(result.seconds for result in results.values()) / 60
+    paragraph = f"**{cluster.title}** (`{broker}`, {minutes:.0f} min for the cells that ran). {cluster.description}"
+
+    notes = _reasons("Not applicable", cluster.not_applicable) + _reasons("May lose messages", cluster.may_lose)
+    notes += [f"Failed: `{result.fault}`. {_first_failure(result)}" for result in results.values() if result.failures]
+    notes += [
+        f"`{result.fault}`, seed {result.seed}: {result.details}." for result in results.values() if result.details
+    ]
+    return "\n".join([_wrap(paragraph), "", *(_wrap(f"- {note}", "  ") for note in notes)]).rstrip()
+
+
+def _first_failure(result):
+    reason = re.split(r"[:,]", result.failures[0])[0]
+    return f"{reason.capitalize()}."
+
+
+def _reasons(label, by_fault):
+    by_reason = defaultdict(list)
+    for name, reason in by_fault.items():
+        by_reason[reason].append(f"`{name}`")
+    return [f"{label}: {', '.join(names)}. {reason}" for reason, names in by_reason.items()]
+
+
+def _wrap(text, indent=""):
+    return textwrap.fill(text, 100, subsequent_indent=indent, break_on_hyphens=False, break_long_words=False)
+
+
+def _table(header, rows):
+    lines = [header, ["---"] * len(header), *rows]
+    return "\n".join(f"| {' | '.join(map(str, line))} |" for line in lines)

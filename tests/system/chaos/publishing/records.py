@@ -1,0 +1,31 @@
+"""The published results: one file for each broker, with one line for each fault."""
+
+import json
+from dataclasses import asdict
+from pathlib import Path
+
+from tests.system.chaos.faults import CATALOG
+from tests.system.chaos.result import Result
+
+FOLDER = Path(__file__).with_name("results")
+
+
+def load(broker):
+    """Return a broker's published results by fault name."""
+    path = FOLDER / f"{broker}.jsonl"
+    lines = path.read_text().splitlines() if path.exists() else []
+    results = [Result(**json.loads(line)) for line in lines]
+    return {result.fault: result for result in results}
+
+
+def update(broker, run_folder):
+    """Replace a broker's published results with those that runs have left in a folder."""
+    results = load(broker)
+    for path in run_folder.glob("*/result.json"):
+        result = Result(**json.loads(path.read_text()))
+        result.failures = [failure.partition("\n")[0] for failure in result.failures]  # tracebacks have local paths
+        results[result.fault] = result
+
+    FOLDER.mkdir(exist_ok=True)
+    lines = [json.dumps(asdict(results[name])) + "\n" for name in CATALOG if name in results]
+    (FOLDER / f"{broker}.jsonl").write_text("".join(lines))

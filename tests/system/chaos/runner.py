@@ -1,0 +1,53 @@
+"""Runs one broker's faults in sandboxes, and reports the results."""
+
+import json
+import subprocess
+import sys
+
+from tests import ROOT
+from tests.system.chaos.clusters import broker_class
+from tests.system.chaos.infrastructure import sandbox
+from tests.system.chaos.infrastructure.commands import SetupError
+from tests.system.chaos.result import Result
+
+OUTPUT = ROOT / "build" / "chaos"
+
+
+def run_broker(broker, names, seed, *, folder=None, environment=None, say=print):
+    """Yield the result of each applicable fault. After a failure, the next fault gets a new deployment."""
+    cluster = broker_class(broker)
+    cluster.install()
+    folder = folder or OUTPUT / broker
+    remaining = [name for name in names if name not in cluster.not_applicable]
+
+    while remaining:
+        done = []
+        command = [sys.executable, "-m", "tests.system.chaos.inside", broker, str(seed), str(folder), *remaining]
+        with sandbox.start(command, environment, cwd=ROOT, stdout=subprocess.PIPE, text=True) as process:
+            try:
+                for line in process.stdout:
+                    result = Result(**json.loads(line))
+                    (folder / result.fault / "result.json").write_text(line)
+                    done.append(result.fault)
+                    say(f"{broker} {result.summary()}")
+                    if result.failures:
+                        say(failure_report(broker, result, done, folder / result.fault))
+                    yield result
+            finally:
+                process.kill()
+
+        if not done:
+            raise SetupError(f"the deployment on {broker} did not start; its logs are in {folder / 'startup'}")
+        remaining = remaining[len(done) :]
+
+
+def failure_report(broker, result, sequence, folder):
+    def command(names):
+        return f'make chaos BROKERS={broker} SEED={result.seed} FAULTS="{" ".join(names)}"'
+
+    lines = [f"  - {failure}" for failure in result.failures]
+    lines += ["Timeline:", (folder / "timeline.txt").read_text(), f"Logs: {folder}", f"Seed: {result.seed}"]
+    lines.append(f"Repeat it: {command([result.fault])}")
+    if len(sequence) > 1:
+        lines.append(f"With the faults before it: {command(sequence)}")
+    return "\n".join(lines)

@@ -1,0 +1,69 @@
+"""Topics and handlers. Each handler records its effect."""
+
+import time
+
+import anyio
+from pydantic import BaseModel
+from sqlalchemy import text
+from sqlalchemy.ext.asyncio import AsyncSession
+from sqlalchemy.orm import Session
+
+from reliamq import Batch, Reliamq
+from reliamq.schedules import ScheduledRun
+from tests.system.chaos.workload.streams import SCHEDULE_SECONDS, append_record
+
+WORK_SECONDS = 0.02
+"""Keeps a transaction open long enough for a fault to hit it."""
+
+INSERT_EFFECT = text("INSERT INTO effects (stream, number, key, at) VALUES (:stream, :number, :key, :at)")
+
+
+class Event(BaseModel):
+    number: int
+    key: str
+
+
+class Reminder(Event):
+    stream: str
+
+
+app = Reliamq()
+orders = app.topic("orders", Event, key=lambda event: event.key)
+clicks = app.topic("clicks", Event, key=lambda event: event.key)
+reminders = app.topic("reminders", Reminder)
+
+
+def effect(stream, number, key):
+    return {"stream": stream, "number": number, "key": key, "at": time.monotonic()}
+
+
+@app.handler(orders, group="accounting", effects="transaction")
+async def book(order: Event, session: AsyncSession) -> None:
+    await session.execute(INSERT_EFFECT, effect("transaction", order.number, order.key))
+    await anyio.sleep(WORK_SECONDS)
+
+
+@app.handler(orders, group="reporting", effects="transaction", batch=Batch())
+async def report(batch: list[Event], session: AsyncSession) -> None:
+    await session.execute(INSERT_EFFECT, [effect("batch", order.number, order.key) for order in batch])
+
+
+@app.handler(orders, group="mail", effects="lease")
+async def send_mail(order: Event) -> None:
+    append_record("external-effects", "lease", order.number, order.key)
+
+
+@app.handler(clicks, group="analytics", effects="transaction")
+def count_click(click: Event, session: Session) -> None:
+    session.execute(INSERT_EFFECT, effect("direct", click.number, click.key))
+    time.sleep(WORK_SECONDS)
+
+
+@app.handler(reminders, group="reminding", effects="transaction")
+async def remind(reminder: Reminder, session: AsyncSession) -> None:
+    await session.execute(INSERT_EFFECT, effect(reminder.stream, reminder.number, reminder.key))
+
+
+@app.every(f"*/{SCHEDULE_SECONDS} * * * * *", missed="all")
+async def tick(run: ScheduledRun, session: AsyncSession) -> None:
+    await session.execute(INSERT_EFFECT, effect("schedule", int(run.due_at.timestamp()), ""))

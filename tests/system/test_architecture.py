@@ -1,0 +1,104 @@
+"""The layers hold, and breaking them is caught."""
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests import ROOT
+
+LINT = Path(sys.executable).parent / "lint-imports"
+
+
+def lint_imports(folder: Path) -> subprocess.CompletedProcess[str]:
+    command = [str(LINT), "--config", str(folder / "pyproject.toml"), "--no-cache"]
+    environment = {"PYTHONPATH": str(folder / "src"), "PATH": "/usr/bin:/bin"}
+    return subprocess.run(command, cwd=folder / "src", env=environment, capture_output=True, text=True, timeout=120)
+
+
+@pytest.fixture
+def copy(tmp_path: Path) -> Path:
+    shutil.copytree(ROOT / "src", tmp_path / "src", ignore=shutil.ignore_patterns("__pycache__"))
+    shutil.copy(ROOT / "pyproject.toml", tmp_path)
+    return tmp_path
+
+
+def test_imports_only_go_down(copy: Path) -> None:
+    done = lint_imports(copy)
+
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+BREACHES = [
+    ("reliamq.app.application", "aiokafka"),
+    ("reliamq.consuming.consumer", "redis"),
+    ("reliamq.publishing.publisher", "reliamq.outbox"),  # capability to capability
+    ("reliamq.idempotency.lease", "reliamq.consuming"),  # capability to its user
+    ("reliamq.spi.messages", "pydantic"),
+    ("reliamq.spi.contracts", "anyio"),
+    ("reliamq.spi.stores", "sqlalchemy"),
+    ("reliamq.topics.topic", "reliamq.app"),
+    ("reliamq.consuming.retry", "reliamq.cli"),
+    ("reliamq.backends", "reliamq_embedded"),
+    ("reliamq_embedded.publisher", "reliamq.app"),
+    ("reliamq_kafka.publisher", "reliamq.topics"),  # backend past the SPI
+    ("reliamq.outbox.insert", "django"),
+    ("reliamq.cli.run", "reliamq.django"),
+]
+
+
+def test_every_planted_breach_is_caught(copy: Path) -> None:
+    for module, imported in BREACHES:
+        plant(copy, module, f"import {imported}")
+    plant(
+        copy, "reliamq.handlers.handler", "from typing import TYPE_CHECKING\nif TYPE_CHECKING:\n    import reliamq.app"
+    )
+
+    done = lint_imports(copy)
+
+    assert done.returncode == 1
+    for module, imported in [*BREACHES, ("reliamq.handlers.handler", "reliamq.app")]:
+        assert f"{module} -> {imported} (l." in done.stdout
+
+
+def test_a_module_that_no_layer_lists_is_caught(copy: Path) -> None:
+    (copy / "src" / "reliamq" / "utils.py").write_text('"""Planted."""\n')
+
+    done = lint_imports(copy)
+
+    assert (done.returncode, "utils" in done.stdout) == (1, True)
+
+
+def plant(copy: Path, module: str, lines: str) -> None:
+    path = copy / "src" / f"{module.replace('.', '/')}.py"
+    path.write_text(f"{path.read_text()}\n{lines}\n")
+
+
+def loaded_by(statement: str, modules: tuple[str, ...]) -> list[str]:
+    code = f"import sys\n{statement}\nprint([name for name in {modules!r} if name in sys.modules])"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
+    return list(eval(done.stdout))  # noqa: S307  # our own list of names
+
+
+def test_importing_the_spi_loads_nothing_heavy() -> None:
+    heavy = ("pydantic", "pydantic_settings", "sqlalchemy", "anyio", "typer", "rich")
+
+    assert loaded_by("import reliamq.spi", heavy) == []
+
+
+def test_importing_reliamq_loads_no_client_and_nothing_heavy() -> None:
+    clients = ("aiokafka", "aio_pika", "redis", "pydantic", "sqlalchemy", "django")
+
+    assert loaded_by("import reliamq", clients) == []
+
+
+def test_every_public_name_can_be_had() -> None:
+    import reliamq
+
+    assert sorted(reliamq.__all__) == list(reliamq.__all__)
+    for name in reliamq.__all__:
+        assert getattr(reliamq, name) is not None
+    with pytest.raises(AttributeError, match="no_such_name"):
+        _ = reliamq.no_such_name

@@ -1,0 +1,53 @@
+"""Every numbered promise has code, and a test that its page names."""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections import defaultdict
+from collections.abc import Iterator, Mapping
+
+from tests import ROOT
+
+KIT = ROOT / "src" / "reliamq" / "testing"
+NUMBERS = re.compile(r"\b([PSCOI])(\d{1,2})(?:\s*[–-]\s*(?:[PSCOI])?(\d{1,2}))?\b")  # C1, O2–O5
+PROMISE = re.compile(r"^- \*\*(\w+)\*\* .*?Test: \*(.+?)\*$", re.MULTILINE | re.DOTALL)
+PROMISES: Mapping[str, str] = dict(PROMISE.findall((ROOT / "docs" / "promises.md").read_text("utf-8")))
+"""Each with the name of its test, in words."""
+
+
+def numbers_in(text: str) -> Iterator[str]:
+    """All promises that a text names, ranges spelt out."""
+    for letter, first, last in NUMBERS.findall(text):
+        for number in range(int(first), int(last or first) + 1):
+            yield f"{letter}{number}"
+
+
+def checks_by_promise() -> Mapping[str, set[str]]:
+    """The names of the tests that name a promise: in their docstring or marker, or in their module's docstring."""
+    named = defaultdict[str, set[str]](set)
+    for path in [*(ROOT / "tests").rglob("test_*.py"), *(KIT / "conformance").glob("*.py")]:
+        tree = ast.parse(path.read_text("utf-8"))
+        of_all = ast.get_docstring(tree) or ""
+        for node in ast.walk(tree):
+            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name.startswith("test_"):
+                says = " ".join([of_all, ast.get_docstring(node) or "", *map(ast.unparse, node.decorator_list)])
+                for promise in numbers_in(says):
+                    named[promise].add(node.name)
+    return named
+
+
+def test_the_page_has_every_promise_that_source_and_tests_name() -> None:
+    code = [path.read_text("utf-8") for path in (ROOT / "src").rglob("*.py") if KIT not in path.parents]
+
+    assert set(numbers_in(" ".join(code))) == set(PROMISES)
+    assert set(checks_by_promise()) == set(PROMISES)
+
+
+def test_the_test_that_a_promise_names_is_there_and_checks_it() -> None:
+    checks = checks_by_promise()
+
+    lost = {
+        promise: name for promise, name in PROMISES.items() if f"test_{name.replace(' ', '_')}" not in checks[promise]
+    }
+    assert lost == {}

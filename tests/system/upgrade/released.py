@@ -1,0 +1,93 @@
+"""The source of each released version, and processes that run it or today's.
+
+All run in this environment: the same Python, the same clients.  Python finds ``reliamq`` in the first folder of its
+path that has it, and the backends by the entry points of the distribution beside it.
+"""
+
+from __future__ import annotations
+
+import io
+import os
+import shutil
+import subprocess
+import sys
+import tarfile
+import tomllib
+from pathlib import Path
+
+from filelock import FileLock
+
+from tests import ROOT
+
+__all__ = ["FIRST_RELEASE", "LATEST_RELEASE", "RELEASES", "TODAY", "environment", "run_module"]
+
+RELEASES = ("fd2880c", "7c8bdf0")
+"""The released commits, oldest first. Today's version must keep their interfaces and read their data."""
+FIRST_RELEASE = RELEASES[0]
+LATEST_RELEASE = RELEASES[-1]
+TODAY = ROOT / "src"
+
+
+def environment(version: str) -> dict[str, str]:
+    """Return the environment of a process that runs a version.
+
+    Args:
+        version: ``today``, a commit, or ``COMMIT backends`` for that commit's backends under today's core.
+    """
+    commit, _, only_backends = version.partition(" ")
+    if version == "today":
+        path = [TODAY]
+    else:
+        source = _released_source(commit)
+        path = [source / "backends", TODAY] if only_backends else [source / "src", source / "backends"]
+
+    return {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, (*path, ROOT)))}
+
+
+def _released_source(commit: str) -> Path:
+    """The folder of the released version, taken from git when it is asked for first."""
+    folder = ROOT / "build" / "released" / commit
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    with FileLock(f"{folder}.lock"):  # several test processes may want it at once
+        if not folder.exists():
+            unfinished = folder.with_suffix(".unfinished")
+            shutil.rmtree(unfinished, ignore_errors=True)
+            _unpack(commit, unfinished)
+            unfinished.rename(folder)
+    return folder
+
+
+def _unpack(commit: str, folder: Path) -> None:
+    command = [shutil.which("git") or "git", "-C", str(ROOT), "archive", commit, "src", "pyproject.toml"]
+    archive = subprocess.run(command, capture_output=True)
+    if archive.returncode:
+        reason = archive.stderr.decode(errors="replace").strip()
+        raise RuntimeError(
+            f"git cannot give the released source, commit {commit}, which tests/system/upgrade runs beside today's "
+            f"({reason}); a clone without its history gets it by: git fetch --unshallow"
+        )
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
+        files.extractall(folder, filter="data")
+    (folder / "backends").mkdir()
+    for package in (folder / "src").glob("reliamq_*"):
+        package.rename(folder / "backends" / package.name)
+    _install(folder)
+
+
+def _install(folder: Path) -> None:
+    """Write what an installation would: the entry points by which the released version finds its backends."""
+    project = tomllib.loads((folder / "pyproject.toml").read_text())["project"]
+    distribution = folder / "src" / f"{project['name']}-{project['version']}.dist-info"
+    distribution.mkdir()
+    (distribution / "METADATA").write_text(f"Name: {project['name']}\nVersion: {project['version']}\n")
+    with (distribution / "entry_points.txt").open("w") as file:
+        for group, points in {"console_scripts": project["scripts"], **project["entry-points"]}.items():
+            file.writelines([f"[{group}]\n", *(f"{name} = {place}\n" for name, place in points.items())])
+
+
+def run_module(version: str, module: str, *, input: str = "") -> str:
+    """What a module of the tests prints in a process of that version."""
+    command = [sys.executable, "-m", module]
+    done = subprocess.run(command, env=environment(version), input=input, capture_output=True, text=True, timeout=300)
+    assert done.returncode == 0, done.stderr
+    return done.stdout

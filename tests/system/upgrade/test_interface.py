@@ -1,0 +1,150 @@
+"""Whatever a program, a command or a settings file took from the released version is there, and means the same."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from functools import cache
+from typing import Any
+
+import pytest
+
+from tests import ROOT
+from tests.system.upgrade.interface import MODULES, WITH_THEIR_MODULES, has_module
+from tests.system.upgrade.released import RELEASES, run_module
+
+Described = Mapping[str, Any]
+BY_POSITION = ("POSITIONAL_ONLY", "POSITIONAL_OR_KEYWORD")
+BY_NAME = ("KEYWORD_ONLY", "POSITIONAL_OR_KEYWORD")
+MANY = ("VAR_POSITIONAL", "VAR_KEYWORD")
+CHANGED = {"reliamq prove --deadline": "still 60, but 10 where a rule is broken on purpose and the broker is a file"}
+"""Defaults that look otherwise or are others on purpose, by name, with the reason."""
+
+
+@cache
+def interface_of(version: str) -> Mapping[str, Described]:
+    return json.loads(run_module(version, "tests.system.upgrade.interface"))
+
+
+@pytest.mark.timeout(700)
+@pytest.mark.parametrize("release", RELEASES)
+def test_everything_that_was_released_is_still_offered(release: str) -> None:
+    assert list(breaks(interface_of(release), interface_of("today"))) == []
+
+
+def test_the_comparison_covers_every_module_that_the_docs_promise() -> None:
+    paragraph = (ROOT / "docs" / "compatibility.md").read_text("utf-8").split("The public modules are")[1]
+    listed = re.findall(r"`([\w.]+)`", paragraph.split("\n\n")[0])
+    promised = {name if name.startswith("reliamq") else f"reliamq.{name}" for name in listed}
+    for page in (ROOT / "docs" / "api").glob("*.md"):
+        for name in re.findall(r"^::: (\S+)", page.read_text("utf-8"), re.MULTILINE):
+            is_module = has_module(name) and name.islower()
+            promised.add(name if is_module else name.rpartition(".")[0])
+
+    assert {name for name in promised if not name.startswith(WITH_THEIR_MODULES)} <= set(MODULES)
+    assert all(map(has_module, MODULES))
+
+
+def breaks(released: Mapping[str, Described], today: Mapping[str, Described]) -> Iterator[str]:
+    """What a user of the released version would miss, each named."""
+    for name, before in released.items():
+        now = today.get(name)
+        if now is None:
+            yield f"{name} is gone"
+            continue
+        if before["kind"] != now["kind"]:
+            yield f"{name} was a {before['kind']} and is a {now['kind']}"
+        if gone := set(before.get("bases", ())) - set(now.get("bases", ())):
+            yield f"{name} is no {', '.join(sorted(gone))} any more"
+        if before.get("takes") != now.get("takes"):
+            yield f"{name} took {before['takes']} values and takes {now['takes']}"
+        if now.get("required") and not before["required"]:
+            yield f"{name} has to be given"
+        if "default" in before and before["default"] != now.get("default") and name not in CHANGED:
+            yield f"{name} was {before['default']} by default and is {now.get('default')}"
+        if before["kind"] == "setting" and not _accepts(now, before["least"], before["most"]):
+            yield f"{name} refuses what it took: now {now['least']} to {now['most']}"
+        yield from (f"{name}: {fault}" for fault in faults(before.get("parameters"), now.get("parameters")))
+    for name in today.keys() - released.keys():
+        command = re.split(", argument | --", name)[0]
+        if today[name].get("required") and command in released:
+            yield f"{name} is new and has to be given"
+
+
+def _accepts(setting: Described, least: float | None, most: float | None) -> bool:
+    """Whether a setting takes everything between these; None is without end."""
+    low, high = setting["least"], setting["most"]
+    return (low is None or (least is not None and low <= least)) and (
+        high is None or (most is not None and high >= most)
+    )
+
+
+def faults(before: Sequence[Described] | None, now: Sequence[Described] | None) -> Iterator[str]:
+    """What is wrong with parameters for calls that were right."""
+    if before is None or now is None:
+        return
+    by_name = {one["name"]: one for one in now}
+    places = [one["name"] for one in now if one["kind"] in BY_POSITION]
+    for place, name in enumerate(one["name"] for one in before if one["kind"] in BY_POSITION):
+        if places[place : place + 1] != [name]:
+            yield f"argument {place + 1} was '{name}'"
+    for one in before:
+        same = by_name.pop(one["name"], None)
+        if one["kind"] in BY_NAME and (same is None or same["kind"] not in BY_NAME):
+            yield f"'{one['name']}' cannot be given by name"
+        elif one["kind"] in MANY and (same is None or same["kind"] != one["kind"]):
+            yield f"'{one['name']}' took any number"
+        elif "default" in one and one["default"] != (same or {}).get("default"):
+            yield f"'{one['name']}' was {one['default']} by default"
+    yield from (
+        f"'{name}' is new and has to be given"
+        for name, one in by_name.items()
+        if "default" not in one and one["kind"] not in MANY
+    )
+
+
+def parameter(name: str, kind: str = "POSITIONAL_OR_KEYWORD", **default: object) -> Described:
+    return {"name": name, "kind": kind, **default}
+
+
+def function(*parameters: Described) -> Described:
+    return {"kind": "function", "parameters": parameters}
+
+
+def setting(least: float | None, most: float | None) -> Described:
+    return {"kind": "setting", "default": "1", "least": least, "most": most}
+
+
+@pytest.mark.parametrize(
+    ("now", "fault"),
+    [
+        ({}, "add is gone"),
+        ({"add": {"kind": "value"}}, "add was a function and is a value"),
+        ({"add": function(parameter("b", default="1"), parameter("a"))}, "add: argument 1 was 'a'"),
+        ({"add": function(parameter("a"), parameter("b", default="2"))}, "add: 'b' was 1 by default"),
+        ({"add": function(parameter("a"))}, "add: 'b' cannot be given by name"),
+        (
+            {"add": function(parameter("a"), parameter("b", default="1"), parameter("c"))},
+            "add: 'c' is new and has to be given",
+        ),
+    ],
+)
+def test_a_break_is_named(now: Mapping[str, Described], fault: str) -> None:
+    """A comparison that cannot fail proves nothing."""
+    assert fault in breaks({"add": function(parameter("a"), parameter("b", default="1"))}, now)
+
+
+def test_what_is_new_is_no_break() -> None:
+    before = {"add": function(parameter("a"))}
+    now = {"add": function(parameter("a"), parameter("b", "KEYWORD_ONLY", default="1")), "remove": function()}
+
+    assert list(breaks(before, now)) == []
+
+
+def test_a_setting_that_takes_less_is_a_break() -> None:
+    before = {"lease": setting(1, 10)}
+
+    assert list(breaks(before, {"lease": setting(0, None)})) == []
+    for narrower in (setting(2, 10), setting(1, 9)):
+        assert len(list(breaks(before, {"lease": narrower}))) == 1
