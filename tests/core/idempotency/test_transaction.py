@@ -25,6 +25,7 @@ from reliamq.idempotency import (
     LeaseGuard,
     SqlLeaseStore,
     TransactionGuard,
+    inbox,
     is_conflict,
     late_threads,
     retry_on_conflict,
@@ -134,7 +135,7 @@ async def test_a_thread_that_waits_for_the_database_fails_no_attempt_for_long(
     late.release.set()
     async with engine.connect() as other:
         # Nobody knows yet whether this will be committed
-        await other.execute(transaction._marking(processed), guard._mark(one))
+        await other.execute(inbox._marking(processed), guard._mark(one))
         with anyio.move_on_after(0.3):
             await guard.apply_in_thread(one, late.work)
         with pytest.raises(EffectBusy, match="has not answered the thread of an earlier attempt"):
