@@ -14,9 +14,11 @@ if TYPE_CHECKING:
     from reliamq.handlers import (
         Backoff as Backoff,
         Batch as Batch,
+        CircuitBreaker as CircuitBreaker,
         DeadLetter as DeadLetter,
         Outage as Outage,
         Rate as Rate,
+        RateLimit as RateLimit,
         RetryAfter as RetryAfter,
     )
     from reliamq.schedules import ScheduledRun as ScheduledRun
@@ -57,6 +59,7 @@ _HOME = {
     "Backoff": "reliamq.handlers",
     "Batch": "reliamq.handlers",
     "BrokerUnavailable": "reliamq.spi",
+    "CircuitBreaker": "reliamq.handlers",
     "CloudEvents": "reliamq.topics",
     "ConfigurationError": "reliamq.spi",
     "Confirmation": "reliamq.spi",
@@ -73,6 +76,7 @@ _HOME = {
     "Outage": "reliamq.handlers",
     "Plain": "reliamq.topics",
     "Rate": "reliamq.handlers",
+    "RateLimit": "reliamq.handlers",
     "Rejected": "reliamq.spi",
     "Reliamq": "reliamq.app",
     "ReliamqError": "reliamq.spi",
@@ -96,6 +100,7 @@ __all__ = [  # in the order of the table above, which a test compares
     "Backoff",
     "Batch",
     "BrokerUnavailable",
+    "CircuitBreaker",
     "CloudEvents",
     "ConfigurationError",
     "Confirmation",
@@ -112,6 +117,7 @@ __all__ = [  # in the order of the table above, which a test compares
     "Outage",
     "Plain",
     "Rate",
+    "RateLimit",
     "Rejected",
     "Reliamq",
     "ReliamqError",

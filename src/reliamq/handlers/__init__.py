@@ -1,11 +1,15 @@
-"""Handlers: their signatures, their retry policies, and the exceptions that they may raise on purpose.
+"""Handler definitions: signatures, options, retry policies, and the exceptions that control what happens to a message.
 
-A signature is read once, when the handler is registered.  So mistakes are found at import, and messages lose no time.
+A signature is inspected once, at registration, so mistakes surface at import time and cost nothing per message.
 """
 
 from reliamq.handlers.backoff import Backoff as Backoff
-from reliamq.handlers.batch import Batch as Batch
 from reliamq.handlers.handler import Effects as Effects, Handler as Handler, Providers as Providers
-from reliamq.handlers.outage import Outage as Outage
-from reliamq.handlers.rate import Rate as Rate
+from reliamq.handlers.options import (
+    Batch as Batch,
+    CircuitBreaker as CircuitBreaker,
+    Outage as Outage,
+    Rate as Rate,
+    RateLimit as RateLimit,
+)
 from reliamq.handlers.signals import DeadLetter as DeadLetter, RetryAfter as RetryAfter

@@ -17,10 +17,8 @@ from typing import Any, Literal
 from pydantic import BaseModel
 
 from reliamq.handlers.backoff import Backoff
-from reliamq.handlers.batch import Batch
 from reliamq.handlers.functions import check_runs, label_of
-from reliamq.handlers.outage import Outage
-from reliamq.handlers.rate import Rate
+from reliamq.handlers.options import Batch, CircuitBreaker, RateLimit
 from reliamq.spi import Delivery, FencingToken, HandlerSignatureError
 from reliamq.spi.arguments import check_name, check_time, check_whole_number, need
 from reliamq.topics import Topic, type_name
@@ -63,8 +61,8 @@ class Handler:
     slots: tuple[tuple[str, int], ...]
     provided: tuple[tuple[str, type], ...]
     batch: Batch | None = None
-    outage: Outage | None = None
-    rate: Rate | None = None
+    outage: CircuitBreaker | None = None
+    rate: RateLimit | None = None
     takes_list: bool = False
 
     @property
@@ -107,8 +105,8 @@ class Handler:
         provided: Sequence[type],
         has_session: bool = True,
         batch: Batch | None = None,
-        outage: Outage | None = None,
-        rate: Rate | None = None,
+        outage: CircuitBreaker | None = None,
+        rate: RateLimit | None = None,
     ) -> Handler:
         """Make a handler from a function and its signature.  provided: the types of which the application has a value.
 
@@ -119,9 +117,10 @@ class Handler:
         label = label_of(function)
         check_runs(label, function)
         check_options(f"handler {label}", group, effects, concurrency, timeout, retry)
-        an_outage, a_rate = "an Outage, such as Outage(on=ConnectionError)", "a Rate, such as Rate(100)"
-        need(outage is None or isinstance(outage, Outage), f"handler {label}: outage", an_outage, outage)
-        need(rate is None or isinstance(rate, Rate), f"handler {label}: rate", a_rate, rate)
+        an_outage = "a CircuitBreaker, such as CircuitBreaker(on=ConnectionError)"
+        a_rate = "a RateLimit, such as RateLimit(100)"
+        need(outage is None or isinstance(outage, CircuitBreaker), f"handler {label}: outage", an_outage, outage)
+        need(rate is None or isinstance(rate, RateLimit), f"handler {label}: rate", a_rate, rate)
         reader = _SignatureReader(label, function, topic, effects, provided)
         slots, constants, model = reader.read()
         session = next((name for name, index in slots if index == _RESOURCE and effects == "transaction"), None)

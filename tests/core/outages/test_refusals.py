@@ -8,7 +8,8 @@ from typing import Any
 
 import pytest
 
-from reliamq import ConfigurationError, Outage, Rate, Reliamq
+import reliamq.handlers
+from reliamq import CircuitBreaker, ConfigurationError, RateLimit, Reliamq
 from reliamq.settings import Settings
 from tests.core.outages.conftest import Parcel, parcels
 
@@ -24,22 +25,26 @@ def register(app: Reliamq | None = None, **options: Any) -> None:
 @pytest.mark.parametrize(
     ("make", "arguments", "said"),
     [
-        (Outage, {"on": ()}, "Outage: on must be an exception class"),
-        (Outage, {"on": [OSError]}, "Outage: on must be an exception class"),
-        (Outage, {"on": OSError()}, "Outage: on must be an exception class"),
-        (Outage, {"on": KeyboardInterrupt}, "Outage: on must be an exception class"),
-        (Outage, {"on": OSError, "after": 0}, "Outage: after must be at least 1"),
-        (Outage, {"on": OSError, "pause": 5}, "Outage: pause must be a timedelta"),
-        (Outage, {"on": OSError, "pause": timedelta(hours=1)}, "Outage: longest_pause must be from pause=1:00:00"),
-        (Outage, {"on": OSError, "longest_pause": timedelta.max}, "Outage: longest_pause must be .* a day"),
-        (Outage, {"on": OSError, "patience": None}, "Outage: patience must be a timedelta"),
-        (Rate, {"calls": 0}, "Rate: calls must be at least 1"),
-        (Rate, {"calls": "100/m"}, "Rate: calls must be a whole number"),
-        (Rate, {"calls": 10**400}, "Rate: calls must be at most"),
-        (Rate, {"calls": 1, "per": timedelta(0)}, "Rate: per must be longer than nothing"),
-        (Rate, {"calls": 1, "per": timedelta(days=2)}, "Rate: per must be a day at most"),
-        (register, {"outage": OSError}, "ship: outage must be an Outage"),
-        (register, {"rate": 100}, "ship: rate must be a Rate"),
+        (CircuitBreaker, {"on": ()}, "CircuitBreaker: on must be an exception class"),
+        (CircuitBreaker, {"on": [OSError]}, "CircuitBreaker: on must be an exception class"),
+        (CircuitBreaker, {"on": OSError()}, "CircuitBreaker: on must be an exception class"),
+        (CircuitBreaker, {"on": KeyboardInterrupt}, "CircuitBreaker: on must be an exception class"),
+        (CircuitBreaker, {"on": OSError, "after": 0}, "CircuitBreaker: after must be at least 1"),
+        (CircuitBreaker, {"on": OSError, "pause": 5}, "CircuitBreaker: pause must be a timedelta"),
+        (CircuitBreaker, {"on": OSError, "pause": timedelta(hours=1)}, "longest_pause must be from pause=1:00:00"),
+        (
+            CircuitBreaker,
+            {"on": OSError, "longest_pause": timedelta.max},
+            "CircuitBreaker: longest_pause must be .* a day",
+        ),
+        (CircuitBreaker, {"on": OSError, "patience": None}, "CircuitBreaker: patience must be a timedelta"),
+        (RateLimit, {"calls": 0}, "RateLimit: calls must be at least 1"),
+        (RateLimit, {"calls": "100/m"}, "RateLimit: calls must be a whole number"),
+        (RateLimit, {"calls": 10**400}, "RateLimit: calls must be at most"),
+        (RateLimit, {"calls": 1, "per": timedelta(0)}, "RateLimit: per must be longer than nothing"),
+        (RateLimit, {"calls": 1, "per": timedelta(days=2)}, "RateLimit: per must be a day at most"),
+        (register, {"outage": OSError}, "ship: outage must be a CircuitBreaker"),
+        (register, {"rate": 100}, "ship: rate must be a RateLimit"),
     ],
 )
 def test_a_wrong_argument_is_named(make: Callable[..., object], arguments: dict[str, object], said: str) -> None:
@@ -53,7 +58,12 @@ def test_a_wrong_argument_is_named(make: Callable[..., object], arguments: dict[
 )
 async def test_a_rate_is_refused_at_the_start_without_one_database(tenants: Any, said: str) -> None:
     app = Reliamq(Settings(broker="memory://refused"), tenants=tenants)
-    register(app, rate=Rate(100))
+    register(app, rate=RateLimit(100))
     with pytest.raises(ConfigurationError, match=said):
         async with app:
             pass
+
+
+def test_the_released_names_are_aliases() -> None:
+    assert reliamq.Outage is reliamq.handlers.Outage is CircuitBreaker
+    assert reliamq.Rate is reliamq.handlers.Rate is RateLimit
