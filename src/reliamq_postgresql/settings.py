@@ -7,6 +7,7 @@ from urllib.parse import parse_qs, urlencode
 from pydantic import Field
 
 from reliamq.logkit import LogSettings
+from reliamq.parts._partitions import PARTITIONS, without_overridden_spelling
 from reliamq.parts.connecting import read_url
 from reliamq.parts.settings import ShareCount
 from reliamq_postgresql.security import UNSUPPORTED, check_security
@@ -32,7 +33,8 @@ def read_settings(url: str, section: Mapping[str, object]) -> tuple[str, list[st
     shown = f"{parts.plain}/{parts.path or ''}"
     check_security(shown, parts.query)
 
-    own = {name: value for name, value in parts.query.items() if name in PostgresqlSettings.model_fields}
+    own_names = {PARTITIONS, *PostgresqlSettings.model_fields}
+    own = {name: value for name, value in parts.query.items() if name in own_names}
     rest = {"user": parts.username, "password": parts.password, "dbname": parts.path, "sslmode": parts.query.get("ssl")}
     rest |= {name: value for name, value in parts.query.items() if name not in own and not NEEDLESS.fullmatch(name)}
     repeated = parse_qs(url.partition("?")[2])
@@ -41,7 +43,8 @@ def read_settings(url: str, section: Mapping[str, object]) -> tuple[str, list[st
     ports = ",".join(repeated.get("port", ())).split(",")
     orders = [{**rest, "host": _rotated(hosts, first), "port": _rotated(ports, first)} for first in range(len(hosts))]
     dsns = [f"postgresql://?{urlencode({name: value for name, value in one.items() if value})}" for one in orders]
-    return shown, dsns, PostgresqlSettings.checked("PostgreSQL", shown, {**section, **own})
+    values = {**without_overridden_spelling(section, own), **own}
+    return shown, dsns, PostgresqlSettings.checked("PostgreSQL", shown, values)
 
 
 def _rotated(items: list[str], first: int) -> str:

@@ -7,6 +7,7 @@ from enum import StrEnum
 
 from pydantic import Field, SecretStr
 
+from reliamq.parts._partitions import partitions_alias
 from reliamq.parts.connecting import BrokerUrl, read_url, values_of
 from reliamq.parts.settings import NetworkSettings, ShareCount
 from reliamq.spi import ConfigurationError, Durability
@@ -72,6 +73,8 @@ class RedisSettings(NetworkSettings):
     trim_interval_seconds: float = Field(default=10.0, gt=0, le=86_400)
     sentinel_username: str | None = None
     sentinel_password: SecretStr | None = None
+
+    _accept_partitions = partitions_alias("lanes")
 
     @property
     def connections_per_subscription(self) -> int:

@@ -265,12 +265,17 @@ def test_the_settings_page_has_every_setting_with_its_default() -> None:
             assert TypeAdapter(field.rebuild_annotation()).validate_python(shown[name]) == field.default, name
 
 
+def documented_fields(kind: type[BaseModel]) -> dict:
+    """The fields of a backend's settings, by the names that the manual uses."""
+    return {"partitions" if name in ("lanes", "shares") else name: field for name, field in kind.model_fields.items()}
+
+
 @pytest.mark.parametrize(("page", "kind"), [("nats.md", NatsSettings), ("postgresql.md", PostgresqlSettings)])
 def test_the_pages_of_a_log_broker_name_its_settings_and_a_url_that_is_accepted(page: str, kind: type) -> None:
     pages = (DOCS / page).read_text("utf-8") + (DOCS / "brokers.md").read_text("utf-8")
     in_the_url = {"servers", "tls", "username", "password", "token"}
 
-    assert {name for name in kind.model_fields if f"`{name}`" not in pages} <= in_the_url
+    assert {name for name in documented_fields(kind) if f"`{name}`" not in pages} <= in_the_url
     assert open_backend(tomllib.loads(titled(page, "reliamq.toml"))["broker"]).name == page.removesuffix(".md")
 
 
@@ -287,7 +292,7 @@ def test_a_brokers_page_has_its_settings_with_their_defaults_and_urls_that_are_a
         for names, default in re.findall(r"^\| (`.+?) \| (.*?) \|", table, re.M)
         for name in re.findall(r"`(\w+)`", names)
     }
-    fields = BROKERS[page].model_fields
+    fields = documented_fields(BROKERS[page])
 
     assert set(shown) == set(fields) - OF_THE_URL
     for name, default in shown.items():

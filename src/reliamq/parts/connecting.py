@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
+from reliamq.parts._partitions import without_overridden_spelling
 from reliamq.spi.errors import ConfigurationError
 
 __all__ = [
@@ -140,7 +141,7 @@ def values_of(parts: BrokerUrl, section: Mapping[str, object], forbidden: Mappin
 
     forbidden: settings that nobody may set, each with the reason.  Raises ConfigurationError if one of them is set.
     """
-    values: dict[str, object] = {**section, **parts.query}
+    values: dict[str, object] = {**without_overridden_spelling(section, parts.query), **parts.query}
     for name, why in forbidden.items():
         if name in values:
             raise ConfigurationError(f"{parts.plain}: '{name}' cannot be set: {why}")

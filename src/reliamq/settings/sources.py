@@ -25,6 +25,7 @@ from pydantic_settings import (
     TomlConfigSettingsSource,
 )
 
+from reliamq.parts._partitions import without_overridden_spelling
 from reliamq.settings.env_file import check_env_file
 from reliamq.spi import WORKER_NUMBER, ConfigurationError
 
@@ -55,7 +56,8 @@ class OurVariables(PydanticBaseSettingsSource):
                 check_env_file(Path(file).expanduser(), self._source.env_file_encoding, _may_be_setting)
         if isinstance(self._source, EnvSettingsSource):
             self._check(self._source.env_vars)
-        return {name: value for name, value in self._source().items() if name in self.settings_cls.model_fields}
+        values = {name: value for name, value in self._source().items() if name in self.settings_cls.model_fields}
+        return _without_overridden(values, self.current_state)
 
     def _check(self, variables: Mapping[str, str | None]) -> None:
         sections = _sections(self.settings_cls)
@@ -75,8 +77,11 @@ class OurVariables(PydanticBaseSettingsSource):
                 raise ConfigurationError(f"{name} in {self._where} is a section; {example}")
 
 
-class _TomlFile:
+class _TomlFile(TomlConfigSettingsSource):
     """Reads a TOML file, or raises a ConfigurationError that says why it cannot be read."""
+
+    def __call__(self) -> dict[str, Any]:
+        return _without_overridden(super().__call__(), self.current_state)
 
     def _read_file(self, file_path: Any) -> dict[str, Any]:
         try:
@@ -85,7 +90,7 @@ class _TomlFile:
             raise unreadable(file_path.name, error) from error
 
 
-class SettingsFile(_TomlFile, TomlConfigSettingsSource):
+class SettingsFile(_TomlFile):
     """Reads settings from the file `reliamq.toml`.  Raises ConfigurationError if it is no file but, say, a folder."""
 
     def __init__(self, settings: type[BaseSettings]) -> None:
@@ -114,6 +119,22 @@ class PyprojectFile(_TomlFile, PyprojectTomlConfigSettingsSource):
                 f"{file_path.name}: 'tool.reliamq' must be a table; write the settings below a line [tool.reliamq]"
             )
         return document
+
+
+def _without_overridden(values: dict[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
+    """Drop each backend's partition count from `values` if a source with higher precedence sets it by another name."""
+    sections = values.get("backends")
+    overriding_sections = overrides.get("backends")
+    if not isinstance(sections, Mapping) or not isinstance(overriding_sections, Mapping):
+        return values
+
+    remaining = dict(sections)
+    for backend, overriding in overriding_sections.items():
+        section = sections.get(backend)
+        if isinstance(section, Mapping) and isinstance(overriding, Mapping):
+            remaining[backend] = without_overridden_spelling(section, overriding)
+
+    return {**values, "backends": remaining}
 
 
 def _tables_in(document: Mapping[str, Any]) -> Iterator[tuple[str, ...]]:
