@@ -1,13 +1,13 @@
-"""`reliamq outbox`: shows what waits and what is parked, and has rows sent again that a broker rejected or lost."""
+"""`reliamq outbox`: shows the outbox's backlog, and resends rows that the broker has rejected or lost."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Annotated, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 from pydantic import TypeAdapter
@@ -27,259 +27,253 @@ from reliamq.cli.terminal import (
     say,
     whole_message,
 )
+from reliamq.operations.failures import ParkedMessages
 from reliamq.runtime.errors import summarize_error
 from reliamq.settings.durations import Duration
-from reliamq.spi import KeptWindow, OutboxStatus, OutboxStore, ParkedRow
-from reliamq.stores.database import open_database, open_outbox, outbox_in
+from reliamq.spi import KeptWindow, OutboxStatus, ParkedRow
+from reliamq.stores.database import open_outbox, outbox_in
 from reliamq.tenancy.listing import Tenants
 
-if TYPE_CHECKING:  # they load SQLAlchemy
+if TYPE_CHECKING:  # these load SQLAlchemy
     from reliamq.outbox import SqlOutboxStore
-    from reliamq.outbox.parked import ParkedRows, Selection
+    from reliamq.outbox.parked import Selection
     from reliamq.tenancy.database import TenantDatabase
 
 __all__ = ["commands"]
 
-commands = command_group("The outbox of the configured database.")
-Everything = Annotated[bool, typer.Option("--all", help="All parked rows of the application's topics.")]
-WRITTEN = "how long ago, such as 2h, or a moment, such as 2026-11-25T10:00:00Z"
-T = TypeVar("T")
+commands = command_group("Inspect the outbox, and requeue, purge or replay its rows.")
+
+SelectAll = Annotated[bool, typer.Option("--all", help="All parked rows of the application's topics.")]
 Counts = tuple[OutboxStatus, int]
-"""The status of an outbox, and how many messages wait for later."""
+"""The status of an outbox, and its number of delayed messages."""
 
-
-@dataclass(frozen=True, slots=True)
-class _Outbox:
-    """The outbox of an application, or of one of its tenants."""
-
-    app: Reliamq
-    tenant: str | None
-
-    def ask(self, question: Callable[[OutboxStore], Awaitable[T]]) -> T:
-        """Open the outbox, call `question` with it, and return the answer."""
-
-        async def work() -> T:
-            async with self.app.outbox_store(tenant=self.tenant) as store:
-                return await question(store)
-
-        return run_async(work)
-
-    def with_parked(self, query: Callable[[ParkedRows], Awaitable[T]]) -> T:
-        """Call `query` with the parked rows of the outbox, and return its result."""
-        from reliamq.outbox.parked import ParkedRows
-
-        async def work() -> T:
-            async with open_database(self.app.settings, self.app.tenants, self.tenant) as engine:
-                return await query(ParkedRows(engine, self.app.settings.tables))
-
-        return run_async(work)
+TIME_FORMATS = "a duration before now, such as 2h, or a timestamp, such as 2026-11-25T10:00:00Z"
 
 
 @commands.command()
 def status(app: App, as_json: Json = False, tenant: TenantName = None) -> None:
-    """Show how many rows wait, how long the oldest has waited, and how many rows are for later, parked or kept.
+    """Show the number of pending, delayed, parked and retained rows, and the age of the oldest pending row.
 
-    Without --tenant, each tenant has a line.  Exit code 2 if the database of one does not answer.
+    Without --tenant, there is one line per tenant. Exit code 2: a tenant's database is unavailable.
     """
     application = load_app(app)
     if (tenants := application.tenants) is not None and tenant is None:
-        _show_tenants(run_async(lambda: _count_all(application, tenants)), as_json)
+        _print_tenants(run_async(lambda: _count_all_tenants(application, tenants)), as_json)
         return
-    found = run_async(lambda: _count_one(application, tenant))
-    typer.echo(json.dumps(_for_json(found)) if as_json else _in_words(found))
+
+    counts = run_async(lambda: _count_outbox(application, tenant))
+    typer.echo(json.dumps(_counts_as_json(counts)) if as_json else _format_counts(counts))
 
 
 async def _count(store: SqlOutboxStore) -> Counts:
     return await store.status(), await store.later()
 
 
-async def _count_one(app: Reliamq, tenant: str | None) -> Counts:
+async def _count_outbox(app: Reliamq, tenant: str | None) -> Counts:
     async with open_outbox(app.settings, app.tenants, tenant) as store:
         return await _count(store)
 
 
-async def _count_all(app: Reliamq, tenants: Tenants) -> Mapping[str, Counts | Exception]:
+async def _count_all_tenants(app: Reliamq, tenants: Tenants) -> Mapping[str, Counts | Exception]:
     from reliamq.tenancy.directory import on_each, open_directory
 
-    async def count(site: TenantDatabase) -> Counts:
-        return await _count(outbox_in(await site.engine(), app.settings, has_tenants=True))
+    async def count(database: TenantDatabase) -> Counts:
+        return await _count(outbox_in(await database.engine(), app.settings, has_tenants=True))
 
-    async with open_directory(tenants, app.settings) as sites:
-        await sites.refresh()
-        return await on_each(sites.current.values(), count)
+    async with open_directory(tenants, app.settings) as directory:
+        await directory.refresh()
+        return await on_each(directory.current.values(), count)
 
 
-def _show_tenants(found: Mapping[str, Counts | Exception], as_json: bool) -> None:
+def _print_tenants(by_tenant: Mapping[str, Counts | Exception], as_json: bool) -> None:
     if as_json:
-        typer.echo(json.dumps({name: _for_json(one) for name, one in found.items()}))
+        typer.echo(json.dumps({name: _counts_as_json(counts) for name, counts in by_tenant.items()}))
     else:
-        typer.echo(
-            plain("\n".join(f"{name}: {_in_words(one)}" for name, one in found.items())) or "no tenant is listed"
-        )
-    if any(isinstance(one, Exception) for one in found.values()):
+        lines = [f"{name}: {_format_counts(counts)}" for name, counts in by_tenant.items()]
+        typer.echo(plain("\n".join(lines)) or "no tenant is listed")
+
+    if any(isinstance(counts, Exception) for counts in by_tenant.values()):
         raise typer.Exit(REFUSED)
 
 
-def _for_json(counts: Counts | Exception) -> dict[str, object]:
+def _counts_as_json(counts: Counts | Exception) -> dict[str, object]:
     if isinstance(counts, Exception):
         return {"error": summarize_error(counts)}
-    found, later = counts
-    return {**asdict(found), "kept_since": found.kept_since and _written(found.kept_since), "later": later}
+
+    outbox, delayed = counts
+    return {**asdict(outbox), "kept_since": outbox.kept_since and _format_time(outbox.kept_since), "later": delayed}
 
 
-def _in_words(counts: Counts | Exception) -> str:
+def _format_counts(counts: Counts | Exception) -> str:
     if isinstance(counts, Exception):
         return f"unknown: {summarize_error(counts)}"
-    found, later = counts
-    age = "" if found.oldest_seconds is None else f", the oldest for {found.oldest_seconds:.0f} s"
-    if found.retrying:
-        age += f", {found.retrying} of them rejected before, up to {found.attempts} times"
-    kept = "" if found.kept_since is None else f"; {found.kept} sent ones kept, since {_written(found.kept_since)}"
-    for_later = f"; {later} for later" if later else ""
-    return f"{found.waiting} waiting{age}{for_later}; {found.parked} parked{kept}"
+
+    outbox, delayed = counts
+    text = f"{outbox.waiting} pending"
+    if outbox.oldest_seconds is not None:
+        text += f", the oldest for {outbox.oldest_seconds:.0f} s"
+    if outbox.retrying:
+        text += f", {outbox.retrying} of them rejected before, up to {outbox.attempts} times"
+    if delayed:
+        text += f"; {delayed} delayed"
+    text += f"; {outbox.parked} parked"
+    if outbox.kept_since is not None:
+        text += f"; {outbox.kept} sent and retained, since {_format_time(outbox.kept_since)}"
+    return text
 
 
 @commands.command()
 def parked(app: App, limit: Limit = 100, as_json: Json = False, tenant: TenantName = None) -> None:
-    """List parked rows, which the broker rejected at every attempt.  In a pipe, tabs separate the values of a row."""
-    rows = _Outbox(load_app(app), tenant).ask(lambda store: store.parked(limit=limit))
-    print_records(("message", "topic", "attempts", "parked at", "error"), [_short(one) for one in rows], as_json)
+    """List the parked rows, which the broker rejected on every attempt. When piped, the output is tab-separated."""
+    outbox = ParkedMessages(load_app(app), tenant)
+    rows = run_async(lambda: outbox.oldest(limit))
+    print_records(("message", "topic", "attempts", "parked at", "error"), [_summary(row) for row in rows], as_json)
 
 
 @commands.command()
-def requeue(app: App, ids: Ids = None, everything: Everything = False, tenant: TenantName = None) -> None:
-    """Have the relay send parked rows again, counting attempts from 0.  If one id is not parked, nothing is sent."""
-    check_choice(ids, everything)
-    outbox = _Outbox(load_app(app), tenant)
-    topics = list(_select(outbox, ids or None).counts)
-    typer.echo(f"{outbox.ask(lambda store: store.requeue(ids or None, topics=topics))} requeued")
+def requeue(app: App, ids: Ids = None, select_all: SelectAll = False, tenant: TenantName = None) -> None:
+    """Return parked rows to the relay, with a fresh attempt count. If any id is not parked, nothing is requeued."""
+    check_choice(ids, select_all)
+    outbox = ParkedMessages(load_app(app), tenant)
+    selection = _select(outbox, ids or None)
+
+    requeued = run_async(lambda: outbox.requeue_selected(ids or None, selection))
+    typer.echo(f"{requeued} requeued")
 
 
 @commands.command()
 def show(message_id: str, app: App, tenant: TenantName = None, reveal: Reveal = False) -> None:
-    """Show all of a parked row: the body, the headers, and why the broker rejected the message."""
+    """Show a parked row: its body, its headers, and the reason why the broker rejected it."""
     application = load_app(app)
-    rows = _Outbox(application, tenant).with_parked(lambda parked_rows: parked_rows.load(message_id))
+    rows = run_async(lambda: ParkedMessages(application, tenant).find(message_id))
     if not rows:
-        _refuse_missing([message_id])
+        _fail_not_parked([message_id])
 
-    for found in rows:
-        message = whole_message(found.row.message, application.topics, reveal=reveal)
-        whole = {**_short(found), "attempts": found.row.attempts, **message}
-        print_message(whole)
+    for parked_row in rows:
+        fields = whole_message(parked_row.row.message, application.topics, reveal=reveal)
+        print_message({**_summary(parked_row), "attempts": parked_row.row.attempts, **fields})
 
 
 @commands.command()
 def purge(
-    app: App, ids: Ids = None, everything: Everything = False, yes: Yes = False, tenant: TenantName = None
+    app: App, ids: Ids = None, select_all: SelectAll = False, yes: Yes = False, tenant: TenantName = None
 ) -> None:
-    """Remove parked rows for good: their messages are never sent.  If one id is not parked, nothing is removed."""
-    check_choice(ids, everything)
-    outbox = _Outbox(load_app(app), tenant)
+    """Delete parked rows permanently, without sending them. If any id is not parked, nothing is deleted."""
+    check_choice(ids, select_all)
+    outbox = ParkedMessages(load_app(app), tenant)
     selection = _select(outbox, ids or None)
     if selection.counts:
         ask(f"Remove {selection.counts.total()} messages that were never sent?", yes)
 
-    # Rows that were parked during the prompt are not part of what the user has confirmed
-    removed = outbox.with_parked(lambda rows: rows.purge(ids or None, list(selection.counts), selection.latest))
+    removed = run_async(lambda: outbox.drop_selected(ids or None, selection))
     typer.echo(f"{removed} removed")
 
 
-def _select(outbox: _Outbox, ids: Sequence[str] | None) -> Selection:
-    """Summarize the parked rows with these message ids; None: all parked rows of the application's topics.
-
-    Exits with 2 if an id has no parked row.
-    """
-    selection = outbox.with_parked(lambda rows: rows.summarize(ids))
+def _select(outbox: ParkedMessages, ids: Sequence[str] | None) -> Selection:
+    """Select parked rows, and report the skipped ones. Exit with code 2 if an id has no parked row."""
+    selection, skipped = run_async(lambda: outbox.select(ids))
     if selection.missing:
-        _refuse_missing(selection.missing)
+        _fail_not_parked(selection.missing)
 
-    others = sorted(selection.counts.keys() - outbox.app.topics.keys())
-    if ids is None and others:  # other applications may share the database
-        left_out = sum(selection.counts.pop(topic) for topic in others)
-        say(f"left out {left_out} of topics that the application does not have ({', '.join(others)}); name their ids")
+    if skipped:
+        topics = ", ".join(skipped)
+        say(f"skipped {skipped.total()} in topics that this application does not declare ({topics}); select by id")
     return selection
 
 
-def _refuse_missing(ids: Sequence[str]) -> NoReturn:
-    refuse(f"there is no parked row of message {', '.join(ids)}; nothing was done")
+def _fail_not_parked(ids: Sequence[str]) -> NoReturn:
+    refuse(f"there is no parked row with id {', '.join(ids)}; nothing was done")
 
 
-def _short(one: ParkedRow) -> dict[str, object]:
+def _summary(parked_row: ParkedRow) -> dict[str, object]:
     return {
-        "message": one.row.message.id,
-        "topic": one.row.message.topic,
-        "attempts": str(one.row.attempts),
-        "parked_at": _written(one.parked_at),
-        "error": one.error,
+        "message": parked_row.row.message.id,
+        "topic": parked_row.row.message.topic,
+        "attempts": str(parked_row.row.attempts),
+        "parked_at": _format_time(parked_row.parked_at),
+        "error": parked_row.error,
     }
 
 
 @commands.command()
 def replay(
     app: App,
-    since: Annotated[str, typer.Option(metavar="TIME", help=f"What was sent from then on: {WRITTEN}.")],
-    until: Annotated[str | None, typer.Option(metavar="TIME", help="And before then.")] = None,
-    topic: Annotated[str | None, typer.Option(help="Only of this topic.")] = None,
+    since: Annotated[str, typer.Option(metavar="TIME", help=f"Rows sent at or after this time: {TIME_FORMATS}.")],
+    until: Annotated[str | None, typer.Option(metavar="TIME", help="Only rows sent before this time.")] = None,
+    topic: Annotated[str | None, typer.Option(help="Only this topic.")] = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would be sent, and change nothing.")] = False,
     yes: Yes = False,
     tenant: TenantName = None,
 ) -> None:
-    """Send kept rows again after a broker has lost data.  Groups skip messages that they have applied already.
+    """Resend retained rows after a broker has lost data. Consumer groups skip the messages they already processed.
 
-    The setting outbox.keep says how long rows are kept.  A running relay sends them.  Repeatable effects happen again.
+    The outbox.keep setting is the retention period. A running relay sends the rows. Handlers with repeatable effects
+    run again.
     """
-    begin, end = _moment("--since", since), None if until is None else _moment("--until", until)
-    outbox = _Outbox(load_app(app), tenant)
-    window = outbox.ask(lambda store: store.kept(since=begin, until=end, topic=topic))
-    _show(outbox.app, window, topic)
+    start = _parse_time("--since", since)
+    end = None if until is None else _parse_time("--until", until)
+    application = load_app(app)
+
+    async def find_window() -> KeptWindow:
+        async with application.outbox_store(tenant=tenant) as store:
+            return await store.kept(since=start, until=end, topic=topic)
+
+    window = run_async(find_window)
+    _print_window(application, window, topic)
     if dry_run or not window.rows:
         typer.echo(f"{window.rows} would be replayed" if dry_run else "0 replayed")
         return
+
+    async def replay_window() -> int:
+        # Use the window that was shown, because a relative time such as 2h moves on during the prompt
+        async with application.outbox_store(tenant=tenant) as store:
+            return await store.replay(since=window.since, until=window.until, topic=topic)
+
     ask(f"Send {window.rows} rows again?", yes)
-    # The window that was shown: "two hours ago" is another moment once somebody has thought it over
-    sent = outbox.ask(lambda store: store.replay(since=window.since, until=window.until, topic=topic))
-    typer.echo(f"{sent} replayed")
+    typer.echo(f"{run_async(replay_window)} replayed")
 
 
-def _show(app: Reliamq, window: KeptWindow, topic: str | None) -> None:
+def _print_window(app: Reliamq, window: KeptWindow, topic: str | None) -> None:
     if not window.rows and topic is not None:
         check_topic(app, topic)
+
     if window.since < window.complete_from:
-        say(f"what was sent before {_written(window.complete_from)} is gone (outbox.keep)")
+        say(f"rows sent before {_format_time(window.complete_from)} have expired (outbox.keep)")
     if window.oldest_sent_at is None:
-        say("no sent row is kept")
+        say("no sent rows are retained")
     elif window.since < window.oldest_sent_at:
-        say(f"the oldest row that is kept was sent at {_written(window.oldest_sent_at)}")
+        say(f"the oldest retained row was sent at {_format_time(window.oldest_sent_at)}")
+
     if window.rows:
         rows = [
             {
-                "topic": one.topic,
-                "rows": one.rows,
-                "from": _written(one.first_sent_at),
-                "to": _written(one.last_sent_at),
+                "topic": kept.topic,
+                "rows": kept.rows,
+                "from": _format_time(kept.first_sent_at),
+                "to": _format_time(kept.last_sent_at),
             }
-            for one in window.topics
+            for kept in window.topics
         ]
         print_records(("topic", "rows", "first sent", "last sent"), rows)
 
 
-def _moment(option: str, text: str) -> datetime | timedelta:
-    """Read the time in an option: a moment with its time zone, or how long ago, such as `2h`.  Else exit with 2."""
-    found: datetime | timedelta | None = None
+def _parse_time(option: str, text: str) -> datetime | timedelta:
+    """Parse a timestamp with a time zone, or a duration before now. Exit with code 2 if the text is neither."""
+    parsed: datetime | timedelta | None = None
     with suppress(ValueError):
-        found = datetime.fromisoformat(text)
+        parsed = datetime.fromisoformat(text)
     with suppress(ValueError):
-        if found is None and ":" not in text:  # 10:00 would be ten hours
-            found = TypeAdapter[timedelta](Duration).validate_python(text)
-    if found is None:
-        refuse(f"{option} {text}: must be {WRITTEN}")
-    if isinstance(found, datetime) and found.tzinfo is None:
-        refuse(f"{option} {text}: a moment needs its time zone, such as 2026-11-25T10:00:00Z")
-    if isinstance(found, timedelta) and found <= timedelta(0):
+        if parsed is None and ":" not in text:  # 10:00 would be parsed as ten hours
+            parsed = TypeAdapter[timedelta](Duration).validate_python(text)
+
+    if parsed is None:
+        refuse(f"{option} {text}: must be {TIME_FORMATS}")
+    if isinstance(parsed, datetime) and parsed.tzinfo is None:
+        refuse(f"{option} {text}: a timestamp needs a time zone, such as 2026-11-25T10:00:00Z")
+    if isinstance(parsed, timedelta) and parsed <= timedelta(0):
         refuse(f"{option} {text}: must be in the past")
-    return found
+    return parsed
 
 
-def _written(moment: datetime) -> str:
-    return moment.isoformat(timespec="seconds")
+def _format_time(timestamp: datetime) -> str:
+    return timestamp.isoformat(timespec="seconds")

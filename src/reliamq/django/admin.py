@@ -1,4 +1,4 @@
-"""The admin's pages for parked rows and for dead letters: people look at them, send them again or drop them."""
+"""The Django admin pages that list, resend and drop parked rows and dead letters."""
 
 from __future__ import annotations
 
@@ -19,136 +19,173 @@ from django.urls import path
 
 from reliamq.cli.terminal import plain, whole_message
 from reliamq.django import failures
-from reliamq.django.failures import MOST, Entry, Failed, answer_of
+from reliamq.django.failures import PAGE_SIZE, Entry, OperationFailed, run_operation
 from reliamq.django.models import DeadLetter, ParkedRow
 from reliamq.django.project import app
 
 __all__ = ["DeadLetterAdmin", "ParkedRowAdmin"]
 
-LONGEST_TEXT = 10_000
+MAX_TEXT_LENGTH = 10_000
 
 
 @dataclass(frozen=True, slots=True)
 class _Action:
-    """A button.  name: also begins its permission.  done: its past tense.  run: returns how many it changed."""
+    """A button below the list.
+
+    Attributes:
+        name: The verb on the button, which is also the prefix of its permission.
+        past_tense: The verb for messages and log entries.
+        run: Applies the action to records, and returns how many it changed.
+    """
 
     name: str
-    done: str
+    past_tense: str
     run: Callable[[Sequence[Any]], Awaitable[int]]
 
     @property
-    def is_final(self) -> bool:
-        """Whether messages are gone afterwards, so that the user is asked first."""
+    def is_destructive(self) -> bool:
+        """Whether the action deletes messages, so that the user must confirm it."""
         return self.name == "drop"
 
 
-class _Page(admin.ModelAdmin):
-    """Lists the oldest entries, with a button for each action that the user may take."""
+class _FailuresAdmin(admin.ModelAdmin):
+    """Lists the oldest entries, with a button for each action that the user is permitted to take."""
 
     read: Callable[[], Awaitable[Sequence[Entry[Any]]]]
     buttons: Sequence[_Action]
-    about: str
+    introduction: str
 
     def get_urls(self) -> list[Any]:
-        view = self.admin_site.admin_view(self.changelist_view)  # it checks the sign-in and the CSRF token
-        # No rollback undoes an action, and on SQLite the request's transaction would lock reliamq's connection out
+        view = self.admin_site.admin_view(self.changelist_view)  # checks authentication and the CSRF token
+
+        # A rollback cannot undo an action, and on SQLite the request's transaction would block reliamq's connection
         for alias in connections:
             view = transaction.non_atomic_requests(alias)(view)
+
         return [path("", view, name=f"{self.opts.app_label}_{self.opts.model_name}_changelist")]
 
     def has_add_permission(self, request: HttpRequest, obj: object = None) -> bool:
         return False
 
-    has_change_permission = has_delete_permission = has_add_permission
+    has_change_permission = has_add_permission
+    has_delete_permission = has_add_permission
 
     def changelist_view(self, request: HttpRequest, extra_context: object = None) -> HttpResponse:
         if not self.has_view_permission(request):
             raise PermissionDenied
-        action = self._asked_for(request) if request.method == "POST" else None
+        action = self._requested_action(request) if request.method == "POST" else None
+
         try:
-            entries = answer_of(self.read)
-        except Failed as error:
-            undone = "" if action is None else f"Nothing was {action.done}. "
-            return self._render(request, [], failure=f"{undone}The list cannot be read: {error}")
-        return self._render(request, entries) if action is None else self._act(request, action, entries)
+            entries = run_operation(self.read)
+        except OperationFailed as error:
+            prefix = "" if action is None else f"Nothing was {action.past_tense}. "
+            return self._render(request, [], failure=f"{prefix}The list cannot be read: {error}")
 
-    def _allowed(self, request: HttpRequest) -> list[_Action]:
-        may = request.user.has_perm
-        return [one for one in self.buttons if may(f"{self.opts.app_label}.{one.name}_{self.opts.model_name}")]
+        if action is None:
+            return self._render(request, entries)
+        return self._handle_action(request, action, entries)
 
-    def _asked_for(self, request: HttpRequest) -> _Action:
-        for action in self._allowed(request):
+    def _permitted_actions(self, request: HttpRequest) -> list[_Action]:
+        return [
+            action
+            for action in self.buttons
+            if request.user.has_perm(f"{self.opts.app_label}.{action.name}_{self.opts.model_name}")
+        ]
+
+    def _requested_action(self, request: HttpRequest) -> _Action:
+        for action in self._permitted_actions(request):
             if action.name == request.POST.get("action"):
                 return action
         raise PermissionDenied
 
-    def _act(self, request: HttpRequest, action: _Action, entries: Sequence[Entry[Any]]) -> HttpResponse:
+    def _handle_action(self, request: HttpRequest, action: _Action, entries: Sequence[Entry[Any]]) -> HttpResponse:
         keys = set(request.POST.getlist("chosen"))
-        chosen = [one for one in entries if one.key in keys]
-        if chosen and action.is_final and "confirmed" not in request.POST:
-            return self._render(request, chosen, confirming=action)
+        selected = [entry for entry in entries if entry.key in keys]
+        if selected and action.is_destructive and "confirmed" not in request.POST:
+            return self._render(request, selected, confirming=action)
+
         if not keys:
             messages.warning(request, "Nothing was selected.")
-        if len(chosen) < len(keys):
-            messages.warning(request, f"{len(keys) - len(chosen)} of those selected are not in the list any more.")
-        if chosen:
-            self._run(request, action, chosen)
+        if len(selected) < len(keys):
+            messages.warning(request, f"{len(keys) - len(selected)} of the selected messages are no longer listed.")
+        if selected:
+            self._run(request, action, selected)
         return HttpResponseRedirect(request.path)
 
-    def _run(self, request: HttpRequest, action: _Action, chosen: Sequence[Entry[Any]]) -> None:
+    def _run(self, request: HttpRequest, action: _Action, selected: Sequence[Entry[Any]]) -> None:
         try:
-            count = answer_of(partial(action.run, [one.record for one in chosen]))
-        except Failed as error:
-            self._log(request, chosen, CHANGE, f"Perhaps {action.done}: {error}")
-            messages.error(request, f"Not all were {action.done}; try again with those that remain: {error}")
+            count = run_operation(partial(action.run, [entry.record for entry in selected]))
+        except OperationFailed as error:
+            self._log(request, selected, CHANGE, f"Possibly {action.past_tense}: {error}")
+            messages.error(request, f"Not all messages were {action.past_tense}; retry the remaining ones: {error}")
         else:
-            self._log(request, chosen, DELETION if action.is_final else CHANGE, f"{action.done.capitalize()}.")
-            messages.success(request, f"{count} {action.done}.")
+            flag = DELETION if action.is_destructive else CHANGE
+            self._log(request, selected, flag, f"{action.past_tense.capitalize()}.")
+            messages.success(request, f"{count} {action.past_tense}.")
 
-    def _log(self, request: HttpRequest, chosen: Sequence[Entry[Any]], flag: int, what: str) -> None:
-        kind = get_content_type_for_model(self.model)
-        alike = {"user_id": request.user.pk, "content_type": kind, "action_flag": flag, "change_message": plain(what)}
-        for one in chosen:
-            name = plain(" ".join(filter(None, [one.message.id, one.message.topic, one.group])))
-            LogEntry.objects.create(object_id=plain(one.message.id), object_repr=name[:200], **alike)
+    def _log(self, request: HttpRequest, selected: Sequence[Entry[Any]], flag: int, change: str) -> None:
+        content_type = get_content_type_for_model(self.model)
+        for entry in selected:
+            name = plain(" ".join(filter(None, [entry.message.id, entry.message.topic, entry.group])))
+            LogEntry.objects.create(
+                user_id=request.user.pk,
+                content_type=content_type,
+                object_id=plain(entry.message.id),
+                object_repr=name[:200],
+                action_flag=flag,
+                change_message=plain(change),
+            )
 
-    def _render(self, request: HttpRequest, entries: Sequence[Entry[Any]], **more: object) -> HttpResponse:
+    def _render(self, request: HttpRequest, entries: Sequence[Entry[Any]], **extra: object) -> HttpResponse:
         request.current_app = self.admin_site.name
-        page = {"title": self.opts.verbose_name_plural.capitalize(), "opts": self.opts, "about": self.about}
-        page["breadcrumbs_are_a_list"] = django.VERSION >= (6, 1)
-        rows = {"rows": [_row(one) for one in entries[:MOST]], "has_more": len(entries) > MOST}
-        context = {**self.admin_site.each_context(request), **page, **rows, "buttons": self._allowed(request), **more}
+        context = {
+            **self.admin_site.each_context(request),
+            "title": self.opts.verbose_name_plural.capitalize(),
+            "opts": self.opts,
+            "about": self.introduction,
+            "breadcrumbs_are_a_list": django.VERSION >= (6, 1),
+            "rows": [_build_row(entry) for entry in entries[:PAGE_SIZE]],
+            "has_more": len(entries) > PAGE_SIZE,
+            "buttons": self._permitted_actions(request),
+            **extra,
+        }
         return TemplateResponse(request, "admin/reliamq/messages.html", context)
 
 
-def _row(entry: Entry[Any]) -> dict[str, object]:
+def _build_row(entry: Entry[Any]) -> dict[str, object]:
     details = {**whole_message(entry.message, app.topics, reveal=False), "traceback": entry.traceback}
-    texts = {"id": entry.message.id, "topic": entry.message.topic, "group": entry.group, "reason": entry.reason}
     return {
-        **{name: _shown(text) for name, text in texts.items()},
-        "details": [(name.replace("_", " "), _shown(value)) for name, value in details.items() if value],
+        "id": _display_text(entry.message.id),
+        "topic": _display_text(entry.message.topic),
+        "group": _display_text(entry.group),
+        "reason": _display_text(entry.reason),
+        "details": [(name.replace("_", " "), _display_text(value)) for name, value in details.items() if value],
         "entry": entry,
     }
 
 
-def _shown(value: object) -> str:
+def _display_text(value: object) -> str:
     text = str(value)
-    return plain(text[:LONGEST_TEXT]) + (" … (the command 'show' prints all)" if len(text) > LONGEST_TEXT else "")
+    suffix = " … (the 'show' command prints the full text)" if len(text) > MAX_TEXT_LENGTH else ""
+    return plain(text[:MAX_TEXT_LENGTH]) + suffix
 
 
 @admin.register(ParkedRow)
-class ParkedRowAdmin(_Page):
-    """The page of parked rows."""
+class ParkedRowAdmin(_FailuresAdmin):
+    """The admin page for parked outbox rows."""
 
-    read = staticmethod(failures.parked)
+    read = staticmethod(failures.list_parked)
     buttons = (_Action("requeue", "requeued", failures.requeue), _Action("drop", "dropped", failures.drop_parked))
-    about = "The broker has rejected these messages at every attempt. Remove the reason, then requeue them."
+    introduction = "The broker rejected every attempt to publish these messages. Fix the cause, then requeue them."
 
 
 @admin.register(DeadLetter)
-class DeadLetterAdmin(_Page):
-    """The page of dead letters."""
+class DeadLetterAdmin(_FailuresAdmin):
+    """The admin page for the dead-letter queue."""
 
-    read = staticmethod(failures.dead_letters)
+    read = staticmethod(failures.list_dead_letters)
     buttons = (_Action("replay", "replayed", failures.replay), _Action("drop", "dropped", failures.drop_dead_letters))
-    about = "A group has given these messages up. Remove the reason, then replay them: only that group gets them again."
+    introduction = (
+        "A consumer group moved these messages to the dead-letter queue. Fix the cause, then replay them. "
+        "Only that group receives them again."
+    )

@@ -12,7 +12,7 @@ from django.db.migrations.recorder import MigrationRecorder
 
 from reliamq.audit import audit_database, audit_durability
 from reliamq.database import open_engine
-from reliamq.django.failures import Failed, answer_of
+from reliamq.django.failures import OperationFailed, run_operation
 from reliamq.django.project import app
 from reliamq.django.tables import how_to_make_again, missing_tables
 from reliamq.spi import Finding, ReliamqError, Severity
@@ -92,8 +92,8 @@ def _audit(**_: object) -> Iterator[Any]:
 
 def _findings_of(server: str, audit: Callable[[], Awaitable[Sequence[Finding]]]) -> Iterator[Any]:
     try:
-        yield from (_as_message(one) for one in answer_of(audit) if one.severity is not Severity.NOTE)
-    except Failed as error:
+        yield from (_as_message(one) for one in run_operation(audit) if one.severity is not Severity.NOTE)
+    except OperationFailed as error:
         yield checks.Warning(f"The {server} could not be audited: {error}", id="reliamq.W006")
 
 

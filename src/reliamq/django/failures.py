@@ -1,4 +1,4 @@
-"""Reads and changes parked rows and dead letters for the admin's pages, within a time limit."""
+"""Runs the Django admin's operations on parked rows and dead letters, with a timeout."""
 
 from __future__ import annotations
 
@@ -13,26 +13,38 @@ import anyio
 from reliamq.app import Reliamq
 from reliamq.cli.failures import what_failed
 from reliamq.django.project import app
+from reliamq.operations.failures import DeadLetterQueue, ParkedMessages
 from reliamq.spi import DeadLetterRecord, Message, ParkedRow, TopicSpec
 from reliamq.topics import Topic
 
-__all__ = ["MOST", "Entry", "Failed", "answer_of"]
-__all__ += ["dead_letters", "drop_dead_letters", "drop_parked", "parked", "replay", "requeue"]
+__all__ = [
+    "PAGE_SIZE",
+    "Entry",
+    "OperationFailed",
+    "drop_dead_letters",
+    "drop_parked",
+    "list_dead_letters",
+    "list_parked",
+    "replay",
+    "requeue",
+    "run_operation",
+]
 
 T = TypeVar("T")
-MOST = 100
-"""How many entries a page has.  One more is read, to know whether there are more."""
-PATIENCE_SECONDS = 15.0
-"""It is less than the 30 s after which web servers usually give a request up."""
+
+PAGE_SIZE = 100
+"""The number of entries on a page. One more is read, to detect that the list continues."""
+TIMEOUT_SECONDS = 15.0
+"""Shorter than the usual request timeout of web servers, 30 s."""
 
 
-class Failed(Exception):
-    """The broker or the database did not do what it was asked.  The text says why, and has no secrets."""
+class OperationFailed(Exception):
+    """An operation on the broker or the database failed. The message gives the reason and contains no secrets."""
 
 
 @dataclass(frozen=True, slots=True)
 class Entry(Generic[T]):
-    """A parked row or a dead letter, as a page shows it.  group, traceback: empty for a parked row."""
+    """A parked row or a dead letter, as the admin shows it. A parked row has an empty `group` and `traceback`."""
 
     record: T
     message: Message
@@ -44,87 +56,73 @@ class Entry(Generic[T]):
 
     @property
     def key(self) -> str:
-        """The text by which a form names the entry."""
+        """The value that identifies the entry in a form."""
         return json.dumps([self.message.topic, self.group, self.message.id])
 
 
-def answer_of(question: Callable[[], Awaitable[T]]) -> T:
-    """Run an async function from a view.  Raises Failed if a server fails, or has not answered after 15 s."""
+def run_operation(operation: Callable[[], Awaitable[T]]) -> T:
+    """Run an async function from synchronous Django code.
+
+    Raises:
+        OperationFailed: A server returned an error, or did not respond within 15 s.
+    """
     try:
-        return anyio.run(_in_time, question)
+        return anyio.run(_run_with_timeout, operation)
     except Exception as error:
-        if (why := what_failed(error)) is None:
+        reason = what_failed(error)
+        if reason is None:
             raise
-        raise Failed(why) from error
+        raise OperationFailed(reason) from error
 
 
-async def _in_time(question: Callable[[], Awaitable[T]]) -> T:
-    with anyio.move_on_after(PATIENCE_SECONDS):
-        return await question()
-    raise TimeoutError(f"there was no answer in {PATIENCE_SECONDS:g} s")
+async def _run_with_timeout(operation: Callable[[], Awaitable[T]]) -> T:
+    with anyio.move_on_after(TIMEOUT_SECONDS):
+        return await operation()
+    raise TimeoutError(f"no response within {TIMEOUT_SECONDS:g} s")
 
 
-async def parked() -> Sequence[Entry[ParkedRow]]:
+async def list_parked() -> Sequence[Entry[ParkedRow]]:
     """Return the oldest parked rows of the application's topics."""
-    async with app.outbox_store() as store:
-        rows = await _own(lambda limit: store.parked(limit=limit), lambda one: one.row.message.topic in app.topics)
-    return [Entry(one, one.row.message, one.row.attempts, one.parked_at, one.error) for one in rows]
+    rows = await ParkedMessages(app).oldest(PAGE_SIZE + 1, own_topics_only=True)
+    return [Entry(parked, parked.row.message, parked.row.attempts, parked.parked_at, parked.error) for parked in rows]
 
 
 async def requeue(rows: Sequence[ParkedRow]) -> int:
-    """Let the relay send parked rows again, and return how many were still parked."""
-    async with app.outbox_store() as store:
-        return sum([await store.requeue(ids, topics=[topic]) for topic, ids in _by_topic(rows).items()])
+    """Return parked rows to the relay, and return how many were still parked."""
+    return await ParkedMessages(app).requeue(parked.row.message for parked in rows)
 
 
 async def drop_parked(rows: Sequence[ParkedRow]) -> int:
-    """Remove parked rows for good, and return how many were still parked."""
-    async with app.outbox_store() as store:
-        return sum([await store.purge(ids, topics=[topic]) for topic, ids in _by_topic(rows).items()])
+    """Delete parked rows permanently, and return how many were still parked."""
+    return await ParkedMessages(app).drop(parked.row.message for parked in rows)
 
 
-def _by_topic(rows: Sequence[ParkedRow]) -> Mapping[str, Sequence[str]]:
-    ids: dict[str, list[str]] = {}  # topics may share an id
-    for one in rows:
-        ids.setdefault(one.row.message.topic, []).append(one.row.message.id)
-    return ids
-
-
-async def dead_letters() -> Sequence[Entry[DeadLetterRecord]]:
+async def list_dead_letters() -> Sequence[Entry[DeadLetterRecord]]:
     """Return the oldest dead letters of the application's groups."""
-    groups = {(spec.name, group.name) for spec in app.specs() for group in spec.groups}
-    async with _Visitor().dead_letters() as desk:
-        found = await _own(lambda limit: desk.list(limit=limit), lambda one: (one.message.topic, one.group) in groups)
-    return [Entry(one, one.message, one.attempts, one.died_at, one.reason, one.group, one.traceback) for one in found]
+    matches = await DeadLetterQueue(_RequestApp()).oldest(PAGE_SIZE + 1)
+    return [
+        Entry(record, record.message, record.attempts, record.died_at, record.reason, record.group, record.traceback)
+        for record in matches.records
+    ]
 
 
 async def replay(records: Sequence[DeadLetterRecord]) -> int:
-    """Deliver messages again to the groups that gave them up, and return how many."""
-    async with _Visitor() as visitor, visitor.dead_letters() as desk:
-        return await desk.replay(records)
+    """Redeliver messages to the groups in which they failed, and return how many."""
+    return await DeadLetterQueue(_RequestApp()).replay(records)
 
 
 async def drop_dead_letters(records: Sequence[DeadLetterRecord]) -> int:
-    """Remove dead letters for good, and return how many still existed."""
-    async with _Visitor().dead_letters() as desk:
-        return await desk.drop(records)
+    """Delete dead letters permanently, and return how many still existed."""
+    return await DeadLetterQueue(_RequestApp()).drop(records)
 
 
-async def _own(oldest: Callable[[int], Awaitable[Sequence[T]]], is_own: Callable[[T], bool]) -> Sequence[T]:
-    """Return enough records for a page, although other applications may have older ones.  oldest: takes a limit."""
-    limit = MOST + 1
-    while len(found := await oldest(limit)) == limit and sum(map(is_own, found)) <= MOST:
-        limit *= 10
-    return [one for one in found if is_own(one)][: MOST + 1]
-
-
-class _Visitor(Reliamq):
-    """Stands in for the application during one request, because several requests cannot open the same application."""
+class _RequestApp(Reliamq):
+    """A copy of the application for one request, because concurrent requests cannot open the same instance."""
 
     def __init__(self) -> None:
-        at_once = timedelta(0)
-        publisher = app.settings.publisher.model_copy(update={"close_deadline": at_once})
-        changes = {"database": None, "leases": None, "start_deadline": at_once, "publisher": publisher}
+        no_wait = timedelta(0)
+        publisher = app.settings.publisher.model_copy(update={"close_deadline": no_wait})
+        changes = {"database": None, "leases": None, "start_deadline": no_wait, "publisher": publisher}
         super().__init__(app.settings.model_copy(update=changes))
 
     @property

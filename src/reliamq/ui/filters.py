@@ -10,7 +10,7 @@ from datetime import datetime
 from pydantic import BaseModel, ConfigDict, Field
 
 from reliamq.spi import Message
-from reliamq.ui.failed_messages import Failed, Place
+from reliamq.ui.failed_messages import FailedMessage, Place
 from reliamq.ui.text import key_text, reference
 
 __all__ = ["Failure", "Filter", "Question", "has_text", "ref_of"]
@@ -46,7 +46,7 @@ class Failure:
     failed_at: datetime
 
     @classmethod
-    def of(cls, failed: Failed) -> Failure:
+    def of(cls, failed: FailedMessage) -> Failure:
         record, message, tenant = failed.record, failed.record.message, failed.tenant
         topic, group, handler, error = message.topic, record.group, record.handler, _error_in(record.reason)
         ref, kind = ref_of(message, group, tenant), reference(topic, group, handler, error)
@@ -81,7 +81,7 @@ class Filter(Question):
         )
 
 
-def has_text(failed: Failed, text: str, plain: Collection[str]) -> bool:
+def has_text(failed: FailedMessage, text: str, plain: Collection[str]) -> bool:
     """Return whether a message has a text.  plain: the topics whose bodies may be searched."""
     if not (wanted := text.strip().casefold()):
         return True

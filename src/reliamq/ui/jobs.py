@@ -21,7 +21,7 @@ from starlette.exceptions import HTTPException
 from reliamq.app import Reliamq
 from reliamq.spi import ReliamqError
 from reliamq.ui.background import Background, in_words
-from reliamq.ui.failed_messages import Failed, shelf_at
+from reliamq.ui.failed_messages import FailedMessage, failed_messages_in
 from reliamq.ui.filters import Failure, Filter, has_text
 from reliamq.ui.readings import Reading, plain_topics
 from reliamq.ui.text import as_json
@@ -151,7 +151,7 @@ class Jobs:
 
         among: what the round before has returned, which is the refs of all that it found; none if no more are left.
         """
-        shelf, before = shelf_at(order.place, self._app), job.done
+        shelf, before = failed_messages_in(order.place, self._app), job.done
         oldest = _Oldest(order, plain_topics(self._app), among)
         job.state = "finding"
         async with aclosing(shelf.scan()) as pages:
@@ -163,7 +163,7 @@ class Jobs:
             raise ReliamqError(f"more messages match than the {order.count} counted, so nothing was done; count again")
         job.state, found = "running", oldest.in_order()
         if found:
-            change = shelf.drop if order.action == "drop" else shelf.send_again
+            change = shelf.drop if order.action == "drop" else shelf.resend
             await change(found, lambda done: setattr(job, "done", before + done))
         job.done = before + len(found)
         return oldest.refs if len(found) < len(oldest.refs) else ()
@@ -174,10 +174,10 @@ class _Oldest:
 
     def __init__(self, order: Order, plain: Collection[str], among: Collection[str] | None) -> None:
         self._order, self._plain, self._among, self._bytes = order, plain, among, 0
-        self._latest_first: list[tuple[float, str, Failed]] = []
+        self._latest_first: list[tuple[float, str, FailedMessage]] = []
         self._seen, self.refs = set[tuple[float, str]](), set[str]()
 
-    def offer(self, failed: Failed) -> None:
+    def offer(self, failed: FailedMessage) -> None:
         failure = Failure.of(failed)
         name = -failure.failed_at.timestamp(), failure.ref
         if name in self._seen or (self._among is not None and failure.ref not in self._among):
@@ -191,10 +191,10 @@ class _Oldest:
         while self._bytes > ROUND_BYTES and len(self._latest_first) > 1:
             self._bytes -= _size_of(heapq.heappop(self._latest_first)[2])
 
-    def in_order(self) -> list[Failed]:
+    def in_order(self) -> list[FailedMessage]:
         """Return the messages, the oldest first.  Of two failures of one message, only the later one counts."""
         return list({ref: failed for _, ref, failed in sorted(self._latest_first, reverse=True)}.values())
 
 
-def _size_of(failed: Failed) -> int:
+def _size_of(failed: FailedMessage) -> int:
     return failed.record.message.size + len(failed.record.reason) + OVERHEAD_BYTES

@@ -14,13 +14,14 @@ from pydantic import Field
 from starlette.exceptions import HTTPException
 
 from reliamq.app import Reliamq
+from reliamq.operations.failures import DeadLetterQueue
 from reliamq.outbox.finding import FoundRow, find_rows
 from reliamq.spi import DeadLetterRecord, Message
 from reliamq.stores.database import open_database
 from reliamq.telemetry.traceparent import trace_id_of
 from reliamq.ui.access import User
 from reliamq.ui.background import in_time, in_words
-from reliamq.ui.failed_messages import DeadLetterShelf, tenant_names
+from reliamq.ui.failed_messages import tenant_names
 from reliamq.ui.filters import Question, ref_of
 from reliamq.ui.readings import plain_topics
 from reliamq.ui.text import as_json, key_text
@@ -111,9 +112,8 @@ class _Search:
         self._app, self._id, self._reveals, self._plain = app, which.id, which.reveal, plain_topics(app)
 
     async def dead_letters(self) -> list[Sighting]:
-        async with self._app.dead_letters() as desk:
-            records = await desk.show(self._id)
-        return [self._dead(record) for record in filter(DeadLetterShelf(self._app).is_own, records)]
+        matches = await DeadLetterQueue(self._app).find([self._id])
+        return [self._dead(record) for record in matches.records]
 
     async def outboxes(self, found: Whereabouts) -> list[Sighting]:
         for tenant in await tenant_names(self._app):

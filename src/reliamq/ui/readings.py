@@ -13,7 +13,7 @@ from math import inf
 
 from reliamq.app import Reliamq
 from reliamq.ui.background import Background, in_words
-from reliamq.ui.failed_messages import Place, shelf_at
+from reliamq.ui.failed_messages import Place, failed_messages_in
 from reliamq.ui.filters import Failure, Filter, has_text
 
 __all__ = ["Kind", "Reading", "Readings", "hour_of", "plain_topics"]
@@ -129,7 +129,7 @@ class Readings:
         del self._latest[name]
 
     async def _read(self, place: Place, text: str, reading: Reading) -> None:
-        shelf, plain = shelf_at(place, self._app), plain_topics(self._app)
+        shelf, plain = failed_messages_in(place, self._app), plain_topics(self._app)
         async with aclosing(shelf.scan()) as pages:
             async for page in pages:
                 reading.read += len(page)
@@ -137,7 +137,7 @@ class Readings:
                     if has_text(failed, text, plain):
                         reading.add(Failure.of(failed))
                 await asyncio.sleep(0)  # requests are answered in between
-        reading.is_cut = shelf.is_cut
+        reading.is_cut = shelf.is_truncated
 
 
 def _break_off(reading: Reading, began: float) -> None:

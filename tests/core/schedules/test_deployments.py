@@ -191,7 +191,5 @@ def test_the_program_of_the_manual_runs_and_the_status_counts_its_reminder(tmp_p
     (tmp_path / "reliamq.toml").write_text('broker = "embedded:///broker.db"\ndatabase = "sqlite:///app.db"\n')
 
     assert python(tmp_path, "-c", NEWCOMER) == "the reminder is on its way already\n"
-    assert (
-        reliamq(tmp_path, "outbox", "status", "--app", "reminders:app").stdout == "0 waiting; 1 for later; 0 parked\n"
-    )
+    assert reliamq(tmp_path, "outbox", "status", "--app", "reminders:app").stdout == "0 pending; 1 delayed; 0 parked\n"
     assert json.loads(reliamq(tmp_path, "outbox", "status", "--app", "reminders:app", "--json").stdout)["later"] == 1

@@ -75,8 +75,8 @@ def test_the_commands_reach_the_tenant_that_is_named_and_show_all(tmp_path: Path
     assert (unnamed.returncode, "--tenant" in unnamed.stderr) == (2, True)
     assert requeued.stdout == "1 requeued\n"
     assert [line[:15] for line in outboxes.stdout.splitlines()] == [
-        "acme: 1 waiting",
-        "bolt: 0 waiting",
+        "acme: 1 pending",
+        "bolt: 0 pending",
         "cleo: unknown: ",
     ]
     assert (outboxes.returncode, status.returncode) == (2, 1)

@@ -49,7 +49,7 @@ def test_only_the_applications_own_are_listed_and_dropped_unless_others_are_name
     dropped = run("dead-letters", "drop", "--all", "--app", "orders:app")
 
     assert dropped.stdout == "2 dropped\n"
-    assert "left out 1, not the application's; their names reach them: --topic mails --group g" in dropped.stderr
+    assert "skipped 1 not owned by this application; select with --topic mails --group g" in dropped.stderr
     assert left(run) == []
     assert left(run, "--topic", "orders", "--group", "of another") == ["1"]
     assert left(run, "--topic", "mails") == ["2"]
@@ -60,7 +60,7 @@ def test_an_id_names_the_applications_own_alone(run: Run, dead: list[str]) -> No
     named = run("dead-letters", "drop", "1", "--app", "orders:app", "--group", "of another")
 
     assert (refused.returncode, named.stdout) == (2, "1 dropped\n")
-    assert "no dead letter of message 1; nothing was done" in refused.stderr
+    assert "no dead letter with id 1; nothing was done" in refused.stderr
     assert left(run) == ["0", "3"]
 
 

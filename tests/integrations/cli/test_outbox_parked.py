@@ -126,7 +126,7 @@ def test_all_means_the_applications_topics_because_others_may_use_the_database(
     done = run("outbox", *command, "--all", *APP)
 
     assert done.stdout.startswith("3 "), done.stderr
-    assert "left out 1 of topics that the application does not have (mails)" in done.stderr
+    assert "skipped 1 in topics that this application does not declare (mails)" in done.stderr
     assert json.loads(run("outbox", "show", parked[0], *APP).stdout)["topic"] == "mails"
 
 

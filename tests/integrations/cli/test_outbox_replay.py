@@ -119,7 +119,7 @@ def test_the_status_says_how_many_are_kept_and_since_when(run: Run, sent: Sent) 
 
     said = run("outbox", "status", "--app", "orders:app").stdout
 
-    assert said.startswith("0 waiting; 0 parked; 2 sent ones kept, since 20")
+    assert said.startswith("0 pending; 0 parked; 2 sent and retained, since 20")
     since = datetime.fromisoformat(str(status(run)["kept_since"]))
     assert round((datetime.now(UTC) - since).total_seconds() / 3600, 1) == 3.0
 
@@ -132,9 +132,9 @@ def test_a_window_that_begins_before_rows_are_kept_says_from_when_they_are(run: 
     assert done.stdout.endswith("2 would be replayed\n"), done.stderr
     gone, oldest = done.stderr.splitlines()
     day_ago, twenty = (datetime.now(UTC) - timedelta(hours=hours) for hours in (24, 20))
-    assert gone.startswith(f"reliamq: what was sent before {day_ago:%Y-%m-%dT%H:}")
-    assert gone.endswith("is gone (outbox.keep)")
-    assert oldest.startswith(f"reliamq: the oldest row that is kept was sent at {twenty:%Y-%m-%dT%H:}")
+    assert gone.startswith(f"reliamq: rows sent before {day_ago:%Y-%m-%dT%H:}")
+    assert gone.endswith("have expired (outbox.keep)")
+    assert oldest.startswith(f"reliamq: the oldest retained row was sent at {twenty:%Y-%m-%dT%H:}")
 
 
 def test_nothing_in_the_window_is_said_without_asking(run: Run, sent: Sent) -> None:
@@ -143,16 +143,19 @@ def test_nothing_in_the_window_is_said_without_asking(run: Run, sent: Sent) -> N
     sent(orders, 5)
     outside = run("outbox", "replay", "--since", "2h", "--topic", "orders", "--app", "orders:app")
 
-    assert (empty.returncode, empty.stdout, empty.stderr) == (0, "0 replayed\n", "reliamq: no sent row is kept\n")
+    assert (empty.returncode, empty.stdout, empty.stderr) == (0, "0 replayed\n", "reliamq: no sent rows are retained\n")
     assert (outside.returncode, outside.stdout, outside.stderr) == (0, "0 replayed\n", "")
 
 
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (["--since", "yesterday"], "--since yesterday: must be how long ago, such as 2h, or a moment, such as 2026-"),
+        (
+            ["--since", "yesterday"],
+            "--since yesterday: must be a duration before now, such as 2h, or a timestamp, such as 2026-",
+        ),
         (["--since", "10:00"], "--since 10:00: must be how long ago"),
-        (["--since", "2026-11-25T10:00:00"], "a moment needs its time zone, such as 2026-11-25T10:00:00Z"),
+        (["--since", "2026-11-25T10:00:00"], "a timestamp needs a time zone, such as 2026-11-25T10:00:00Z"),
         (["--since", "2h", "--until", "0s"], "--until 0s: must be in the past"),
         (["--since", "-PT2H"], "--since -PT2H: must be in the past"),
         (["--since", "2h", "--topic", "oders"], "the application has no topic 'oders'; it has orders"),

@@ -61,7 +61,7 @@ def test_commands_and_workers_work_with_django_configurations(project: Project) 
     edit_manage_py(project, "django.core.management", "configurations.management")
     project.environment["DJANGO_SETTINGS_MODULE"] = "configured"
 
-    assert "0 waiting" in project.manage("reliamq", "outbox", "status", "--configuration=Production")
+    assert "0 pending" in project.manage("reliamq", "outbox", "status", "--configuration=Production")
     with project.running("reliamq", "run", "--configuration", "Production") as run:
         eventually(lambda: "consuming from" in run.log.read_text())
         assert run.stop() == 0

@@ -63,7 +63,7 @@ async def test_a_message_that_failed_after_the_list_was_read_can_be_dropped_from
 async def test_parked_rows_beyond_those_that_are_read_are_mentioned_and_never_dropped(
     shop: Shop, ada: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(failed_messages, "MOST_PARKED", 3)
+    monkeypatch.setattr(failed_messages, "MAX_PARKED_ROWS", 3)
     monkeypatch.setattr(jobs, "ROUND_BYTES", 1)
     async with shop.app:
         await park(shop.app, shop.orders, *range(5))

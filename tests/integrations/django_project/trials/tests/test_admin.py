@@ -88,10 +88,10 @@ class AdminTests(Case):
 
         for page in (PARKED, DEAD):
             keys = self.keys(page)
-            assert "for good?" in self.text(page, action="drop", chosen=keys)
+            assert "permanently?" in self.text(page, action="drop", chosen=keys)
             assert self.keys(page) == keys
             assert "There are no" in self.text(page, action="drop", chosen=keys, confirmed="yes")
-            assert "not in the list any more" in self.text(page, action="drop", chosen=keys, confirmed="yes")
+            assert "no longer listed" in self.text(page, action="drop", chosen=keys, confirmed="yes")
 
         assert (rows(), dead_letters(), len(log())) == (set(), [], 3)
 
@@ -111,7 +111,7 @@ class AdminTests(Case):
         self.sign_in("view_deadletter", "drop_deadletter")
 
         assert ["own" in key for key in self.keys(DEAD)] == [True] * 100
-        assert "These are the oldest 100." in self.text(DEAD)
+        assert "Showing the oldest 100." in self.text(DEAD)
 
     def test_what_users_wrote_is_shown_as_text(self) -> None:
         park(MARKUP)
@@ -161,11 +161,11 @@ class AdminTests(Case):
 
         refused = self.text(DEAD, action="replay", chosen="any")
         broker.listen()
-        with mock.patch.object(failures, "PATIENCE_SECONDS", 0.2):
+        with mock.patch.object(failures, "TIMEOUT_SECONDS", 0.2):
             silent = self.text(DEAD)
 
         assert "Nothing was replayed. The list cannot be read" in refused
-        assert "no answer in 0.2 s" in silent
+        assert "no response within 0.2 s" in silent
         assert ":hidden" not in refused + silent
 
     def test_an_action_that_fails_is_told_and_logged(self) -> None:
@@ -173,7 +173,7 @@ class AdminTests(Case):
         self.sign_in("view_deadletter", "replay_deadletter")
 
         with mock.patch.object(DeadLetterDesk, "replay", side_effect=BrokerUnavailable("the broker", "it is away")):
-            assert "Not all were replayed" in self.text(DEAD, action="replay", chosen=self.keys(DEAD))
+            assert "Not all messages were replayed" in self.text(DEAD, action="replay", chosen=self.keys(DEAD))
 
         assert len(dead_letters()) == 1
-        assert log()[0][2].startswith("Perhaps replayed")
+        assert log()[0][2].startswith("Possibly replayed")
