@@ -11,6 +11,7 @@ from pydantic import BaseModel
 
 from reliamq.handlers import DeadLetter, Handler
 from reliamq.handlers.handler import Arguments
+from reliamq.handlers.parameters import Parameter
 from reliamq.settings import Tenant
 from reliamq.spi import ConfigurationError, Delivery, EffectBusy, HandlerSignatureError
 from reliamq.topics.tenant import TENANT_HEADER
@@ -19,7 +20,7 @@ if TYPE_CHECKING:  # they load SQLAlchemy
     from reliamq.tenancy.database import TenantDatabase
     from reliamq.tenancy.directory import TenantDirectory
 
-__all__ = ["CURRENT", "TenantHandler", "current_site", "for_its_tenant"]
+__all__ = ["CURRENT", "TENANT_PARAMETERS", "TenantHandler", "current_site", "for_its_tenant"]
 
 CURRENT: ContextVar[TenantDatabase | None] = ContextVar("site", default=None)
 """The site of the message that this task or thread handles; None if the message names no tenant."""
@@ -49,6 +50,10 @@ def current_site() -> TenantDatabase:
     if (site := CURRENT.get()) is None:
         raise DeadLetter("the message names no tenant, and its handler needs one; publish it with tenant=…")
     return site
+
+
+TENANT_PARAMETERS: Mapping[type, Parameter] = {Tenant: Parameter(lambda _: current_site().tenant)}
+"""Lets handlers take the tenant of their message as a parameter."""
 
 
 class TenantHandler(Handler):
