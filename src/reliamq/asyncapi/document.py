@@ -12,6 +12,7 @@ from reliamq.app import Reliamq
 from reliamq.asyncapi.schemas import Model, schemas_of
 from reliamq.spi.messages import JSON
 from reliamq.topics import Plain, Topic
+from reliamq.topics.reading import MessageType
 
 __all__ = ["UPCASTS", "document_of"]
 
@@ -30,7 +31,7 @@ def document_of(app: Reliamq, *, title: str, version: str = "1") -> Json:
     """
     topics = [app.topics[name] for name in sorted(app.topics) if name not in app.schedules]
     kinds = [kind for topic in topics for _, kind in sorted(topic.reader.by_type.items())]
-    references, schemas = schemas_of({kind.model: kind.writes_aliases for kind in kinds})
+    references, schemas = schemas_of({kind.model: kind.json.writes_aliases for kind in kinds})
     return {
         "asyncapi": "3.0.0",
         "info": {"title": title, "version": version},
@@ -53,9 +54,16 @@ def _channel(topic: Topic[Any], references: Mapping[Model, Json]) -> Json:
     return {
         "address": quote(topic.name, safe="".join(set(topic.name) - set("{}?#"))),  # these have a meaning in an address
         "description": f"Messages are {how}.",
-        "messages": {_id_of(name): {"name": name, "payload": references[kind.model]} for name, kind in kinds},
+        "messages": {_id_of(name): _message(kind, references[kind.model]) for name, kind in kinds},
         **({UPCASTS: sorted(topic.reader.upcasts)} if topic.reader.upcasts else {}),
     }
+
+
+def _message(message_type: MessageType, payload: Json) -> Json:
+    message: Json = {"name": message_type.name, "payload": payload}
+    if message_type.serializer.content_type != JSON:
+        message["contentType"] = message_type.serializer.content_type
+    return message
 
 
 def _operations(app: Reliamq, topic: Topic[Any]) -> Iterator[tuple[str, Json]]:

@@ -26,8 +26,17 @@ from reliamq.consuming.time_limit import MIDDLEWARE, TimeLimit
 from reliamq.consuming.unknown import UnknownTypes
 from reliamq.handlers import Backoff, Batch, Handler
 from reliamq.runtime.clock import Clock
-from reliamq.spi import Ack, Delivery, EffectBusy, EffectGuard, Message, ReliamqError, Retry, Undecodable
-from reliamq.spi.messages import JSON
+from reliamq.spi import (
+    Ack,
+    ConfigurationError,
+    Delivery,
+    EffectBusy,
+    EffectGuard,
+    Message,
+    ReliamqError,
+    Retry,
+    Undecodable,
+)
 from reliamq.topics import Topic
 from reliamq.topics.delay import DUE_HEADER, delay_left
 from reliamq.topics.tenant import TENANT_HEADER
@@ -92,16 +101,15 @@ class Pipeline:
         self._overflow = Overflow(self._clock)
         self.is_sensitive = topic.sensitive
         self._unknown = UnknownTypes(unknown_patience, self._clock, keep_order=topic.unknown == "wait")
-        # Most messages need nothing but the topic's own `decode`
-        self._direct = {
-            name: station
-            for name, station in self._stations.items()
-            if name not in topic.reader.upcasts
-            and topic.reader.by_model[station.handler.model] is topic.reader.by_type[name]
-        }
+        self._has_transforms = bool(topic._transforms)
+        self._decoders = {handler.message_type: topic._decoder_for(handler.model) for handler in handlers}
 
     def _batch_of(self, handler: Handler) -> Batch | None:
         """Return how a handler's messages are gathered; None: they run singly."""
+        if handler.batch is not None and self._topic._transforms:
+            raise ConfigurationError(
+                f"handler {handler.name} cannot use batches, because topic '{self._topic.name}' has a transform"
+            )
         if handler.batch is not None and self._middleware and not handler.takes_list:
             logger.warning(NO_BATCHES, handler.name)
             return None
@@ -131,15 +139,15 @@ class Pipeline:
         if message.headers and (left := self._delay_left(message)):
             return Retry(delivery, left, keep_order=False, counts=False, reason=NOT_DUE)
         try:
-            station = self._direct.get(message.type)
-            if station is not None and message.topic == self._topic.name and message.content_type == JSON:
-                seen, model = delivery, self._topic.decode(message)
-            else:
-                seen = self._as_seen(delivery)
-                current = self._reader.update(seen.message)
-                if (station := self._stations.get(current.type)) is None:
-                    return self._without_handler(delivery, current.type, limit)
-                model = self._reader.read(current, station.handler.model)
+            seen = self._as_seen(delivery)
+            if self._has_transforms and seen.message.type in self._stations:
+                seen = replace(seen, message=await self._topic._unwrap(seen.message))
+            current = seen.message
+            if current.type in self._reader.upcasts:
+                current = self._reader.update(current)
+            if (station := self._stations.get(current.type)) is None:
+                return self._without_handler(delivery, current.type, limit)
+            model = self._decoders[current.type](current)
             if self._middleware or station.gate is not None:
                 run = partial(station.run, model, seen, limit)
                 await self._run_behind(station.gate, seen.message.id, run, seen, limit)
@@ -163,9 +171,7 @@ class Pipeline:
             seen = self._as_seen(delivery)
             current = self._reader.update(seen.message)
             if (batch := self._batches.get(current.type)) is not None:
-                station, is_direct = self._stations[current.type], seen.message.type in self._direct
-                model = self._topic.decode(current) if is_direct else self._reader.read(current, station.handler.model)
-                return Prepared(station, batch, seen, model)
+                return Prepared(self._stations[current.type], batch, seen, self._decoders[current.type](current))
         return None
 
     async def run_batch(self, batch: Sequence[Prepared], limit: TimeLimit) -> bool:

@@ -14,6 +14,7 @@ from pydantic.fields import FieldInfo
 from pydantic_core import PydanticSerializationError, from_json
 
 from reliamq.spi.arguments import need
+from reliamq.spi.messages import JSON
 from reliamq.topics.decimals import Validate, with_exact_decimals
 from reliamq.topics.round_trip import Traits, first_loss
 
@@ -45,7 +46,9 @@ def check_type(what: str, name: object) -> None:
 
 
 class JsonSerializer:
-    """Writes models of one pydantic class as JSON, and reads them.  name: the type of messages with such a model."""
+    """The default serializer, which converts instances of one model class to JSON and back."""
+
+    content_type = JSON
 
     __slots__ = (
         "_adapter",
@@ -57,12 +60,10 @@ class JsonSerializer:
         "_traits",
         "_validate",
         "model",
-        "name",
     )
 
     def __init__(self, model: type[BaseModel]) -> None:
-        self.model, self.name = model, type_name(model)
-        check_type(f"{model.__name__}: __message_type__", self.name)
+        self.model = model
         self._by_alias = _writes_aliases(model)
         self._adapter: TypeAdapter[BaseModel] = TypeAdapter(model)
         self._fields = frozenset(model.model_fields)
@@ -76,8 +77,8 @@ class JsonSerializer:
         """Whether the JSON of the model has the aliases of its fields, and not their names."""
         return bool(self._by_alias or self.model.model_config.get("serialize_by_alias"))
 
-    def write(self, model: BaseModel) -> bytes:
-        """Return a valid model as JSON that `read` accepts.  Raises ValueError that names the wrong field."""
+    def serialize(self, model: BaseModel) -> bytes:
+        """Return a valid model as JSON that `deserialize` accepts.  Raises ValueError that names the wrong field."""
         types = tuple(map(type, model.__dict__.values()))
         # The adapter's own dump_json takes twice as long, and so does warnings="error".  Therefore models of plain
         # values are checked only once for each combination of types.
@@ -123,7 +124,7 @@ class JsonSerializer:
             if _may_be_too_deep(body):
                 _check_parsable(body)
             try:
-                lost = first_loss(model, self.read(body))
+                lost = first_loss(model, self.deserialize(body))
             except ValueError as error:
                 faults.append(ValueError(f"{error} ({NO_NAN})") if b"null" in body else error)
                 continue
@@ -132,7 +133,7 @@ class JsonSerializer:
             faults.append(ValueError(f"field '{lost}' would not arrive as it is: {LOSSES}"))
         raise faults[0]
 
-    def read(self, body: bytes) -> BaseModel:
+    def deserialize(self, body: bytes) -> BaseModel:
         """Read a model from JSON, its fields by name or alias.  Raises ValueError that names the first wrong field."""
         try:
             return self._validate(body)

@@ -5,24 +5,42 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import Any
 
 from pydantic import BaseModel
 
 from reliamq.spi import ConfigurationError, Foreign, Message, Undecodable
 from reliamq.spi.arguments import need, shown
-from reliamq.spi.messages import is_structured, with_source
+from reliamq.spi.messages import JSON, is_structured, with_source
 from reliamq.topics.bodies import as_utf8, structured_event
+from reliamq.topics.codecs import Serializer
 from reliamq.topics.external import CloudEvents, Plain, key_of
-from reliamq.topics.json import JsonSerializer
+from reliamq.topics.json import JsonSerializer, check_type, type_name
 from reliamq.topics.versions import Upcasts
 
-__all__ = ["Reader"]
+__all__ = ["MessageType", "Reader"]
 
 logger = logging.getLogger("reliamq")
 LOG_SECONDS = 60.0
 NO_KEY = "topic '%s': its key function fails, so messages such as %s may be handled out of order: %r"
+
+
+@dataclass(slots=True)
+class MessageType:
+    """One model of a topic.
+
+    Attributes:
+        name: The `type` attribute of its messages.
+        model: The model class.
+        json: Converts the model to and from JSON, for command-line input and schemas.
+        serializer: Converts the model to and from message bodies. It is `json` unless the topic has its own serializer.
+    """
+
+    name: str
+    model: type[BaseModel]
+    json: JsonSerializer
+    serializer: Serializer
 
 
 class Reader:
@@ -42,7 +60,8 @@ class Reader:
     ) -> None:
         self._topic, self._foreign, self._key, self.upcasts = topic, foreign, key, Upcasts()
         self._logs_at = 0.0
-        self.by_model, self.by_type = dict[type[BaseModel], JsonSerializer](), dict[str, JsonSerializer]()
+        self.by_model: dict[type[BaseModel], MessageType] = {}
+        self.by_type: dict[str, MessageType] = {}
         for model in models:
             self._register(model)
         if not models:
@@ -55,7 +74,9 @@ class Reader:
     def _register(self, model: Any) -> None:
         if not (isinstance(model, type) and issubclass(model, BaseModel)):
             raise ConfigurationError(f"topic '{self._topic}': {shown(model)} is not a pydantic model class")
-        kind = JsonSerializer(model)
+        check_type(f"{model.__name__}: __message_type__", type_name(model))
+        serializer = JsonSerializer(model)
+        kind = MessageType(type_name(model), model, json=serializer, serializer=serializer)
         # A type that a class has by its name, or from its parent, is shared by accident
         same = [one for one in self.by_model if self.by_model[one].name == kind.name]
         if same and (model in same or not all("__message_type__" in vars(one) for one in (*same, model))):
@@ -68,7 +89,9 @@ class Reader:
 
     def identify(self, message: Message) -> Message:
         """Return a message with its type and its id.  Raises Undecodable if it does not say what it is (C11)."""
-        if message.type and (isinstance(self._foreign, Plain) or not is_structured(message.content_type)):
+        if message.type and (
+            message.content_type == JSON or isinstance(self._foreign, Plain) or not is_structured(message.content_type)
+        ):
             return message
         try:
             if isinstance(self._foreign, Plain):
@@ -90,9 +113,11 @@ class Reader:
         if kind is None:
             raise Undecodable("", message.id, f"type '{message.type}' is none of {list(self.by_type)}")
         try:
-            return kind.read(message.body or self._with_data(message).body)
+            if message.body or kind.serializer is not kind.json:
+                return kind.serializer.deserialize(message.body)
+            return kind.serializer.deserialize(self._with_data(message).body)
         except ValueError as error:
-            if (body := as_utf8(message.body)) != message.body:
+            if kind.serializer is kind.json and (body := as_utf8(message.body)) != message.body:
                 return self.read(replace(message, body=body), model)
             raise Undecodable("", message.id, f"body is no valid {kind.name}: {error}") from error
 

@@ -7,6 +7,7 @@ import inspect
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any, Generic, Protocol, TypeVar, Unpack, get_args, overload
 from uuid import UUID
 
@@ -26,8 +27,9 @@ from reliamq.spi import (
     TopicSpec,
 )
 from reliamq.spi.arguments import check_name, check_time, check_whole_number, need, shown
-from reliamq.spi.messages import JSON, MAX_ID_CHARACTERS, NO_HEADERS
+from reliamq.spi.messages import JSON, MAX_ID_CHARACTERS, NO_HEADERS, is_structured
 from reliamq.topics.binding import TopicBinding
+from reliamq.topics.codecs import SerializerFactory, Transform, with_payload
 from reliamq.topics.delay import due_header
 from reliamq.topics.external import CloudEvents, Plain, key_of
 from reliamq.topics.json import check_type, type_name
@@ -44,6 +46,7 @@ DEFAULT_DEADLINE = timedelta(seconds=30)
 DEFAULT_MAX_MESSAGE_BYTES = 1_048_576
 DEFAULT_RETENTION = timedelta(days=7)
 MAX_SOURCE_CHARACTERS = 255  # the width of the outbox column
+NO_UPCASTS = "upcasts cannot be combined with a custom serializer or a transform, because they read the stored JSON"
 
 
 class _UnsetSource(str):
@@ -138,6 +141,8 @@ class Topic(Generic[M]):
         self.reader = Reader(name, models, foreign, key)
         self._by_model, self._by_name = self.reader.by_model, self.reader.by_type
         self._plain = foreign if isinstance(foreign, Plain) else None
+        self._transforms: tuple[Transform, ...] = ()
+        self._has_codec = False
         self._publish: PublishCall | None = None
         self.home: TopicBinding | None = None
         self.has_tenants = False
@@ -184,6 +189,59 @@ class Topic(Generic[M]):
     def source(self, source: str) -> None:
         self._own_source = self._source = source
 
+    # --- wire format (see reliamq.topics.codecs) -------------------------------------------------------------------
+
+    def _set_serializer(self, factory: SerializerFactory) -> None:
+        """Replace JSON with another format for all models of the topic.
+
+        Raises:
+            ConfigurationError: The topic is external or has upcasts, or the content type is invalid.
+        """
+        self._check_codec_allowed()
+
+        serializers = {model: factory(model) for model in self._by_model}
+        what = f"topic '{self.name}': the serializer's content_type"
+        for serializer in serializers.values():
+            check_type(what, serializer.content_type)
+            is_envelope = is_structured(serializer.content_type)
+            need(not is_envelope, what, "the media type of the data, not of a CloudEvent", serializer.content_type)
+
+        for model, serializer in serializers.items():
+            self._by_model[model].serializer = serializer
+        self._has_codec = True
+
+    def _add_transform(self, transform: Transform) -> None:
+        """Apply a transform to every message, after the transforms that were added earlier.
+
+        Raises:
+            ConfigurationError: The topic is external or has upcasts.
+        """
+        self._check_codec_allowed()
+        self._transforms += (transform,)
+        self._has_codec = True
+
+    def _check_codec_allowed(self) -> None:
+        if self.foreign is not None:
+            raise ConfigurationError(
+                f"topic '{self.name}' is external, so it cannot have a custom serializer or a transform: "
+                "another application defines its format"
+            )
+        if self.reader.upcasts:
+            raise ConfigurationError(f"topic '{self.name}': {NO_UPCASTS}")
+
+    def _wrap(self, message: Message) -> Message:
+        for transform in self._transforms:
+            try:
+                message = with_payload(message, transform.wrap(message))
+            except ValueError as error:
+                raise InvalidMessage(self.name, message.id, f"{type(transform).__name__} failed: {error}") from error
+        return message
+
+    async def _unwrap(self, message: Message) -> Message:
+        for transform in reversed(self._transforms):
+            message = with_payload(message, await transform.unwrap(message))
+        return message
+
     # --- model to message ------------------------------------------------------------------------------------------
 
     def message(
@@ -207,19 +265,23 @@ class Topic(Generic[M]):
         kind = self._by_model.get(type(model))
         if kind is None:
             raise InvalidMessage(self.name, message_id, f"{type(model).__name__} is not one of {list(self._by_name)}")
+        serializer = kind.serializer
         try:
-            body = kind.write(model)
+            body = serializer.serialize(model)
         except ValueError as error:  # also the errors of pydantic
             raise InvalidMessage(self.name, message_id, f"it is no valid {kind.name}: {error}") from error
         key = self._key_of(model, message_id)
         headers = self._text_headers(headers, message_id) if headers else NO_HEADERS
         # Arguments by name would double the time, and every message passes here.
         source = self._source or self.source
+        content_type = serializer.content_type
         message = Message(
-            self.name, body, message_id, kind.name, source, datetime.now(UTC), key, JSON, None, None, headers
+            self.name, body, message_id, kind.name, source, datetime.now(UTC), key, content_type, None, None, headers
         )
         if self._plain is not None:
             message = self._as_plain(self._plain, message)
+        if self._transforms:
+            message = self._wrap(message)
         if tenant is not None:
             message = self._of_tenant(tenant, message)
         if message.size > (limit := self.room if self.has_tenants and tenant is None else self.max_message_bytes):
@@ -290,6 +352,13 @@ class Topic(Generic[M]):
             message = self.reader.update(self.reader.identify(message))
         return self.reader.read(message)  # type: ignore[no-any-return]  # each of its models is an M
 
+    def _decoder_for(self, model: type[BaseModel]) -> Callable[[Message], Any]:
+        """Return the function that reads `model` from an identified message whose upcasts have been applied."""
+        message_type = self._by_model[model]
+        if self._by_name[message_type.name] is message_type and message_type.name not in self.reader.upcasts:
+            return self.decode  # a subclass may override it
+        return partial(self.reader.read, model=model)
+
     def upcast(self, type: str | builtins.type[M]) -> Callable[[U], U]:
         """Register the decorated function, unchanged, to bring messages of a type up to date before a model reads them.
 
@@ -302,6 +371,8 @@ class Topic(Generic[M]):
         check_type(f"topic '{self.name}': the type of an upcast", name)
 
         def register(function: U) -> U:
+            if self._has_codec:
+                raise ConfigurationError(f"topic '{self.name}': {NO_UPCASTS}")
             self.reader.upcasts.add(self.name, str(name), function)
             return function
 
@@ -318,7 +389,7 @@ class Topic(Generic[M]):
         kind = self._by_name.get(message_type or next(iter(self._by_name)))
         if kind is None:
             raise ValueError(f"type '{message_type}' is none of {list(self._by_name)}")
-        return kind.read(body)  # type: ignore[return-value]  # as above
+        return kind.json.deserialize(body)  # type: ignore[return-value]  # as above
 
     # --- as the application sees it --------------------------------------------------------------------------------
 
