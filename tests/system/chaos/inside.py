@@ -10,10 +10,11 @@ from pathlib import Path
 
 from tests.system.chaos.clusters import broker_class
 from tests.system.chaos.deployment import APPLICATION, Deployment
-from tests.system.chaos.experiment import Experiment, Laboratory
+from tests.system.chaos.experiment import Experiment
 from tests.system.chaos.faults import CATALOG
 from tests.system.chaos.infrastructure import sandbox
 from tests.system.chaos.infrastructure.commands import SetupError
+from tests.system.chaos.laboratory import Laboratory
 
 
 def run_faults(broker, seed, folder, names):

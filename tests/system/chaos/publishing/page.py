@@ -9,9 +9,10 @@ from string import Template
 from tests import ROOT
 from tests.system.chaos.clusters import BROKERS, broker_class
 from tests.system.chaos.deployment import LEASE_SECONDS
-from tests.system.chaos.experiment import FLOOD_LINES_PER_MINUTE, LONGEST_HOLD_SECONDS, STALL_SECONDS
+from tests.system.chaos.experiment import LONGEST_HOLD_SECONDS, STALL_SECONDS
 from tests.system.chaos.faults import CATALOG
 from tests.system.chaos.faults.definition import LONGER_THAN_LEASES
+from tests.system.chaos.judge import FLOOD_LINES_PER_MINUTE
 from tests.system.chaos.publishing import records
 from tests.system.chaos.result import TARGET_SECONDS
 
