@@ -8,10 +8,14 @@ CODE := src tests benchmarks examples/bridge examples/django examples/fastapi do
 # Compiled code is kept whatever the machine has by itself: the tests start a thousand processes of half a second each.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo test checks lint types imports docs browser unit chaos chaos-page chaos-regressions soak oldest interpreter servers servers-stop format bench bench-short clean
+.PHONY: demo check test checks lint types imports docs browser unit chaos chaos-page chaos-regressions soak oldest interpreter servers servers-stop format bench bench-short clean
 
 demo: $(VENV)/.installed
 	$(BIN)/reliamq prove
+
+# Lint, types, and the tests that need no server and no root.
+check: lint types imports
+	RELIAMQ_TESTS_WITHOUT_SERVERS=1 $(BIN)/pytest -q -m "not slow and not server" -n auto
 
 # The checks run beside the tests, which begin with waiting for servers.
 test: lint

@@ -8,6 +8,7 @@ from statistics import median
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.support.selection import needs_server
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.kafka import KafkaCluster, kafka_cluster
 from tests.support.servers.mariadb import MariadbServer, run_mariadb
@@ -30,6 +31,11 @@ def pytest_xdist_auto_num_workers() -> int:
     """
     additions = "for number in numbers: total += number", "total, numbers = 0, range(1_000_000)"
     return 4 if median(timeit.repeat(*additions, number=1, repeat=9)) > SLOW_SECONDS else 5
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if needs_server(item):
+        item.add_marker(pytest.mark.server)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

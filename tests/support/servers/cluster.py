@@ -21,6 +21,7 @@ import trustme
 from cryptography.hazmat.primitives import serialization
 from filelock import FileLock
 
+from tests.support.selection import require_servers_allowed
 from tests.support.servers.installing import HOME
 from tests.support.servers.process import ServerDidNotStart, ServerProcess, wait_until
 from tests.support.servers.reservations import reserve_port
@@ -51,6 +52,7 @@ class Cluster(ABC):
 
         Empty, because what many runs leave behind would fill the servers' memories, and may be damaged.
         """
+        require_servers_allowed()
         HOME.mkdir(parents=True, exist_ok=True)
         with FileLock(HOME / f"{cls.name}.lock"):  # several test processes may want it at once
             if not cls.runs():

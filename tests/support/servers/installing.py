@@ -18,6 +18,7 @@ from typing import Any
 from filelock import FileLock
 
 from tests import ROOT
+from tests.support.selection import require_servers_allowed
 
 __all__ = ["HOME", "debian_13", "in_debian", "kafka_jars", "node_modules", "program"]
 
@@ -29,6 +30,7 @@ POM = Path(__file__).parent / "kafka-pom.xml"
 
 def program(name: str, package: str) -> str:
     """The path of a program, installed from ``package`` if it is missing.  Raises RuntimeError saying what to do."""
+    require_servers_allowed()
     found = shutil.which(name)
     if found is None:
         _apt_install(package)
@@ -59,6 +61,7 @@ def debian_13(package: str) -> Path:
 
     Raises RuntimeError saying what to do.
     """
+    require_servers_allowed()
     folder = CACHE / f"debian-13-{package}"
     CACHE.mkdir(parents=True, exist_ok=True)
     with FileLock(f"{folder}.lock"):  # several checkouts may want it at once

@@ -15,6 +15,8 @@ from pathlib import Path
 
 import psutil
 
+from tests.support.selection import require_servers_allowed
+
 __all__ = ["ServerDidNotStart", "ServerProcess", "wait_until"]
 
 STOP_SECONDS = 30.0
@@ -50,6 +52,7 @@ class ServerProcess:
 
     def start(self) -> None:
         """Start it if it does not run.  Does not wait until it answers."""
+        require_servers_allowed()
         if self.running:
             return
         with open(self.folder / "log", "ab") as log:

@@ -19,6 +19,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from tests.support.selection import require_servers_allowed
+
 __all__ = ["ShortLived", "as_user", "serve", "user_for"]
 
 START_SECONDS = 60.0
@@ -67,6 +69,7 @@ class ShortLived:
 
         Tried again while it ends: what a killed one left behind may be in use for a moment.
         """
+        require_servers_allowed()
         deadline = time.monotonic() + START_SECONDS
         while not self._answers():
             if self._process is None or self._process.poll() is not None:
