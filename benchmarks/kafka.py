@@ -24,7 +24,7 @@ from benchmarks.contest import main, measure_on
 from benchmarks.measuring import Send
 from benchmarks.orders import TEXT
 from reliamq.spi import Message
-from reliamq_kafka.wire.partition_queue import LARGEST_BATCH
+from reliamq_kafka.wire.partition_queue import MAX_BATCH_BYTES
 from reliamq_kafka.wire.records import headers_of
 
 PARTITIONS = 6
@@ -68,7 +68,7 @@ class Kafka(Broker):
 
     def producer(self) -> AIOKafkaProducer:
         return AIOKafkaProducer(
-            bootstrap_servers=self.addresses, acks="all", enable_idempotence=True, max_batch_size=LARGEST_BATCH
+            bootstrap_servers=self.addresses, acks="all", enable_idempotence=True, max_batch_size=MAX_BATCH_BYTES
         )
 
     @asynccontextmanager

@@ -1,1 +1,1 @@
-"""Apache Kafka as a backend of reliamq.  `docs/kafka.md` is its manual."""
+"""The Apache Kafka backend of reliamq. See `docs/kafka.md`."""

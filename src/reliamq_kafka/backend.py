@@ -14,7 +14,7 @@ from reliamq_kafka.catalog.checkpoints import KafkaCheckpoints, open_checkpoints
 from reliamq_kafka.catalog.dead_letters import open_dead_letters
 from reliamq_kafka.catalog.declarations import Declarations
 from reliamq_kafka.consuming.subscription import open_subscription
-from reliamq_kafka.delays.delays import SharedDelays
+from reliamq_kafka.delays.delays import SharedDelayQueue
 from reliamq_kafka.publisher import open_publisher
 from reliamq_kafka.settings import KafkaSettings, read_settings
 from reliamq_kafka.status import open_status
@@ -29,7 +29,7 @@ CAPABILITIES = Capabilities(durability=Durability.REPLICATED, networked=True)
 
 
 class KafkaBackend(NetworkBackend[KafkaSettings]):
-    """Opens publishers, subscriptions and so on for one Kafka cluster; see `reliamq.spi.Backend`."""
+    """Opens publishers, subscriptions and storage for one Kafka cluster; see `reliamq.spi.Backend`."""
 
     name = "kafka"
     capabilities = CAPABILITIES
@@ -44,7 +44,7 @@ class KafkaBackend(NetworkBackend[KafkaSettings]):
             checked,
             partial(open_storage, declarations=declarations),
             partial(open_publisher, declarations=declarations),
-            partial(open_subscription, shared=SharedDelays(checked), declarations=declarations),
+            partial(open_subscription, shared=SharedDelayQueue(checked), declarations=declarations),
             open_dead_letters,
             open_status,
         )
@@ -54,11 +54,11 @@ class KafkaBackend(NetworkBackend[KafkaSettings]):
         return self._with_recovery(super().publisher())
 
     def subscription(self, topic: str, group: str, *, lease: timedelta) -> AbstractAsyncContextManager[Subscription]:
-        """Join a declared group as a new member; see `reliamq.spi.Backend.subscription`."""
+        """Join a declared group as a new consumer; see `reliamq.spi.Backend.subscription`."""
         return self._with_recovery(super().subscription(topic, group, lease=lease))
 
     def checkpoints(self) -> AbstractAsyncContextManager[KafkaCheckpoints]:
-        """Open the checkpoints by which workers notice that the cluster went back in time."""
+        """Open the checkpoints that let workers detect a rollback of the cluster, such as a restore."""
         return open_checkpoints(self.settings)
 
     @asynccontextmanager

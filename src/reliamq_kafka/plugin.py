@@ -1,4 +1,4 @@
-"""The entry point `kafka` of the group `reliamq.backends`, by which reliamq finds this backend."""
+"""The `kafka` entry point in the group `reliamq.backends`."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from reliamq_kafka.backend import CAPABILITIES, KafkaBackend
 
 @hookimpl
 def reliamq_schemes() -> Mapping[str, Capabilities]:
-    """Return what Kafka can do for each URL scheme: `kafka://` is not encrypted, `kafkas://` uses TLS."""
+    """Return the capabilities for each URL scheme: `kafka://` is unencrypted, and `kafkas://` uses TLS."""
     return {"kafka": CAPABILITIES, "kafkas": CAPABILITIES}
 
 
 @hookimpl
 def reliamq_backend(url: str, settings: Mapping[str, object]) -> Backend:
-    """Make the backend for a URL.  settings: the backend's section of the configuration."""
+    """Create the backend from its URL and its section of the configuration."""
     return KafkaBackend(url, settings)

@@ -1,8 +1,9 @@
-"""Publishes messages to Kafka (`acks=all`, idempotent), with an outcome for each message by the caller's deadline.
+"""Publishes messages to Kafka (`acks=all`, idempotent), with an outcome for each one by the caller's deadline.
 
-The client has no deadline of its own and retries for ever.  So at the deadline the caller stops waiting, but the client
-goes on sending.  If the caller repeats the message meanwhile, it waits for the first sending, and the message is not
-sent twice (P4).  What the client does not have at the deadline is certainly not stored.  Partitions keep their order.
+aiokafka has no delivery timeout and retries forever, so at the deadline the caller stops waiting while the producer
+keeps trying. If the caller resends the message meanwhile, it waits for the first attempt, and the message is not sent
+twice (P4). A message that has not reached the producer by the deadline is certainly not stored. Order is preserved
+within each partition.
 """
 
 from __future__ import annotations
@@ -20,164 +21,195 @@ from aiokafka.errors import KafkaError, TopicAuthorizationFailedError
 from reliamq.parts.chains import Chains, held_back, is_behind, too_large
 from reliamq.spi import NO_FOREIGN, NOBODY_RECEIVES, Foreign, Message, Outcome, Rejection, RejectionReason, redirected
 from reliamq_kafka.catalog.declarations import Declarations
-from reliamq_kafka.catalog.permissions import Missing, not_permitted
-from reliamq_kafka.catalog.topics import KnownTopics, TopicFacts
+from reliamq_kafka.catalog.permissions import MissingAcl, not_permitted
+from reliamq_kafka.catalog.topics import TopicCache, TopicMetadata
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import open_admin
-from reliamq_kafka.wire.errors import fate_of
-from reliamq_kafka.wire.partition_queue import PartitionQueues, Sending, Wire, concluded, is_judged
+from reliamq_kafka.wire.errors import classify_error
+from reliamq_kafka.wire.partition_queue import BatchSender, PartitionQueues, PendingRecord, is_final, wait_for_outcomes
 from reliamq_kafka.wire.producers import open_producers
 from reliamq_kafka.wire.records import partition_of
 
 __all__ = ["KafkaPublisher", "open_publisher"]
 
-Name = tuple[str, str]
+MessageIdentity = tuple[str, str]
 DESTINATION = attrgetter("topic", "only_group")
-REMEMBERED = 10_000  # messages in doubt
-REPEATED_WITHIN_SECONDS = 30.0
-"""For so long after the outcome of a message in doubt is known, the next call with its id gets that outcome.
+MAX_IN_DOUBT = 10_000
+RESEND_WINDOW_SECONDS = 30.0
+"""For this long after an in-doubt message is resolved, resending it returns that outcome.
 
-Later the message is sent anew: the cluster may have lost it, which is why somebody replays it (O7).
+After that it is produced again: it may be a replay of a message that the cluster has lost (O7).
 """
 
 
 class KafkaPublisher:
     """Publishes messages to Kafka; see `reliamq.spi.Publisher`.
 
-    partitions: how many partitions each topic had when the publisher was opened.
-    foreign: how the topics of other programs are written, by their names.
-    declarations: tells a topic that the cluster has lost from one that was never declared.
+    Args:
+        sender: Sends the batches.
+        topics: Looks up the metadata of topics.
+        partitions: The number of partitions of each topic when the publisher was opened.
+        settings: The cluster's settings.
+        foreign: How to write to each external topic, by name.
+        declarations: Distinguishes a topic that the cluster has lost from one that was never declared.
     """
 
-    # A request costs the brokers about the same whatever it holds, so callers who were just told may join the next one
+    # A request costs the brokers about the same whatever its size, so let callers that were just confirmed join the
+    # next one.
     gathering_rounds = 3
 
     def __init__(
         self,
-        producers: Wire,
-        topics: KnownTopics,
+        sender: BatchSender,
+        topics: TopicCache,
         partitions: Mapping[str, int],
         settings: KafkaSettings,
         foreign: Mapping[str, Foreign] = NO_FOREIGN,
         declarations: Declarations | None = None,
     ) -> None:
         self._declarations = declarations or Declarations()
-        self._topics, self._counts, self._settings, self._foreign = topics, partitions, settings, foreign
-        self._queues = PartitionQueues(producers, plain={name for name, how in foreign.items() if how.plain})
-        self._doubtful: dict[Name, Sending] = {}
+        self._topics = topics
+        self._counts = partitions
+        self._settings = settings
+        self._foreign = foreign
+        self._queues = PartitionQueues(sender, plain={name for name, external in foreign.items() if external.plain})
+        self._in_doubt: dict[MessageIdentity, PendingRecord] = {}
 
     def route(self, message: Message) -> tuple[str, int]:
-        """Return a message's topic and partition.  -1: the topic was not declared when this publisher was opened."""
-        count = self._counts.get(message.topic)  # these never change, so neither does the answer for a key
+        """Return a message's topic and partition, which is -1 if the topic was undeclared when the publisher opened."""
+        count = self._counts.get(message.topic)  # the counts never change, so a key's route is stable
         return message.topic, -1 if count is None else self._partition_of(message, count)
 
     async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
         """Store a batch of messages; see `reliamq.spi.Publisher.send`."""
-        began, chains = time.monotonic(), Chains() if chained else None
+        started_at = time.monotonic()
+        chains = Chains() if chained else None
         if self._foreign:
             batch = redirected(batch, self._foreign)
+
         runs = [
-            (await self._facts(topic, group, began, deadline), list(run))
+            (await self._look_up(topic, group, started_at, deadline), list(run))
             for (topic, group), run in groupby(batch, DESTINATION)
         ]
-        sendings = [sending for facts, run in runs for sending in self._queued(run, facts, chains)]
-        if not await concluded(sendings, deadline) or self._doubtful:
-            self._remember(batch, sendings)
-        outcomes = [sending.outcome or sending.give_up() for sending in sendings]
-        if any(type(one) is Rejection for one in outcomes):
-            return [self._explained(one, message) for one, message in zip(outcomes, batch, strict=True)]
+        records = [record for metadata, run in runs for record in self._enqueue(run, metadata, chains)]
+        if not await wait_for_outcomes(records, deadline) or self._in_doubt:
+            self._track_in_doubt(batch, records)
+
+        outcomes = [record.outcome or record.expire() for record in records]
+        if any(type(outcome) is Rejection for outcome in outcomes):
+            return [
+                self._explain_missing_acl(outcome, message) for outcome, message in zip(outcomes, batch, strict=True)
+            ]
         return outcomes
 
-    def _explained(self, outcome: Outcome, message: Message) -> Outcome:
-        """Return the outcome of a message; if Kafka refused it for lack of a right, the outcome names the right."""
+    def _explain_missing_acl(self, outcome: Outcome, message: Message) -> Outcome:
+        """If a message was rejected for lack of an ACL, name that ACL in its outcome."""
         if not isinstance(outcome, Rejection) or not isinstance(outcome.cause, TopicAuthorizationFailedError):
             return outcome
-        error = not_permitted(self._settings, [Missing(["Write"], f"topic '{message.topic}'")])
+        error = not_permitted(self._settings, [MissingAcl(["Write"], f"topic '{message.topic}'")])
         return replace(outcome, detail=str(error), cause=error)
 
     def _partition_of(self, message: Message, count: int) -> int:
-        """Return the partition of a message.  count: how many partitions its topic has."""
         if message.key is None:
             return hash(message.id) % count
         return partition_of(message.key, count, self._settings.partitioner)
 
-    async def _facts(self, topic: str, group: str | None, began: float, deadline: float) -> TopicFacts | Rejection:
-        """Return what is known of a topic, or the rejection that its messages get if they cannot be sent.
+    async def _look_up(
+        self, topic: str, group: str | None, started_at: float, deadline: float
+    ) -> TopicMetadata | Rejection:
+        """Return a topic's metadata, or the rejection for its messages if they cannot be sent.
 
-        group: the only group that the messages are for; None: all groups.
-        began: monotonic seconds.  If Kafka said before then that the topic or the group is missing, it is asked again.
+        Args:
+            topic: The topic.
+            group: The only group that the messages are for, or None for all groups.
+            started_at: A monotonic time. An older cached result that the topic or group is missing is refreshed.
+            deadline: When to stop waiting, in seconds on the monotonic clock.
         """
         if topic in self._declarations.lost:
             return _awaiting_declaration(topic)
+
         try:
-            facts = await self._topics.of(topic, group=group, since=began, deadline=deadline)
+            metadata = await self._topics.of(topic, group=group, since=started_at, deadline=deadline)
         except KafkaError as error:
-            fate = fate_of(error)
-            reason = fate if isinstance(fate, RejectionReason) else RejectionReason.UNAVAILABLE
+            result = classify_error(error)
+            reason = result if isinstance(result, RejectionReason) else RejectionReason.UNAVAILABLE
             return Rejection("", reason, f"topic '{topic}' cannot be looked up: {error!r}", error)
-        if facts is not None and facts.serves(group):
-            return facts
+
+        if metadata is not None and metadata.serves(group):
+            return metadata
         if self._declarations.was_routable(topic, group):
             self._declarations.needs_refresh = True  # an operator may have removed the group on purpose
             return _awaiting_declaration(topic)
-        why = "is not there" if facts is None else "has no group" + (f" '{group}'" if facts.groups else "")
-        detail = f"topic '{topic}' {why}, {NOBODY_RECEIVES}"
+
+        if metadata is None:
+            problem = "does not exist"
+        elif metadata.groups:
+            problem = f"has no group '{group}'"
+        else:
+            problem = "has no group"
+        detail = f"topic '{topic}' {problem}, {NOBODY_RECEIVES}"
         return Rejection("", RejectionReason.UNROUTABLE, detail)
 
-    def _queued(
-        self, messages: Sequence[Message], facts: TopicFacts | Rejection, chains: Chains | None
-    ) -> Sequence[Sending]:
-        """Queue messages of one topic for their partitions, and reject the messages that the topic cannot accept.
+    def _enqueue(
+        self, messages: Sequence[Message], metadata: TopicMetadata | Rejection, chains: Chains | None
+    ) -> Sequence[PendingRecord]:
+        """Queue the messages of one topic on their partitions, and reject those that the topic cannot accept.
 
-        facts: what is known of the topic, or the rejection that all its messages get.
-        chains: stops the later messages of a key if one is not confirmed.  None: they are sent all the same.
+        Args:
+            messages: The messages.
+            metadata: The topic's metadata, or the rejection for all its messages.
+            chains: If given, holds back the later messages of a key after one that is not confirmed.
         """
-        sendings: list[Sending] = []
-        added = defaultdict[int, list[Sending]](list)
+        records: list[PendingRecord] = []
+        added = defaultdict[int, list[PendingRecord]](list)
         for message in messages:
-            known = self._on_its_way(message) if self._doubtful else None
-            sending = known or Sending(message.id, message.key, message.body, message)
-            sendings.append(sending)
+            earlier = self._earlier_record(message) if self._in_doubt else None
+            record = earlier or PendingRecord(message.id, message.key, message.body, message)
+            records.append(record)
             if chains is not None:
-                sending.take(chains.join(message))
-            if sending.handed_at:  # on its way since an earlier call
+                record.join_chain(chains.join(message))
+            if record.sent_at:  # in flight since an earlier call
                 continue
-            if sending.place is not None and is_behind(sending.place):
-                sending.fail(held_back(message.id))
-            elif isinstance(facts, Rejection):
-                sending.fail(replace(facts, message_id=message.id))
-            elif message.size > facts.largest_message:
-                sending.fail(too_large(message, facts.largest_message))
+
+            if record.place is not None and is_behind(record.place):
+                record.fail(held_back(message.id))
+            elif isinstance(metadata, Rejection):
+                record.fail(replace(metadata, message_id=message.id))
+            elif message.size > metadata.max_message_size:
+                record.fail(too_large(message, metadata.max_message_size))
             else:
-                added[self._partition_of(message, facts.partitions)].append(sending)
-        if isinstance(facts, TopicFacts):
-            for partition, ones in added.items():
-                self._queues.to(messages[0].topic, partition, facts.largest).add(ones)
-        return sendings
+                added[self._partition_of(message, metadata.partitions)].append(record)
 
-    def _on_its_way(self, message: Message) -> Sending | None:
-        """Return the earlier sending of a message if it is still under way, or was just stored or refused for good."""
-        known = self._doubtful.get(_name(message))
-        if known is None or _is_replay(message):  # a replay is always stored anew: an earlier one may have failed
+        if isinstance(metadata, TopicMetadata):
+            for partition, partition_records in added.items():
+                self._queues.to(messages[0].topic, partition, metadata.max_batch_bytes).add(partition_records)
+        return records
+
+    def _earlier_record(self, message: Message) -> PendingRecord | None:
+        """Return a message's earlier record if it is still in flight, or recently got a final outcome."""
+        earlier = self._in_doubt.get(_identity(message))
+        if earlier is None or _is_replay(message):  # a replay is always produced: an earlier one may have failed again
             return None
-        fresh = time.monotonic() - known.concluded_at <= REPEATED_WITHIN_SECONDS
-        # Without a final outcome it is sent anew at its place in the batch, so that no later message overtakes it
-        return known if known.outcome is None or (fresh and is_judged(known.outcome)) else None
 
-    def _remember(self, batch: Sequence[Message], sendings: Sequence[Sending]) -> None:
-        """Remember the sendings of messages in doubt, so that a caller who repeats one waits for the same sending."""
-        for message, sending in zip(batch, sendings, strict=True):
+        fresh = time.monotonic() - earlier.resolved_at <= RESEND_WINDOW_SECONDS
+        # Without a final outcome it is resent at its position in the batch, so that no later message overtakes it.
+        return earlier if earlier.outcome is None or (fresh and is_final(earlier.outcome)) else None
+
+    def _track_in_doubt(self, batch: Sequence[Message], records: Sequence[PendingRecord]) -> None:
+        """Remember the records that are in doubt, so that a caller who resends one waits for the same record."""
+        for message, record in zip(batch, records, strict=True):
             if _is_replay(message):
                 continue
-            if sending.outcome is None and sending.handed_at:
-                self._doubtful[_name(message)] = sending
+            if record.outcome is None and record.sent_at:
+                self._in_doubt[_identity(message)] = record
             else:
-                self._doubtful.pop(_name(message), None)
-        if len(self._doubtful) > REMEMBERED:  # most outcomes are known by now, and nobody asked
-            self._doubtful = {name: one for name, one in self._doubtful.items() if one.outcome is None}
+                self._in_doubt.pop(_identity(message), None)
+
+        if len(self._in_doubt) > MAX_IN_DOUBT:  # most are resolved by now, and were never resent
+            self._in_doubt = {identity: record for identity, record in self._in_doubt.items() if record.outcome is None}
 
     async def aclose(self) -> None:
-        """Close the publisher within a limited time.  Messages without an outcome may still be stored."""
+        """Close the publisher, with a timeout. Messages without an outcome may still be stored."""
         await self._queues.aclose()
 
 
@@ -186,7 +218,7 @@ def _awaiting_declaration(topic: str) -> Rejection:
     return Rejection("", RejectionReason.UNAVAILABLE, detail)
 
 
-def _name(message: Message) -> Name:
+def _identity(message: Message) -> MessageIdentity:
     return message.topic, message.id
 
 
@@ -199,12 +231,12 @@ def _is_replay(message: Message) -> bool:
 async def open_publisher(
     settings: KafkaSettings, *, foreign: Mapping[str, Foreign] = NO_FOREIGN, declarations: Declarations | None = None
 ) -> AsyncIterator[KafkaPublisher]:
-    """Open a publisher, and close it at the end of the `with` block.  Raises BrokerUnavailable, NotPermitted."""
+    """Open a publisher for the duration of the block. Raises `BrokerUnavailable` or `NotPermitted`."""
     declarations = declarations or Declarations()
     async with (
         open_admin(settings) as admin,
         open_producers(settings) as producers,
-        aclosing(KnownTopics(admin, settings, foreign)) as topics,
+        aclosing(TopicCache(admin, settings, foreign)) as topics,
     ):
         partitions = await topics.preload(declarations)
         async with aclosing(

@@ -1,4 +1,4 @@
-"""The settings of Kafka, and how its URLs are read.  Nothing is connected here."""
+"""The settings of the Kafka backend, and the parsing of its URLs."""
 
 from __future__ import annotations
 
@@ -14,38 +14,46 @@ from reliamq.spi import WORKER_NUMBER, ConfigurationError
 
 __all__ = ["KafkaSettings", "read_settings"]
 
-FORBIDDEN = {  # settings of the client that would weaken a promise, and why
-    "acks": "a confirmation needs every in-sync replica (acks=all)",
-    "enable_idempotence": "without it the client's own retries would double and reorder messages",
-    "enable_auto_commit": "it commits messages that were delivered and not handled",
+FORBIDDEN = {  # client settings that would weaken a guarantee, with the reason
+    "acks": "a confirmation requires every in-sync replica (acks=all)",
+    "enable_idempotence": "without it, the client's own retries would duplicate and reorder messages",
+    "enable_auto_commit": "it commits messages that were delivered but not handled",
     "auto_offset_reset": "groups start where they were declared; anything else skips messages",
-    "isolation_level": "what a transaction has not committed is no message (read_committed)",
-    "transactional_id": "reliamq does not use Kafka's transactions",
-    "retries": "retrying ends by the caller's deadline",
-    "max_in_flight_requests_per_connection": "more than one would reorder",
+    "isolation_level": "records of open or aborted transactions must not be delivered (read_committed)",
+    "transactional_id": "reliamq does not use Kafka transactions",
+    "retries": "the caller's deadline limits retries",
+    "max_in_flight_requests_per_connection": "more than one would reorder messages",
 }
 DEFAULT_PORT = 9092
 
 
 class KafkaSettings(NetworkSettings):
-    """Settings of Kafka, from its section of the configuration or the URL's query.
+    """The settings of the Kafka backend, from its section of the configuration or the URL's query.
 
-    servers: `host:port` of some brokers.
-    partitions: how many a new topic gets.  At most so many workers of a group can share the topic.
-    partitioner: how a key's partition is computed: `murmur2` like Java's client and most others, or `crc32` like
-        librdkafka.  All programs that write to a topic must use the same, or two workers handle one key at once.
-    replication_factor: the replicas of a new topic.  min_insync_replicas: how many of them must be in sync to publish.
-    request_timeout_seconds: how long one request may take before it is sent again, perhaps to another broker.
-    session_timeout_seconds: how long a member that sends no sign of life keeps its partitions.
-    rebalance_timeout_seconds: running handlers have 80 % of this time to finish before their partitions go to others.
-    poll_interval_seconds: how long a member may fetch nothing before it loses its partitions.  Slow handlers need no
-        higher value, because reliamq goes on fetching while they run.
-    trim_interval_seconds: how often old messages that every group has finished are removed.
-    instance_id: a name that only this process has, also after a restart.  It then gets its partitions back without a
-        rebalance (KIP-345).  For `reliamq run`, write `{worker}` in the name: each worker puts its number there.
-    username, password, mechanism: for signing in with SASL.
-    tls: whether to encrypt, and to check the servers by `ca_file` or the system's authorities.  `cert_file` and
-        `key_file` are the client's own certificate.
+    Attributes:
+        servers: The bootstrap servers, each as `host:port`.
+        partitions: The number of partitions of a new topic, which limits how many workers of a group can consume it.
+        partitioner: How keys map to partitions: `murmur2` as in the Java client and most others, or `crc32` as in
+            librdkafka. All producers of a topic must use the same one, or two workers may handle one key at once.
+        replication_factor: The number of replicas of a new topic.
+        min_insync_replicas: How many replicas must be in sync to publish.
+        request_timeout_seconds: How long a request may take before it is retried, possibly on another broker.
+        session_timeout_seconds: How long a consumer that sends no heartbeats keeps its partitions.
+        rebalance_timeout_seconds: In a rebalance, running handlers have 80 % of this time to finish before their
+            partitions are reassigned.
+        poll_interval_seconds: How long a consumer may go without polling before it loses its partitions. Slow handlers
+            do not need a higher value, because reliamq keeps polling while they run.
+        trim_interval_seconds: How often to delete old messages that every group has finished.
+        instance_id: Enables static membership (KIP-345): a name that is unique to this process and survives restarts,
+            so that the process gets its partitions back without a rebalance. With `reliamq run`, include `{worker}`,
+            which each worker replaces with its number.
+        username: The SASL user.
+        password: The SASL password.
+        mechanism: The SASL mechanism.
+        tls: Whether to encrypt connections and verify the brokers' certificates.
+        ca_file: The CA certificates to verify the brokers with, instead of the system's.
+        cert_file: The client's certificate.
+        key_file: The client's private key.
     """
 
     partitions: int = Field(default=12, ge=1, le=10_000)
@@ -76,37 +84,46 @@ class KafkaSettings(NetworkSettings):
         return f"{'kafkas' if self.tls else 'kafka'}://{','.join(self.servers)}"
 
     def connection(self) -> dict[str, Any]:
-        """Return the client's arguments for connecting.  Raises ConfigurationError if a certificate cannot be read."""
-        wanted: dict[str, Any] = {
+        """Return aiokafka's connection arguments. Raises `ConfigurationError` if a certificate cannot be read."""
+        options: dict[str, Any] = {
             "bootstrap_servers": list(self.servers),
             "request_timeout_ms": int(self.request_timeout_seconds * 1000),
             "security_protocol": f"{'SASL_' if self.username else ''}{'SSL' if self.tls else 'PLAINTEXT'}",
         }
         if self.username is not None:
-            wanted["sasl_mechanism"] = self.mechanism
-            wanted["sasl_plain_username"] = self.username
-            wanted["sasl_plain_password"] = self.password.get_secret_value() if self.password else ""
+            options["sasl_mechanism"] = self.mechanism
+            options["sasl_plain_username"] = self.username
+            options["sasl_plain_password"] = self.password.get_secret_value() if self.password else ""
         if self.tls:
-            wanted["ssl_context"] = self.ssl_context()
-        return wanted
+            options["ssl_context"] = self.ssl_context()
+        return options
 
     def contradictions(self) -> Iterator[str]:
-        """Yield a sentence for each pair of settings that exclude one another."""
-        least, replicas = self.min_insync_replicas, self.replication_factor
-        if least > replicas:
-            yield f"min_insync_replicas {least} is more than replication_factor {replicas}, so nothing can be confirmed"
+        """Yield an error message for each pair of conflicting settings."""
+        min_in_sync = self.min_insync_replicas
+        replicas = self.replication_factor
+        if min_in_sync > replicas:
+            yield (
+                f"min_insync_replicas {min_in_sync} is more than replication_factor {replicas}, "
+                "so nothing can be confirmed"
+            )
         yield from super().contradictions()
 
 
 def read_settings(url: str, section: Mapping[str, object]) -> KafkaSettings:
-    """Return the settings for `kafka://[user:password@]host[:port],host[:port]…[?setting=value]` or `kafkas://…`.
+    """Parse `kafka://[user:password@]host[:port],host[:port]…[?setting=value]` or `kafkas://…`.
 
-    section: the backend's section of the configuration; settings in the URL override it.
-    Raises ConfigurationError that says what is wrong, and never shows a password.
+    Args:
+        url: The URL. Its settings override those of `section`.
+        section: The backend's section of the configuration.
+
+    Raises:
+        ConfigurationError: The URL or a setting is invalid. The message never contains a password.
     """
     parts = read_url(url, default_port=DEFAULT_PORT)
     if parts.path is not None:
-        raise ConfigurationError(f"{parts.plain}: '/{parts.path}' has no meaning there; topics are named in the code")
+        raise ConfigurationError(f"{parts.plain}: a Kafka URL has no path ('/{parts.path}'); name topics in the code")
+
     values = values_of(parts, section, FORBIDDEN)
     if parts.scheme == "kafkas":
         values["tls"] = True

@@ -1,1 +1,1 @@
-"""Compares the live settings of a cluster with what is safe for messages."""
+"""Audits a live cluster for configurations that can lose messages."""

@@ -1,7 +1,7 @@
-"""The rules of the audit: which values are safe on Kafka, and how messages get lost with other values.
+"""The audit rules: which values are safe on Kafka, and how other values lose messages.
 
-Kafka confirms from memory, so only a copy on another machine survives a crash.  Topics with a higher durability than
-*development* are therefore replicated.  For *development*, the severity of most findings is one step lower.
+Kafka acknowledges writes before they reach the disk, so only a replica on another machine survives a crash. Any
+durability above *development* therefore requires replication. For *development*, most findings are one level milder.
 """
 
 from __future__ import annotations
@@ -10,19 +10,19 @@ from collections.abc import Sequence
 
 from reliamq.parts.rules import Rule
 from reliamq.spi import Durability, Severity
-from reliamq_kafka.catalog.own_topics import GROUPS_TOPIC, LOG
+from reliamq_kafka.catalog.own_topics import DELETE_POLICY, GROUPS_TOPIC
 
 __all__ = [
+    "BEYOND_LOG_END",
     "CLIENT",
     "CLUSTER",
     "CONTROLLERS",
-    "COPIES",
-    "CUT_OFF",
-    "FORGOTTEN",
+    "DELETED_UNREAD",
     "MISSING_TOPIC",
     "NOT_TRIMMED",
-    "REMOVED_UNREAD",
+    "OFFSETS_MISSING",
     "REPLICAS",
+    "REPLICATION",
     "TRUNCATED",
     "UNDECLARED",
     "broker_rules",
@@ -30,21 +30,21 @@ __all__ = [
 ]
 
 REPLICAS = 3
-"""With three replicas one broker may be away, and two still confirm."""
+"""With three replicas, one broker can be down while two still acknowledge writes."""
 IN_SYNC = 2
-ALWAYS = Durability.DEVELOPMENT  # for what loses messages on any number of machines
+ALWAYS = Durability.DEVELOPMENT  # for rules whose violation loses messages on any number of machines
 WEEK_MINUTES = 7 * 24 * 60
 REQUEST_BYTES = 100 * 1024 * 1024
 SET_ON_TOPIC = "kafka-configs.sh {at} --entity-type topics --entity-name {topic} --alter --add-config "
 SET_ON_BROKERS = "kafka-configs.sh {at} --entity-type brokers --entity-default --alter --add-config "
-ELSEWHERE = "  If there are too few racks, add brokers elsewhere."
-A_RACK_EACH = "a rack of its own for each replica, up to three"
-CATCH_UP = "Start the missing brokers, or find out why they do not keep up (disk, network, replica.lag.time.max.ms)."
-RESTART = " in each broker's server.properties; then restart the brokers one by one."
-MOVE = (
+ADD_RACKS = " If there are too few racks, add brokers in another rack."
+ONE_RACK_PER_REPLICA = "a separate rack for each replica, up to three"
+CATCH_UP = "Start the missing brokers, or find out why they lag (disk, network, replica.lag.time.max.ms)."
+RESTART = " in each broker's server.properties; then do a rolling restart."
+REASSIGN = (
     "kafka-reassign-partitions.sh {at} --reassignment-json-file moves.json --execute, where moves.json has "
-    '{{"version": 1, "partitions": [{{"topic": "{topic}", "partition": {name}, "replicas": [{spread}]}}]}}.  Begin the '
-    "list of each partition with another broker, because the first one leads."
+    '{{"version": 1, "partitions": [{{"topic": "{topic}", "partition": {name}, "replicas": [{spread}]}}]}}. Start each '
+    "partition's list with a different broker, because the first one is the preferred leader."
 )
 
 # --- topics -----------------------------------------------------------------------------------------------------------
@@ -52,14 +52,14 @@ MOVE = (
 CLEAN_ELECTION = Rule(
     "unclean.leader.election.enable",
     "false",
-    "A replica that lags behind may become the leader; what it lacks is lost, confirmed or not.",
+    "An out-of-sync replica can become the leader, and the messages that it lacks are lost, even if confirmed.",
     SET_ON_TOPIC + "unclean.leader.election.enable=false",
 )
-KEPT = tuple(
+RETENTION = tuple(
     Rule(
         setting,
         "-1",
-        "Kafka removes records by their age or by size, whether or not every group has handled them.",
+        "Kafka deletes records by age or size, whether or not every group has handled them.",
         SET_ON_TOPIC + f"{setting}=-1",
         Severity.RISKS,
         required="-1 (reliamq removes what every group has finished)",
@@ -68,67 +68,71 @@ KEPT = tuple(
 )
 
 
-def topic_rules(min_insync_replicas: int, policy: str | None = LOG) -> tuple[Rule, ...]:
-    """Return the rules for the settings of a topic.
+def topic_rules(min_insync_replicas: int, policy: str | None = DELETE_POLICY) -> tuple[Rule, ...]:
+    """Return the rules for a topic's configs.
 
-    min_insync_replicas: the value in reliamq's settings.
-    policy: the `cleanup.policy` that the topic needs; None: another program decides what the topic keeps.
+    Args:
+        min_insync_replicas: The value in reliamq's settings.
+        policy: The `cleanup.policy` that the topic needs, or None for an external topic, whose owner decides.
     """
-    least = max(IN_SYNC, min_insync_replicas)
+    min_in_sync = max(IN_SYNC, min_insync_replicas)
     in_sync = Rule(
         "min.insync.replicas",
-        least,
-        "A message is confirmed when fewer brokers have it than may fail: with the last of them it is gone.",
-        SET_ON_TOPIC + f"min.insync.replicas={least}",
+        min_in_sync,
+        "A message can be confirmed while too few replicas have it, and is lost if their brokers fail.",
+        SET_ON_TOPIC + f"min.insync.replicas={min_in_sync}",
     )
     if policy is None:
         return in_sync, CLEAN_ELECTION
+
     cleanup = Rule(
         "cleanup.policy",
-        (policy, "") if policy == LOG else policy,
-        "'compact' keeps only the last message of each key, and 'delete' removes the rows of reliamq's own tables.",
+        (policy, "") if policy == DELETE_POLICY else policy,
+        "'compact' keeps only the last message of each key, and 'delete' removes rows from reliamq's internal tables.",
         SET_ON_TOPIC + f"cleanup.policy={policy}",
         needed_for=ALWAYS,
         required=policy,
     )
-    return (in_sync, CLEAN_ELECTION, cleanup, *(KEPT if policy == LOG else ()))
+    return (in_sync, CLEAN_ELECTION, cleanup, *(RETENTION if policy == DELETE_POLICY else ()))
 
 
-COPIES = (
-    Rule("replicas", 2, "The only copy of a confirmed message is lost with its broker.", MOVE, required="at least 3"),
+REPLICATION = (
+    Rule(
+        "replicas", 2, "The only copy of a confirmed message is lost with its broker.", REASSIGN, required="at least 3"
+    ),
     Rule(
         "replicas",
         REPLICAS,
-        "With one broker away a single copy is left: publishing stops, or depends on one disk.",
-        MOVE,
+        "With one broker down, a single replica is left: publishing stops, or depends on one disk.",
+        REASSIGN,
         Severity.RISKS,
     ),
     Rule(
         "racks of replicas",
         2,
-        "Kafka confirms from memory: a power cut of that rack loses what was confirmed.",
-        MOVE + ELSEWHERE,
-        required=A_RACK_EACH,
+        "Kafka acknowledges writes before they reach the disk, so a power cut in that rack loses confirmed messages.",
+        REASSIGN + ADD_RACKS,
+        required=ONE_RACK_PER_REPLICA,
     ),
     Rule(
         "racks of replicas",
         3,
-        "While the replica on the other rack is away, a single rack has what is confirmed.",
-        MOVE + ELSEWHERE,
+        "While the replica in the other rack is down, confirmed messages exist in a single rack only.",
+        REASSIGN + ADD_RACKS,
         Severity.RISKS,
-        required=A_RACK_EACH,
+        required=ONE_RACK_PER_REPLICA,
     ),
     Rule(
         "leader",
         "there",
-        "Nothing can be published to the partition or read from it until a replica that was in sync is back.",
-        "Start its brokers; never elect a replica that was not in sync, because it does not have all messages.",
+        "The partition is offline for producers and consumers until an in-sync replica is back.",
+        "Start its brokers; never elect an out-of-sync replica, because it does not have all messages.",
         passing=True,
     ),
     Rule(
         "replicas in sync",
         lambda found: not found.startswith("too few"),
-        "Publishing stops, and what is stored depends on the replicas that are left.",
+        "The ISR is below min.insync.replicas: publishing stops, and stored messages depend on the remaining replicas.",
         CATCH_UP,
         required="all",
         passing=True,
@@ -136,7 +140,7 @@ COPIES = (
     Rule(
         "replicas in sync",
         "all",
-        "If one more broker fails, publishing stops, or the last whole copy is gone.",
+        "If one more broker fails, publishing stops, or the last complete replica is lost.",
         CATCH_UP,
         Severity.RISKS,
         passing=True,
@@ -145,7 +149,7 @@ COPIES = (
 MISSING_TOPIC = Rule(
     "topic",
     "declared",
-    "Publishing to it is rejected as unroutable.",
+    "Messages for the topic are rejected as unroutable.",
     "Start the application once, or call 'await app.declare()'. If the topic was deleted, its messages are lost.",
     Severity.RISKS,
     needed_for=ALWAYS,
@@ -153,8 +157,8 @@ MISSING_TOPIC = Rule(
 NOT_TRIMMED = Rule(
     "owner",
     "reliamq",
-    "reliamq removes messages only from topics that it made, because other programs may need them: the disk fills.",
-    "If every program that needs them has a consumer group: reliamq adopt MODULE:APP {topic}",
+    "reliamq trims only topics that it created, because external systems may need the messages, so the disk fills up.",
+    "If every system that needs them has a consumer group: reliamq adopt MODULE:APP {topic}",
     Severity.NOTE,
 )
 
@@ -162,36 +166,36 @@ NOT_TRIMMED = Rule(
 
 RESET = (
     "With its workers stopped: kafka-consumer-groups.sh {at} --group '{group}' --topic {topic}:{partitions} "
-    "--reset-offsets --to-earliest --execute.  If the group is gone for good: --delete --group '{group}' instead"
+    "--reset-offsets --to-earliest --execute. If the group is no longer used: --delete --group '{group}' instead"
 )
 UNDECLARED = Rule(
     "position",
     "declared",
-    "Without a committed offset nobody knows where the group stands, and publishing does not wait for it.",
+    "Without a committed offset the group's position is unknown, and publishing does not wait for the group.",
     "Start the application once, or call 'await app.declare()'.",
     needed_for=ALWAYS,
 )
-FORGOTTEN = Rule(
+OFFSETS_MISSING = Rule(
     "position",
     "declared",
-    "Partitions were added, or Kafka forgot where the group stood: it begins there with the first message it finds.",
-    "Start its workers: they write their position down within seconds.  If the group is gone for good: "
+    "Partitions were added, or the group's offsets expired or were deleted: it starts at the earliest message there.",
+    "Start its workers, which commit their offsets within seconds. If the group is no longer used: "
     "echo '{group}|gone' | kafka-console-producer.sh {at_as_producer} "
     f"--topic {GROUPS_TOPIC} --property parse.key=true --property 'key.separator=|' --property null.marker=gone",
     Severity.RISKS,
     needed_for=ALWAYS,
 )
-REMOVED_UNREAD = Rule(
+DELETED_UNREAD = Rule(
     "position",
     "within the log",
-    "Messages were removed before the group read them, by Kafka's retention or by somebody; it never gets them.",
-    f"Replay them from the outbox's sent rows; {SET_ON_TOPIC}retention.ms=-1.  {RESET}",
+    "Messages were deleted before the group read them, by Kafka's retention or by hand; the group never gets them.",
+    f"Replay them from the outbox's sent rows; {SET_ON_TOPIC}retention.ms=-1. {RESET}",
     needed_for=ALWAYS,
 )
-CUT_OFF = Rule(
+BEYOND_LOG_END = Rule(
     "position",
     "within the log",
-    "Messages that the group handled are no longer there (an unclean election, or the topic was made anew); as many "
+    "Messages that the group handled are gone (an unclean leader election, or the topic was recreated); as many "
     "new ones would be skipped.",
     RESET,
     needed_for=ALWAYS,
@@ -211,13 +215,13 @@ CLUSTER = (
     Rule(
         "brokers",
         REPLICAS,
-        "With fewer, the only copy of a message can be lost, or one broker that is away stops publishing.",
-        "Add brokers, or require only 'development' where messages may be lost.",
+        "With fewer brokers, the only copy of a message can be lost, or one broker failure stops publishing.",
+        "Add brokers, or require only 'development' if messages may be lost.",
     ),
     Rule(
         "broker.rack",
         lambda found: found != "not configured",
-        "Kafka cannot spread replicas over racks that it does not know: one power cut may take all of them.",
+        "Without it Kafka cannot spread replicas across racks, so one power cut may take down all of them.",
         "Set broker.rack (the broker's zone, rack or host)" + RESTART,
         Severity.RISKS,
         required="set on each broker",
@@ -226,33 +230,33 @@ CLUSTER = (
 CONTROLLERS = tuple(
     Rule(
         "controller.quorum.voters",
-        least,
-        "Only the controllers know which topics there are: if their disks are lost, all messages are.",
+        min_voters,
+        "Only the controllers store the cluster's metadata: if their disks are lost, so are all messages.",
         "Run three controllers on three machines.",
         severity,
         required=f"at least {REPLICAS}",
     )
-    for least, severity in ((2, Severity.LOSES), (REPLICAS, Severity.RISKS))
+    for min_voters, severity in ((2, Severity.LOSES), (REPLICAS, Severity.RISKS))
 )
 BROKER = (
     Rule(
         "unclean.leader.election.enable",
         "false",
-        "Topics that do not forbid it may lose messages, and groups may go back and repeat some.",
+        "Topics that do not override it may lose messages, and groups may rewind and repeat some.",
         SET_ON_BROKERS + "unclean.leader.election.enable=false",
         Severity.RISKS,
     ),
     Rule(
         "auto.create.topics.enable",
         "false",
-        "A topic that is misspelt, or deleted while in use, comes to life with the defaults and without groups.",
+        "A topic that is misspelled, or deleted while in use, is created with the defaults and without groups.",
         "auto.create.topics.enable=false" + RESTART,
         Severity.RISKS,
     ),
     Rule(
         "offsets.retention.minutes",
         WEEK_MINUTES,
-        "Kafka forgets sooner where another program's group stood, and reliamq then removes what that has not read.",
+        "The offsets of an idle external group expire sooner, and reliamq then deletes records that it has not read.",
         f"offsets.retention.minutes={WEEK_MINUTES}, or more" + RESTART,
         Severity.RISKS,
     ),
@@ -260,31 +264,32 @@ BROKER = (
 CLIENT = Rule(
     "tls",
     "on",
-    "Whoever listens on the network reads user, password and messages, and can publish and settle in their name.",
+    "An eavesdropper can read the credentials and the messages, and can then publish and commit as that user.",
     "Write kafkas:// in the URL.",
     Severity.NOTE,
     required="on where there is a password",
 )
 
 
-def broker_rules(largest_batch: int, *, is_new: bool) -> Sequence[Rule]:
-    """Return the rules for the settings of the brokers.
+def broker_rules(max_batch_bytes: int, *, is_new: bool) -> Sequence[Rule]:
+    """Return the rules for the brokers' configs.
 
-    largest_batch: the most bytes that any topic permits in a batch.
-    is_new: Kafka has not created its own topic of offsets yet.
+    Args:
+        max_batch_bytes: The highest `max.message.bytes` of any audited topic.
+        is_new: Whether Kafka has yet to create its `__consumer_offsets` topic.
     """
-    least = largest_batch + 64 * 1024  # the request around the batch
-    largest_request = Rule(
+    min_request_bytes = max_batch_bytes + 64 * 1024  # the request around the batch
+    request_size = Rule(
         "socket.request.max.bytes",
-        least,
-        "The broker hangs up on a batch that the topic permits, and its messages stay in doubt for ever.",
-        f"socket.request.max.bytes={max(least, REQUEST_BYTES)}" + RESTART,
+        min_request_bytes,
+        "The broker closes the connection on a batch that the topic allows, and its messages stay in doubt forever.",
+        f"socket.request.max.bytes={max(min_request_bytes, REQUEST_BYTES)}" + RESTART,
         Severity.RISKS,
     )
-    copies_of_positions = Rule(
+    offsets_replication = Rule(
         "offsets.topic.replication.factor",
         REPLICAS,
-        "Too few brokers will keep the positions of all groups: if they are lost, groups start over or skip messages.",
+        "Committed offsets will have too few replicas: if those are lost, groups start over or skip messages.",
         f"offsets.topic.replication.factor={REPLICAS}" + RESTART,
     )
-    return (*BROKER, largest_request, *([copies_of_positions] * is_new))
+    return (*BROKER, request_size, *([offsets_replication] if is_new else []))

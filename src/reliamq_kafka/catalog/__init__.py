@@ -1,1 +1,1 @@
-"""reliamq's own data on a Kafka cluster, beside the topics of applications: declared groups and dead letters."""
+"""reliamq's internal topics on a Kafka cluster: declared groups, dead letters and checkpoints."""

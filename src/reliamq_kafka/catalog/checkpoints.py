@@ -1,4 +1,4 @@
-"""Stores the checkpoints by which reliamq notices that the cluster went back in time.
+"""Stores the checkpoints that let reliamq detect a rollback of the cluster, such as a restore.
 
 They are records in a compacted topic with one partition: the key names a group, and the value is a number. Kafka has no
 conditional write, so a group's checkpoint is the highest value in the log. A process that finds a lower value at the
@@ -14,13 +14,18 @@ from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from dataclasses import dataclass
 
 from reliamq.spi import BrokerUnavailable, Confirmation
-from reliamq_kafka.catalog.own_topics import CHECKPOINTS_TOPIC, GROUPS_TOPIC, LARGEST_CHECKPOINTS, create_checkpoints
-from reliamq_kafka.catalog.permissions import lacking, not_permitted
+from reliamq_kafka.catalog.own_topics import (
+    CHECKPOINTS_TOPIC,
+    GROUPS_TOPIC,
+    MAX_CHECKPOINT_BYTES,
+    create_checkpoint_topic,
+)
+from reliamq_kafka.catalog.permissions import missing_acls, not_permitted
 from reliamq_kafka.catalog.tables import Row, Table, TableWriter, open_writer
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin, Log, group_id, open_admin
 from reliamq_kafka.wire.anchors import Anchor, first_anchor, last_anchor
-from reliamq_kafka.wire.consumers import ANSWER_SECONDS, bounded
+from reliamq_kafka.wire.consumers import TIMEOUT_SECONDS, bounded
 from reliamq_kafka.wire.private import batches_in
 
 __all__ = ["KafkaCheckpoints", "open_checkpoints"]
@@ -77,10 +82,10 @@ class KafkaCheckpoints:
         await self._stack.aclose()
 
     @asynccontextmanager
-    async def _connected(self, what: str) -> AsyncIterator[_Connection]:
+    async def _connected(self, operation: str) -> AsyncIterator[_Connection]:
         async with self._lock:
             try:
-                async with bounded(self._settings, what, 2 * ANSWER_SECONDS):
+                async with bounded(self._settings, operation, 2 * TIMEOUT_SECONDS):
                     if self._connection is None or not await self._exists(self._connection.admin):
                         await self.aclose()
                         self._connection = await self._connect()
@@ -96,17 +101,17 @@ class KafkaCheckpoints:
         settings = self._settings
         admin = await self._stack.enter_async_context(open_admin(settings))
 
-        seen, _ = await admin.seen([CHECKPOINTS_TOPIC])
-        if missing := lacking(CHECKPOINTS_TOPIC, seen[CHECKPOINTS_TOPIC], "Read", "Write"):
+        access, _ = await admin.describe_access([CHECKPOINTS_TOPIC])
+        if missing := missing_acls(CHECKPOINTS_TOPIC, access[CHECKPOINTS_TOPIC], "Read", "Write"):
             raise not_permitted(settings, missing)
 
         # The topic may have few replicas only if the table of groups has, and not because brokers are still starting.
         table = await admin.partitions(GROUPS_TOPIC) or ()
         is_small_cluster = any(len(partition.replicas) < settings.replication_factor for partition in table)
-        if not await create_checkpoints(admin, settings, may_have_fewer_copies=is_small_cluster):
+        if not await create_checkpoint_topic(admin, settings, allow_fewer_replicas=is_small_cluster):
             raise admin.unavailable(f"too few brokers are running to create topic '{CHECKPOINTS_TOPIC}'")
 
-        writing = open_writer(Table(admin, settings, CHECKPOINTS_TOPIC, LARGEST_CHECKPOINTS), settings)
+        writing = open_writer(Table(admin, settings, CHECKPOINTS_TOPIC, MAX_CHECKPOINT_BYTES), settings)
         return _Connection(admin, await self._stack.enter_async_context(writing))
 
     async def _append_and_read(self, connection: _Connection, rows: Sequence[Row], keys: Sequence[bytes]) -> None:

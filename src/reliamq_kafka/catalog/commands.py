@@ -1,16 +1,16 @@
-"""Completes the shell commands that errors and findings suggest, so that people can paste them as they are."""
+"""Builds the shell commands that errors and findings suggest, ready to paste."""
 
 from __future__ import annotations
 
 from reliamq_kafka.settings import KafkaSettings
 
-__all__ = ["allow", "words_of"]
+__all__ = ["command_placeholders", "grant_command"]
 
 
-def words_of(settings: KafkaSettings) -> dict[str, str]:
-    """Return the texts for the placeholders in the commands that the audit suggests.
+def command_placeholders(settings: KafkaSettings) -> dict[str, str]:
+    """Return the values of the placeholders in the audit's suggested commands.
 
-    `{at}`: options with which Kafka's scripts find this cluster.  `{at_as_producer}`: those for scripts that write.
+    `{at}` has the connection options for Kafka's admin tools, and `{at_as_producer}` those for its console producer.
     """
     servers = f"--bootstrap-server {','.join(settings.servers)}"
     is_secured = bool(settings.tls or settings.username)
@@ -20,7 +20,7 @@ def words_of(settings: KafkaSettings) -> dict[str, str]:
     }
 
 
-def allow(settings: KafkaSettings, operation: str, of: str) -> str:
-    """Return the command that grants a right to reliamq's user.  of: on what, such as `--topic orders`."""
-    who = f"--allow-principal User:{settings.username or 'ANONYMOUS'}"
-    return f"kafka-acls.sh {words_of(settings)['at']} --add {who} --operation {operation} {of}"
+def grant_command(settings: KafkaSettings, operation: str, resource: str) -> str:
+    """Return the command that grants reliamq's user an operation on a resource, such as `--topic orders`."""
+    principal = f"--allow-principal User:{settings.username or 'ANONYMOUS'}"
+    return f"kafka-acls.sh {command_placeholders(settings)['at']} --add {principal} --operation {operation} {resource}"

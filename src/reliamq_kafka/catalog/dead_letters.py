@@ -1,6 +1,6 @@
-"""Keeps the dead letters of all topics in one table, with the original bytes and headers (C5).
+"""Stores the dead letters of all topics in one table, with their original bytes and headers (C5).
 
-If a group gave a message up several times, only the last time counts.
+If a group dead-lettered a message several times, only the latest dead letter counts.
 """
 
 from __future__ import annotations
@@ -17,30 +17,30 @@ from pydantic import TypeAdapter
 from reliamq.parts.dead_letters import encode_each, facts_of, record_of
 from reliamq.parts.paging import pages_of, unheard
 from reliamq.spi import DeadLetterRecord, Outcome
-from reliamq_kafka.catalog.own_topics import DEAD_LETTERS_TOPIC, LARGEST_RECORD
-from reliamq_kafka.catalog.tables import ROWS_AT_ONCE, Row, Table, TableWriter, open_writer
+from reliamq_kafka.catalog.own_topics import DEAD_LETTERS_TOPIC, MAX_RECORD_BYTES
+from reliamq_kafka.catalog.tables import WRITE_PAGE_ROWS, Row, Table, TableWriter, open_writer
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin, open_admin
-from reliamq_kafka.wire.records import OURS, Headers, headers_of, message_of
+from reliamq_kafka.wire.records import INTERNAL_PREFIX, Headers, headers_of, message_of
 
 __all__ = ["KafkaDeadLetters", "dead_letters_table", "open_dead_letters"]
 
 logger = logging.getLogger("reliamq.kafka")
-LONGEST_TEXT = 256 * 1024
-KEY = OURS + "key"
-NAME = TypeAdapter(tuple[str, str, str, str])
+MAX_TEXT_LENGTH = 256 * 1024
+KEY = INTERNAL_PREFIX + "key"
+KEY_FIELDS = TypeAdapter(tuple[str, str, str, str])
 
 
-class Name(NamedTuple):
-    """Identifies a dead letter by its message, the group, and the time when the group gave up."""
+class DeadLetterKey(NamedTuple):
+    """Identifies a dead letter by its message, its group, and the time at which it was dead-lettered."""
 
     topic: str
     group: str
     message_id: str
-    died_at: str  # so that removing a dead letter never removes a newer one that is stored at the same moment
+    died_at: str  # so that removing a dead letter never removes a newer one that is stored concurrently
 
     @classmethod
-    def of(cls, record: DeadLetterRecord) -> Name:
+    def of(cls, record: DeadLetterRecord) -> DeadLetterKey:
         return cls(record.message.topic, record.group, record.message.id, record.died_at.isoformat())
 
     @property
@@ -58,11 +58,12 @@ class KafkaDeadLetters:
     """Stores, finds and removes the dead letters of all topics; see `reliamq.spi.DeadLetters`."""
 
     def __init__(self, table: Table, writer: TableWriter) -> None:
-        self._table, self._writer = table, writer
+        self._table = table
+        self._writer = writer
 
     async def add(self, records: Sequence[DeadLetterRecord], *, deadline: float) -> Sequence[Outcome]:
         """Store dead letters; see `reliamq.spi.DeadLetters.add`."""
-        rows, outcomes = encode_each(records, _row, "a text of it cannot be stored")
+        rows, outcomes = encode_each(records, _row, "one of its text fields cannot be encoded")
         names = [records[index].message.id for index in rows]
         stored = await self._writer.write(list(rows.values()), names=names, deadline=deadline)
         outcomes |= dict(zip(rows, stored, strict=True))
@@ -71,7 +72,7 @@ class KafkaDeadLetters:
     async def find(
         self, *, topic: str | None = None, group: str | None = None, message_id: str | None = None, limit: int = 100
     ) -> Sequence[DeadLetterRecord]:
-        """Return the dead letters that match, in the order of storing; see `reliamq.spi.DeadLetters.find`."""
+        """Return the matching dead letters, oldest first; see `reliamq.spi.DeadLetters.find`."""
         oldest = deque[DeadLetterRecord](maxlen=max(0, limit))
         async with aclosing(self._latest(topic, group, message_id)) as pages:
             async for rows in pages:
@@ -90,7 +91,7 @@ class KafkaDeadLetters:
     async def _latest(
         self, topic: str | None, group: str | None, message_id: str | None
     ) -> AsyncGenerator[Sequence[Row], None]:
-        """Yield the row of the last death of each message that matches, the last stored first."""
+        """Yield the row of the latest dead letter of each matching message, newest first."""
         seen = set[tuple[str, str, str]]()
         async with aclosing(self._table.newest_first()) as pages:
             async for rows in pages:
@@ -104,79 +105,84 @@ class KafkaDeadLetters:
 
     async def remove(self, records: Sequence[DeadLetterRecord], *, progress: Callable[[int], None] = unheard) -> int:
         """Remove dead letters; see `reliamq.spi.PagedDeadLetters.remove`."""
-        deaths, removed = await self._deaths() if records else {}, 0
-        for page in pages_of(records, ROWS_AT_ONCE):
-            asked = [name for name in dict.fromkeys(map(Name.of, page)) if deaths.get(name.identity, [])[:1] == [name]]
-            # The last death goes last: if this stops halfway, no earlier one counts again
-            await self._writer.remove([one.key for name in asked for one in reversed(deaths.pop(name.identity))])
-            removed += len(asked)
+        history = await self._history() if records else {}
+        removed = 0
+        for page in pages_of(records, WRITE_PAGE_ROWS):
+            names = dict.fromkeys(map(DeadLetterKey.of, page))
+            latest = [name for name in names if history.get(name.identity, [])[:1] == [name]]
+            # Remove the latest row last, so that an interruption cannot bring back an earlier one.
+            await self._writer.remove([entry.key for name in latest for entry in reversed(history.pop(name.identity))])
+            removed += len(latest)
             progress(len(page))
         return removed
 
-    async def _deaths(self) -> dict[tuple[str, str, str], list[Name]]:
-        """Return the names of the rows of each message and group, the last stored first."""
-        deaths: dict[tuple[str, str, str], list[Name]] = {}
+    async def _history(self) -> dict[tuple[str, str, str], list[DeadLetterKey]]:
+        """Return the row keys of each message and group, newest first."""
+        history: dict[tuple[str, str, str], list[DeadLetterKey]] = {}
         async with aclosing(self._table.newest_first()) as pages:
             async for rows in pages:
                 for name, _ in _named(rows):
-                    deaths.setdefault(name.identity, []).append(name)
-        return deaths
+                    history.setdefault(name.identity, []).append(name)
+        return history
 
 
-def _named(rows: Iterable[Row]) -> Sequence[tuple[Name, Row]]:
+def _named(rows: Iterable[Row]) -> Sequence[tuple[DeadLetterKey, Row]]:
     named = []
     for row in rows:
-        with _leaving_foreign_rows_alone(row.offset):
-            named.append((Name(*NAME.validate_json(row.key)), row))
+        with _skip_invalid_row(row.offset):
+            named.append((DeadLetterKey(*KEY_FIELDS.validate_json(row.key)), row))
     return named
 
 
 def _records(rows: Iterable[Row]) -> Sequence[DeadLetterRecord]:
     records = []
     for row in rows:
-        with _leaving_foreign_rows_alone(row.offset):
+        with _skip_invalid_row(row.offset):
             records.append(_record(row))
     return records
 
 
 @contextmanager
-def _leaving_foreign_rows_alone(offset: int) -> Iterator[None]:
+def _skip_invalid_row(offset: int) -> Iterator[None]:
     """Log the error instead of raising it if the `with` block reads a row that reliamq did not write."""
     try:
         yield
-    except (KeyError, ValueError, AttributeError) as error:  # a header is missing, wrong, or without a value
-        why = type(error).__name__
-        logger.error("%s: reliamq did not write what is at offset %d (%s)", DEAD_LETTERS_TOPIC, offset, why)
+    except (KeyError, ValueError, AttributeError) as error:  # a header is missing, invalid or null
+        error_type = type(error).__name__
+        text = "%s: skipping the record at offset %d, which reliamq did not write (%s)"
+        logger.error(text, DEAD_LETTERS_TOPIC, offset, error_type)
 
 
 def _row(record: DeadLetterRecord) -> Row:
-    facts = facts_of(record, longest=LONGEST_TEXT)
-    del facts["died-at"]  # the row's key has it
+    fields = facts_of(record, longest=MAX_TEXT_LENGTH)
+    del fields["died-at"]  # the row's key has it
     headers: Headers = headers_of(record.message)
-    headers += [(OURS + name, text.encode()) for name, text in facts.items()]
+    headers += [(INTERNAL_PREFIX + name, text.encode()) for name, text in fields.items()]
     if record.message.key is not None:
         headers.append((KEY, record.message.key))
-    return Row(Name.of(record).key, record.message.body, headers)
+    return Row(DeadLetterKey.of(record).key, record.message.body, headers)
 
 
 def _record(row: Row) -> DeadLetterRecord:
-    name = Name(*NAME.validate_json(row.key))
-    own = {key: value for key, value in row.headers if key.startswith(OURS)}
-    message = message_of(name.topic, own.pop(KEY, None), row.value, row.headers)
-    facts = {key.removeprefix(OURS): value.decode(errors="replace") for key, value in own.items()}
-    return record_of(message, name.group, {**facts, "died-at": name.died_at})
+    name = DeadLetterKey(*KEY_FIELDS.validate_json(row.key))
+    internal = {key: value for key, value in row.headers if key.startswith(INTERNAL_PREFIX)}
+    message = message_of(name.topic, internal.pop(KEY, None), row.value, row.headers)
+    fields = {key.removeprefix(INTERNAL_PREFIX): value.decode(errors="replace") for key, value in internal.items()}
+    return record_of(message, name.group, {**fields, "died-at": name.died_at})
 
 
 def dead_letters_table(admin: Admin, settings: KafkaSettings) -> Table:
-    """Return the table of dead letters.  Its topic need not exist yet."""
-    return Table(admin, settings, DEAD_LETTERS_TOPIC, LARGEST_RECORD)
+    """Return the dead-letter table. Its topic need not exist yet."""
+    return Table(admin, settings, DEAD_LETTERS_TOPIC, MAX_RECORD_BYTES)
 
 
 @asynccontextmanager
 async def open_dead_letters(settings: KafkaSettings) -> AsyncIterator[KafkaDeadLetters]:
-    """Open the dead letters for the `with` block, and create their table if it is missing.
+    """Open the dead-letter queue for the duration of the block, and create its topic if it is missing.
 
-    Raises BrokerUnavailable, NotPermitted.
+    Raises:
+        BrokerUnavailable: The cluster is unreachable.
+        NotPermitted: The user lacks a required ACL.
     """
     async with open_admin(settings) as admin:
         table = dead_letters_table(admin, settings)

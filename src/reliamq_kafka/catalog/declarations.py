@@ -75,9 +75,9 @@ async def read_table_version(admin: Admin) -> TableVersion | None:
         BrokerUnavailable: The cluster did not answer.
         KafkaError: The table's leader did not answer.
     """
-    seen, _ = await admin.seen([GROUPS_TOPIC])
-    logs = await admin.logs(GROUPS_TOPIC) if seen[GROUPS_TOPIC].exists else ()
+    access, _ = await admin.describe_access([GROUPS_TOPIC])
+    logs = await admin.logs(GROUPS_TOPIC) if access[GROUPS_TOPIC].exists else ()
     if not logs:
         return None
 
-    return TableVersion(seen[GROUPS_TOPIC].id, await anchor_before(admin, logs[0], logs[0].end))
+    return TableVersion(access[GROUPS_TOPIC].id, await anchor_before(admin, logs[0], logs[0].end))

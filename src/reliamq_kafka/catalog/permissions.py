@@ -1,7 +1,7 @@
-"""Finds the rights that a user lacks.
+"""Finds the ACLs that a user lacks.
 
-An application that lacks a right when it starts ends with an error, which names the missing rights, as far as
-Kafka tells them, and the commands that grant them.  A program that already runs goes on trying instead.
+If an ACL is missing at startup, the application exits with an error that lists the missing ACLs, as far as Kafka
+reveals them, and the commands that grant them. An application that is already running keeps retrying instead.
 """
 
 from __future__ import annotations
@@ -10,46 +10,51 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from reliamq.spi import NotPermitted
-from reliamq_kafka.catalog.commands import allow
+from reliamq_kafka.catalog.commands import grant_command
 from reliamq_kafka.settings import KafkaSettings
-from reliamq_kafka.wire.rights import Operations, Seen
+from reliamq_kafka.wire.rights import Operations, TopicAccess
 
-__all__ = ["Missing", "lacking", "lacking_to_use", "not_permitted"]
+__all__ = ["MissingAcl", "missing_acls", "missing_acls_to_use", "not_permitted"]
 
 
-class Missing(NamedTuple):
-    """Operations that a user may not do.
+class MissingAcl(NamedTuple):
+    """Operations on one resource for which the user is not authorized.
 
-    of: on what, such as `topic 'orders'` or `cluster`.  joined: " or " if one is enough, " and " if all are needed.
+    Attributes:
+        operations: The operations.
+        resource: The resource, such as `topic 'orders'` or `cluster`.
+        conjunction: " or " if any one of the operations is enough, and " and " if all are required.
     """
 
     operations: Sequence[str]
-    of: str
-    joined: str = " and "
+    resource: str
+    conjunction: str = " and "
 
 
-def not_permitted(settings: KafkaSettings, missing: Sequence[Missing]) -> NotPermitted:
-    """Return an error that names the missing rights, and the commands that grant them."""
-    rights = "; ".join(f"{one.joined.join(one.operations)} on {one.of}" for one in missing)
-    grants = " && ".join(allow(settings, " --operation ".join(one.operations), f"--{one.of}") for one in missing)
-    return NotPermitted(settings.url, rights, f"whoever runs the cluster grants it with: {grants}")
+def not_permitted(settings: KafkaSettings, missing: Sequence[MissingAcl]) -> NotPermitted:
+    """Return an error that lists the missing ACLs and the commands that grant them."""
+    acls = "; ".join(f"{acl.conjunction.join(acl.operations)} on {acl.resource}" for acl in missing)
+    grants = " && ".join(
+        grant_command(settings, " --operation ".join(acl.operations), f"--{acl.resource}") for acl in missing
+    )
+    return NotPermitted(settings.url, acls, f"a cluster administrator can grant it with: {grants}")
 
 
-def lacking(name: str, seen: Seen, *needed: str) -> list[Missing]:
-    """Return which `needed` operations the user may not do on a topic.  seen: the topic as this user sees it."""
-    operations = [one for one in needed if one not in seen.may]
-    if "Describe" in operations:  # without it Kafka says nothing of the others
+def missing_acls(name: str, access: TopicAccess, *needed: str) -> list[MissingAcl]:
+    """Return the ACLs that the user lacks for the `needed` operations on a topic."""
+    operations = [operation for operation in needed if operation not in access.allowed]
+    if "Describe" in operations:  # without it, Kafka does not report the others
         operations = ["Describe"]
-    return [Missing(operations, f"topic '{name}'")] if operations else []
+    return [MissingAcl(operations, f"topic '{name}'")] if operations else []
 
 
-def lacking_to_use(name: str, seen: Seen, cluster: Operations, *needed: str) -> list[Missing]:
-    """Return which rights a user lacks to do the `needed` operations on a topic, and to create it if it is missing.
+def missing_acls_to_use(name: str, access: TopicAccess, cluster: Operations, *needed: str) -> list[MissingAcl]:
+    """Return the ACLs that the user lacks for the `needed` operations on a topic, and to create it if it is missing.
 
-    seen: the topic as this user sees it.  cluster: the operations that the user may do on the cluster.
+    `cluster` has the user's authorized operations on the cluster.
     """
-    if "Describe" not in seen.may:  # each of these two implies it
-        return [Missing(["Write", "Read"], f"topic '{name}'", " or ")]
-    if not seen.exists and "Create" not in cluster:
+    if "Describe" not in access.allowed:  # both Write and Read imply it
+        return [MissingAcl(["Write", "Read"], f"topic '{name}'", " or ")]
+    if not access.exists and "Create" not in cluster:
         needed = ("Create", *needed)
-    return lacking(name, seen, *needed)
+    return missing_acls(name, access, *needed)

@@ -1,4 +1,4 @@
-"""Looks up what reliamq must know of a topic to write to it: its partitions, its size limit, and its groups."""
+"""Caches the metadata that is needed to write to a topic: its partitions, its size limit and its groups."""
 
 from __future__ import annotations
 
@@ -10,80 +10,94 @@ from math import inf
 
 from reliamq.runtime.tasks import end_tasks
 from reliamq_kafka.catalog.declarations import Declarations
-from reliamq_kafka.catalog.groups import Groups
+from reliamq_kafka.catalog.groups import GroupTable
 from reliamq_kafka.settings import KafkaSettings
-from reliamq_kafka.wire.admin import HEARD_SECONDS, Admin
-from reliamq_kafka.wire.consumers import ANSWER_SECONDS
+from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin
+from reliamq_kafka.wire.consumers import TIMEOUT_SECONDS
 
-__all__ = ["OVERHEAD_BYTES", "KnownTopics", "TopicFacts"]
+__all__ = ["OVERHEAD_BYTES", "TopicCache", "TopicMetadata"]
 
 OVERHEAD_BYTES = 16 * 1024
-"""How much a topic's limit is above that of its messages, for attributes and the headers of record and batch."""
-KEPT_SECONDS = 60.0
-"""Then partitions that somebody added are noticed, and keys move to other partitions.  So reliamq never adds any."""
+"""How far `max.message.bytes` is above the message size limit, to fit attributes and record and batch headers."""
+CACHE_SECONDS = 60.0
+"""After this time, added partitions are noticed and keys move to other partitions. So reliamq never adds any."""
 
 
 @dataclass(frozen=True, slots=True)
-class TopicFacts:
-    """What a publisher must know of a topic.
+class TopicMetadata:
+    """The metadata that a publisher needs for a topic.
 
-    partitions: how many the topic has.  largest: the most bytes of a record batch.  groups: the declared groups.
-    largest_message: the largest `reliamq.spi.Message.size` that fits into a batch.
-    is_foreign: another program made the topic, so it has readers that reliamq does not know.
+    Attributes:
+        partitions: The number of partitions.
+        max_batch_bytes: The topic's `max.message.bytes`, which limits a record batch.
+        groups: The declared groups.
+        is_foreign: Whether the topic is external, and so has consumers that reliamq does not know.
+        max_message_size: The largest `reliamq.spi.Message.size` that fits into a batch.
     """
 
     partitions: int
-    largest: int
+    max_batch_bytes: int
     groups: frozenset[str]
-    is_foreign: bool = False
-    largest_message: int = field(init=False)
+    is_external: bool = False
+    max_message_size: int = field(init=False)
 
     def __post_init__(self) -> None:
-        overhead = 0 if self.is_foreign else OVERHEAD_BYTES  # a foreign limit may be smaller than the overhead
-        # Computed once, because every message asks for it
-        object.__setattr__(self, "largest_message", max(0, self.largest - overhead))
+        overhead = 0 if self.is_external else OVERHEAD_BYTES  # an external topic's limit may be below the overhead
+        # Precomputed, because it is read for every message.
+        object.__setattr__(self, "max_message_size", max(0, self.max_batch_bytes - overhead))
 
     def serves(self, group: str | None) -> bool:
-        """Return whether a group would receive a message of the topic.  None: whether any group would."""
-        return group in self.groups if group is not None else bool(self.groups) or self.is_foreign
+        """Return whether this group, or with None any group, would receive a message on the topic."""
+        return group in self.groups if group is not None else bool(self.groups) or self.is_external
 
 
-class KnownTopics:
-    """Looks up facts about topics.  Facts older than a minute are still returned while they are looked up again.
+class TopicCache:
+    """Caches topic metadata. An entry older than a minute is still returned while it is refreshed in the background.
 
-    foreign: the names of the topics that other programs made.
+    `foreign` has the names of the external topics.
     """
 
     def __init__(self, admin: Admin, settings: KafkaSettings, foreign: Collection[str] = ()) -> None:
-        self._admin, self._groups, self._foreign = admin, Groups(admin, settings), foreign
-        self._known: dict[str, tuple[TopicFacts | None, float]] = {}  # with the monotonic time of the question
-        self._asking: dict[str, tuple[asyncio.Task[TopicFacts | None], float]] = {}
+        self._admin = admin
+        self._groups = GroupTable(admin, settings)
+        self._foreign = foreign
+        self._cache: dict[str, tuple[TopicMetadata | None, float]] = {}  # with the monotonic start time of the lookup
+        self._lookups: dict[str, tuple[asyncio.Task[TopicMetadata | None], float]] = {}
 
     async def of(
         self, topic: str, *, group: str | None = None, since: float, deadline: float = inf
-    ) -> TopicFacts | None:
-        """Return the facts that are needed to publish a message to a topic, or None if the topic does not exist.
+    ) -> TopicMetadata | None:
+        """Return a topic's metadata, or None if the topic does not exist.
 
-        group: the only group that the message is for; None: it is for all groups.
-        since: a monotonic time.  If an older cached answer says that the topic or group is missing, ask Kafka again.
-        Raises BrokerUnavailable, also when the deadline passes; KafkaError if the cluster refuses to answer.
+        Args:
+            topic: The topic.
+            group: The only group that the message is for, or None for all groups.
+            since: A monotonic time. An older cached result that the topic or group is missing is refreshed.
+            deadline: When to stop waiting, in seconds on the monotonic clock.
+
+        Raises:
+            BrokerUnavailable: The cluster did not respond by the deadline.
+            KafkaError: The cluster refused the request.
         """
-        facts, asked_at = self._known.get(topic, (None, -inf))
-        if facts is not None and facts.serves(group):
-            if time.monotonic() - asked_at > KEPT_SECONDS:
-                self._ask(topic)  # for the next callers
-            return facts
-        if asked_at > since:
-            return facts
+        metadata, looked_up_at = self._cache.get(topic, (None, -inf))
+        if metadata is not None and metadata.serves(group):
+            if time.monotonic() - looked_up_at > CACHE_SECONDS:
+                self._start_lookup(topic)  # in the background
+            return metadata
+        if looked_up_at > since:
+            return metadata
+
         while True:
-            asking, began = self._ask(topic)
-            # Cancelled here: the next caller finds the answer
-            await asyncio.wait({asking}, timeout=min(max(0.0, deadline - time.monotonic()), ANSWER_SECONDS))
-            if not asking.done():
+            lookup, started_at = self._start_lookup(topic)
+            # If this is cancelled, the lookup continues for the next caller.
+            await asyncio.wait({lookup}, timeout=min(max(0.0, deadline - time.monotonic()), TIMEOUT_SECONDS))
+            if not lookup.done():
                 raise self._admin.unavailable(f"topic '{topic}' cannot be looked up by the deadline")
-            facts = asking.result()
-            if began > since or (facts is not None and facts.serves(group)):
-                return facts  # else a group may have been declared since the question
+
+            metadata = lookup.result()
+            # Otherwise try again: a group may have been declared since this lookup started.
+            if started_at > since or (metadata is not None and metadata.serves(group)):
+                return metadata
 
     async def preload(self, declarations: Declarations) -> Mapping[str, int]:
         """Return how many partitions each declared topic has, and add its groups to `declarations`.
@@ -97,30 +111,30 @@ class KnownTopics:
             declarations.add_groups(topic, (declared.group for declared in groups[topic]))
         return counts
 
-    def _ask(self, topic: str) -> tuple[asyncio.Task[TopicFacts | None], float]:
-        """Start a task that looks up a topic, if none is running.  Return the task, and when it began."""
-        found = self._asking.get(topic)
+    def _start_lookup(self, topic: str) -> tuple[asyncio.Task[TopicMetadata | None], float]:
+        """Start looking up a topic, unless a lookup is running. Return its task and its start time."""
+        found = self._lookups.get(topic)
         if found is not None:
             return found
-        began = time.monotonic()
-        asking = asyncio.create_task(self._answer(topic), name=f"looking up {topic}")
-        asking.add_done_callback(lambda done: self._asked(topic, done, began))
-        self._asking[topic] = asking, began
-        return asking, began
+        started_at = time.monotonic()
+        lookup = asyncio.create_task(self._look_up(topic), name=f"looking up {topic}")
+        lookup.add_done_callback(lambda done: self._finish_lookup(topic, done, started_at))
+        self._lookups[topic] = lookup, started_at
+        return lookup, started_at
 
-    def _asked(self, topic: str, asking: asyncio.Task[TopicFacts | None], began: float) -> None:
-        del self._asking[topic]
-        if not asking.cancelled() and asking.exception() is None:  # else the old answer stays
-            self._known[topic] = asking.result(), began
+    def _finish_lookup(self, topic: str, lookup: asyncio.Task[TopicMetadata | None], started_at: float) -> None:
+        del self._lookups[topic]
+        if not lookup.cancelled() and lookup.exception() is None:  # otherwise the old entry stays
+            self._cache[topic] = lookup.result(), started_at
 
-    async def _answer(self, topic: str) -> TopicFacts | None:
-        groups = frozenset(each.group for each in await self._groups.of(topic))
-        partitions = await self._admin.partitions(topic, patience=HEARD_SECONDS if groups else 0.0)
+    async def _look_up(self, topic: str) -> TopicMetadata | None:
+        groups = frozenset(declared.group for declared in await self._groups.of(topic))
+        partitions = await self._admin.partitions(topic, timeout=METADATA_DELAY_SECONDS if groups else 0.0)
         if partitions is None:
             return None
         settings = await self._admin.topic_settings(topic)
-        return TopicFacts(len(partitions), int(settings["max.message.bytes"]), groups, topic in self._foreign)
+        return TopicMetadata(len(partitions), int(settings["max.message.bytes"]), groups, topic in self._foreign)
 
     async def aclose(self) -> None:
-        """Cancel the look-ups that are under way."""
-        await end_tasks({task for task, _ in self._asking.values()})
+        """Cancel the running lookups."""
+        await end_tasks({task for task, _ in self._lookups.values()})

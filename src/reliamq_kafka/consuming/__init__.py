@@ -1,1 +1,1 @@
-"""How one member of a group receives and settles the messages of one topic."""
+"""Consumes one topic as a member of a consumer group."""

@@ -1,6 +1,6 @@
-"""Commits how far a member has come on its partitions, in one request at a time.
+"""Commits a consumer's progress on its partitions, one request at a time.
 
-Callers that ask at the same time share one request.  Nothing is written for a partition of another member.
+Concurrent callers share one request. Nothing is committed for a partition that belongs to another consumer.
 
 A restored cluster may still know the member, and would accept offsets that skip its unfinished messages. So after each
 reconnection to the coordinator, nothing is committed until the stored offsets are compared with the expected ones.
@@ -32,25 +32,35 @@ from reliamq_kafka.wire.private import (
 )
 from reliamq_kafka.wire.progress import MAX_CHARACTERS, encode
 
-__all__ = ["Commits", "NoLongerMember"]
+__all__ = ["MembershipLost", "OffsetCommitter"]
 
 logger = logging.getLogger("reliamq.kafka")
-NONE = -2
-"""A member's generation while it is in no group.  With -1 instead, Kafka lets anybody commit for an empty group."""
-PARTITIONS_AT_ONCE = 100
-"""The most partitions in one commit, because Kafka refuses one of more than a megabyte (`message.max.bytes`)."""
+NO_GENERATION = -2
+"""The generation of a consumer outside its group. Not -1, with which Kafka accepts any commit for an empty group."""
+MAX_COMMIT_PARTITIONS = 100
+"""The maximum number of partitions in a commit, because Kafka refuses one over a megabyte (`message.max.bytes`)."""
 
 
-class NoLongerMember(Exception):  # it is news, not an error: others get again what this member did not commit
-    """Raised if this member is out of its group, or the group has distributed the partitions anew."""
+class MembershipLost(Exception):
+    """The consumer has left its group, or the group has rebalanced.
+
+    This is not an error: the new owners receive the uncommitted messages again.
+    """
 
 
-class Commits:
-    """Commits how far one member of a group has come on the partitions of one topic.
+class OffsetCommitter:
+    """Commits the progress of one consumer on the partitions of one topic.
 
     Args:
         anchor: Returns the anchor to store with a partition's offset.
         reopen: Called with the partitions whose stored offsets are not the expected ones. It must drop their windows.
+
+    Attributes:
+        consumer: None while the consumer is not in its group.
+        generation: The group's generation when this consumer got its partitions. Nothing is committed in a later
+            generation, because that could undo the progress of other consumers.
+        allowed: Cleared during a rebalance. Commits wait for it.
+        clean: True if no handler is running, so that unsettled deliveries are committed as never delivered.
     """
 
     def __init__(
@@ -67,17 +77,19 @@ class Commits:
         self._admin = admin
         self._anchor = anchor
         self._reopen = reopen
-        self._settings, self._topic, self._group, self._windows = settings, topic, group, windows
-        self.consumer: AIOKafkaConsumer | None = None  # None while the member is out of its group
-        # The number that Kafka gave the group when this member got its partitions.  Under a later number nothing is
-        # committed, because that could undo the work of other members
-        self.generation = NONE
-        self.allowed = asyncio.Event()  # cleared while the group distributes its partitions; commits wait for it
-        self.clean = False  # True: no handler is running, so what is still delivered is committed as never delivered
-        self._longest = MAX_CHARACTERS
+        self._settings = settings
+        self._topic = topic
+        self._group = group
+        self._windows = windows
+        self.consumer: AIOKafkaConsumer | None = None
+        self.generation = NO_GENERATION
+        self.allowed = asyncio.Event()
+        self.clean = False
+
+        self._max_metadata_length = MAX_CHARACTERS
         self._written: dict[int, tuple[int, str]] = {}
         self._waiting: list[asyncio.Future[None]] = []
-        self._asked = asyncio.Event()
+        self._requested = asyncio.Event()
         # By partition: the last commit that is known to be stored, and later ones that are in doubt.
         self._expected: dict[int, set[tuple[int, str] | None]] = {}
         self._verified_connection: object = None
@@ -103,8 +115,8 @@ class Commits:
             while (connection := self._unverified_connection()) is not None:
                 windows = dict(self._windows)
                 expected = {number: set(self._expected[number]) for number in windows}
-                what = f"reading the offsets of group {self._group}"
-                async with bounded(self._settings, what, self._settings.request_timeout_seconds):
+                operation = f"reading the offsets of group {self._group}"
+                async with bounded(self._settings, operation, self._settings.request_timeout_seconds):
                     stored = await self._admin.commits(self._group, self._topic, list(windows)) if windows else {}
                 if windows != self._windows:
                     continue
@@ -120,47 +132,53 @@ class Commits:
         return None if connection is self._verified_connection else connection
 
     def wrote(self, partition: int, commit: tuple[int, str] | None) -> bool:
-        """Return whether this member's last commit for the partition was `commit`, an offset and its metadata."""
+        """Return whether this consumer's last commit for the partition was `commit`, an offset and its metadata."""
         return commit is not None and self._written.get(partition) == commit
 
     def forget(self, partitions: Iterable[int]) -> None:
-        """Forget what this member committed for partitions that it has lost."""
+        """Forget the commits for partitions that this consumer has lost."""
         for partition in partitions:
             self._written.pop(partition, None)
 
     async def commit(self) -> None:
-        """Commit the progress on all partitions of this member, and return when the broker has stored it.
+        """Commit the progress on all assigned partitions, and return when the broker has stored it.
 
-        Raises NoLongerMember, BrokerUnavailable.
+        Raises:
+            MembershipLost: The partitions were revoked.
+            BrokerUnavailable: The commit failed or is in doubt.
         """
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.append(done)
-        self.ask()
-        await done  # if this is cancelled, the commit may be stored, which does no harm
+        self.request()
+        await done  # if this is cancelled, the commit may still be stored, which is harmless
 
-    def ask(self) -> None:
-        """Have the progress committed soon, without waiting for it."""
-        self._asked.set()
+    def request(self) -> None:
+        """Request a commit without waiting for it."""
+        self._requested.set()
 
     async def run(self) -> None:
-        """Commit whenever somebody asks for it, until cancelled."""
+        """Commit on each request, until cancelled."""
         try:
             while True:
-                await self._asked.wait()
+                await self._requested.wait()
                 await self.allowed.wait()
-                self._asked.clear()
-                count, error = len(self._waiting), None
+                self._requested.clear()
+
+                count = len(self._waiting)
+                error = None
                 try:
                     await self._write()
-                except (NoLongerMember, BrokerUnavailable) as failure:
+                except (MembershipLost, BrokerUnavailable) as failure:
                     error = failure
-                except Exception as failure:  # a bug here or in the client: nobody may wait for ever
+                except Exception as failure:  # a bug here or in aiokafka; callers must not wait forever
                     logger.exception("a commit of group %s failed", self._group)
                     error = BrokerUnavailable(self._settings.url, f"a commit failed: {failure!r}")
-                waiting, self._waiting = self._waiting[:count], self._waiting[count:]
-                _tell(waiting, error)
+
+                waiting = self._waiting[:count]
+                self._waiting = self._waiting[count:]
+                _resolve(waiting, error)
         finally:
-            _tell(self._waiting, BrokerUnavailable(self._settings.url, "closed before it was committed"))
+            _resolve(self._waiting, BrokerUnavailable(self._settings.url, "closed before the commit completed"))
 
     async def _write(self) -> None:
         while True:
@@ -171,70 +189,78 @@ class Commits:
             try:
                 return await self._write_progress(consumer)
             except CoordinatorReconnected:
-                what = f"connecting to the coordinator of group {self._group}"
-                async with bounded(self._settings, what, self._settings.request_timeout_seconds):
+                operation = f"connecting to the coordinator of group {self._group}"
+                async with bounded(self._settings, operation, self._settings.request_timeout_seconds):
                     await connect_to_coordinator(consumer)
 
     def _current_consumer(self) -> AIOKafkaConsumer:
-        """Return the member's consumer, or raise NoLongerMember if the group has rebalanced."""
+        """Return the consumer, or raise `MembershipLost` if the group has rebalanced."""
         if self.consumer is None or self.generation != generation_of(self.consumer):
-            self._lose()
-            raise NoLongerMember
+            self._drop_all()
+            raise MembershipLost
         return self.consumer
 
     async def _write_progress(self, consumer: AIOKafkaConsumer) -> None:
-        windows, clean = dict(self._windows), self.clean
+        windows = dict(self._windows)
+        clean = self.clean
         progress = {
             number: replace(window.progress(now(), closing=clean), anchor=self._anchor(number))
             for number, window in windows.items()
         }
         versions = {number: window.version for number, window in windows.items()}
-        texts = {number: (one.offset, encode(one, self._longest)) for number, one in progress.items()}
-        news = [
-            (TopicPartition(self._topic, number), OffsetAndMetadata(*text))
-            for number, text in texts.items()
-            if self._written.get(number) != text
+        commits = {
+            number: (state.offset, encode(state, self._max_metadata_length)) for number, state in progress.items()
+        }
+        changes = [
+            (TopicPartition(self._topic, number), OffsetAndMetadata(*commit))
+            for number, commit in commits.items()
+            if self._written.get(number) != commit
         ]
-        for part, _ in news:
-            self._expected[part.partition].add(texts[part.partition])
-        for start in range(0, len(news), PARTITIONS_AT_ONCE):
-            await self._send(consumer, dict(news[start : start + PARTITIONS_AT_ONCE]))
-        for number, window in windows.items():
-            window.limit, window.written = progress[number].limit, versions[number]
-            if self._windows.get(number) is window:
-                self._written[number] = texts[number]
-        for part, _ in news:
-            if self._windows.get(part.partition) is windows[part.partition]:
-                self._expected[part.partition] = {texts[part.partition]}
 
-    def _lose(self) -> None:
+        for part, _ in changes:
+            self._expected[part.partition].add(commits[part.partition])
+        for start in range(0, len(changes), MAX_COMMIT_PARTITIONS):
+            await self._send(consumer, dict(changes[start : start + MAX_COMMIT_PARTITIONS]))
+
+        for number, window in windows.items():
+            window.limit = progress[number].limit
+            window.written = versions[number]
+            if self._windows.get(number) is window:
+                self._written[number] = commits[number]
+        for part, _ in changes:
+            if self._windows.get(part.partition) is windows[part.partition]:
+                self._expected[part.partition] = {commits[part.partition]}
+
+    def _drop_all(self) -> None:
         self._windows.clear()
         self._written.clear()
 
-    async def _send(self, consumer: AIOKafkaConsumer, news: Mapping[TopicPartition, OffsetAndMetadata]) -> None:
-        """Commit these offsets within a limited time.  Raises NoLongerMember, BrokerUnavailable."""
-        sending = asyncio.ensure_future(consumer.commit(news))
+    async def _send(self, consumer: AIOKafkaConsumer, changes: Mapping[TopicPartition, OffsetAndMetadata]) -> None:
+        """Commit these offsets, with a timeout. Raises `MembershipLost` or `BrokerUnavailable`."""
+        task = asyncio.ensure_future(consumer.commit(changes))
         try:
-            finished, _ = await asyncio.wait({sending}, timeout=self._settings.request_timeout_seconds)
-            if not finished:  # the offsets may be committed all the same
-                raise BrokerUnavailable(self._settings.url, f"a commit of group {self._group} was not answered")
-            sending.result()
+            finished, _ = await asyncio.wait({task}, timeout=self._settings.request_timeout_seconds)
+            if not finished:  # the offsets may still be committed
+                raise BrokerUnavailable(self._settings.url, f"a commit of group {self._group} timed out")
+            task.result()
         except (CommitFailedError, IllegalStateError) as error:
-            self._lose()
-            raise NoLongerMember from error
+            self._drop_all()
+            raise MembershipLost from error
         except OffsetMetadataTooLargeError as error:
-            self._longest //= 2  # for the next attempt to settle
-            why = "the brokers' offset.metadata.max.bytes is below 4096: fewer attempts are kept over crashes"
-            raise BrokerUnavailable(self._settings.url, f"group {self._group}: {why}") from error
+            self._max_metadata_length //= 2  # for the next commit
+            problem = "the brokers' offset.metadata.max.bytes is below 4096, so fewer attempt counts survive a crash"
+            raise BrokerUnavailable(self._settings.url, f"group {self._group}: {problem}") from error
         except KafkaError as error:
             raise BrokerUnavailable(self._settings.url, f"group {self._group} cannot commit: {error!r}") from error
         finally:
-            sending.cancel()
+            task.cancel()
 
 
-def _tell(waiting: Iterable[asyncio.Future[None]], error: Exception | None) -> None:
-    for answer in waiting:
-        if not answer.done() and error is None:
-            answer.set_result(None)
-        elif not answer.done() and error is not None:
-            answer.set_exception(error)
+def _resolve(waiting: Iterable[asyncio.Future[None]], error: Exception | None) -> None:
+    for future in waiting:
+        if future.done():
+            continue
+        if error is None:
+            future.set_result(None)
+        else:
+            future.set_exception(error)

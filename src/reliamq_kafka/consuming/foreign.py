@@ -1,6 +1,6 @@
-"""Fetches the records of another program's topic, and finds out what their messages are (C13).
+"""Fetches and decodes the records of an external topic (C13).
 
-A record is read as soon as it is fetched, because the window needs the key of its message, which may be in the body.
+A record is decoded as soon as it is fetched, because the window needs the message key, which may be in the body.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ from reliamq_kafka.consuming.membership import Membership
 from reliamq_kafka.consuming.window import Fetched
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin
-from reliamq_kafka.wire.private import note_resets
+from reliamq_kafka.wire.private import observe_offset_resets
 from reliamq_kafka.wire.records import Record, headers_of, message_of, readable, time_of
 
-__all__ = ["ForeignMembership", "ForeignRecord"]
+__all__ = ["ExternalMembership", "ExternalRecord"]
 
-ANY_BYTES = "application/octet-stream"
+OCTET_STREAM = "application/octet-stream"
 
 
 @dataclass(slots=True)
-class ForeignRecord:
-    """A record of another program with its message.  `key` and `value` are those of the message."""
+class ExternalRecord:
+    """A record of an external topic, with its message. `key` and `value` are those of the message."""
 
     offset: int
     timestamp: int
@@ -38,20 +38,21 @@ class ForeignRecord:
     message: Message
 
     @classmethod
-    def read(cls, part: TopicPartition, record: Record, foreign: Foreign) -> ForeignRecord:
-        """Read a record that was fetched from a partition.  foreign: how its topic is read."""
+    def read(cls, part: TopicPartition, record: Record, foreign: Foreign) -> ExternalRecord:
+        """Decode a fetched record as its topic's `foreign` settings specify."""
         message = foreign.read(_as_stored(part, record, plain=foreign.plain))
         return cls(record.offset, record.timestamp, message.key, message.body, record.headers, message)
 
-    def as_own(self) -> ForeignRecord:
-        """Return the record as reliamq would write it, so that its message keeps id and type in another place."""
+    def as_own(self) -> ExternalRecord:
+        """Return the record in reliamq's own format, so that its message keeps its id and type in another topic."""
         return replace(self, headers=headers_of(self.message))
 
 
 def _as_stored(part: TopicPartition, record: Record, *, plain: bool) -> Message:
-    """Return the binary CloudEvent in a record, or else a message without a type.  plain: look for no event."""
+    """Return the binary CloudEvent in a record. If it has none, or if `plain` is set, return an untyped message."""
     if not plain:
-        with suppress(KeyError, ValueError):  # it may be a structured event; if not, its dead letter says what it lacks
+        # It may be a structured event instead. If not, its dead letter says what is missing.
+        with suppress(KeyError, ValueError):
             return message_of(part.topic, record.key, record.value, record.headers)
     return Message(
         part.topic,
@@ -61,35 +62,35 @@ def _as_stored(part: TopicPartition, record: Record, *, plain: bool) -> Message:
         source="kafka",
         time=time_of(record.timestamp or 0),
         key=record.key,
-        content_type=ANY_BYTES,
+        content_type=OCTET_STREAM,
         headers=readable(record.headers),
     )
 
 
 def _id_of(partition: int, record: Record) -> str:
-    """Return the id that names the place of a record.  Processed ids store it, so its form must never change."""
-    # Offsets repeat in a topic that was made anew, and a producer may give all its records the same time
+    """Derive a message id from a record's position. The inbox stores it, so its format must never change."""
+    # Offsets repeat in a recreated topic, and a producer may give all its records the same timestamp.
     checksum = crc32(record.value or b"", crc32(record.key or b""))
     return f"{partition}/{record.offset}/{record.timestamp}/{checksum:08x}"
 
 
-class ForeignMembership(Membership):
-    """A member on a topic of another program, whose windows have records that are read already."""
+class ExternalMembership(Membership):
+    """A membership on an external topic, whose windows hold records that are already decoded."""
 
     def __init__(self, admin: Admin, settings: KafkaSettings, topic: str, group: str, foreign: Foreign) -> None:
         super().__init__(admin, settings, topic, group)
         self._foreign = foreign
 
     async def _fetch_until_idle(self, consumer: AIOKafkaConsumer) -> None:
-        note_resets(consumer, self._note_reset)
+        observe_offset_resets(consumer, self._on_reset)
         await super()._fetch_until_idle(consumer)
 
     def _read(self, part: TopicPartition, record: Record) -> Entry[Fetched]:
-        read = ForeignRecord.read(part, record, self._foreign)
-        return Entry(read.offset, read.key, len(read.value) + len(read.key or b""), read)
+        decoded = ExternalRecord.read(part, record, self._foreign)
+        return Entry(decoded.offset, decoded.key, len(decoded.value) + len(decoded.key or b""), decoded)
 
-    def _note_reset(self, number: int, start: int) -> None:
-        """Log what the topic's retention has removed ahead of this member.  start: where the log begins now."""
+    def _on_reset(self, number: int, start: int) -> None:
+        """Log the records that retention deleted before this consumer read them. `start` is the log start offset."""
         window = self.windows.get(number)
-        if window is not None and not self.recalled and window.position < start:
+        if window is not None and not self.rebalancing and window.position < start:
             self._log_removed(number, window.position, start)

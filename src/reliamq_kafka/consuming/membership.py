@@ -1,8 +1,8 @@
-"""One member of a Kafka group on one topic: it joins and leaves the group, and fetches the records of its partitions.
+"""One consumer's membership in a consumer group: joining, rebalancing, fetching and leaving.
 
-Each partition of the member has a window, which decides which records may be delivered.  Nothing is delivered from a
-partition of another member.  Before the group takes a partition away, the member commits its progress.  If no other
-member gets the partition, this one goes on where it was.  The subscription takes care of leases and settlements.
+Each assigned partition has a window, which decides which records may be delivered. Nothing is delivered from a
+partition that belongs to another consumer. Progress is committed before a partition is revoked. If the partition comes
+back without another owner in between, its window is kept. Leases and settlements are handled by the subscription.
 """
 
 from __future__ import annotations
@@ -27,46 +27,56 @@ from reliamq.parts.presence import Presence
 from reliamq.parts.window import Entry
 from reliamq.runtime.tasks import run_shielded
 from reliamq.spi import BrokerUnavailable
-from reliamq_kafka.catalog.groups import DeclaredGroup, Groups
-from reliamq_kafka.consuming.commits import Commits, NoLongerMember
+from reliamq_kafka.catalog.groups import DeclaredGroup, GroupTable
+from reliamq_kafka.consuming.commits import MembershipLost, OffsetCommitter
 from reliamq_kafka.consuming.window import Fetched, PartitionWindow, entry_of, now
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin, Log, group_id
 from reliamq_kafka.wire.anchors import Anchor
 from reliamq_kafka.wire.divergence import Divergence, anchor_before, find_divergence
 from reliamq_kafka.wire.fetch_guard import FetchGuard
-from reliamq_kafka.wire.members import answered_in_time, fetch, fetch_only, join_group, leave, new_member
+from reliamq_kafka.wire.members import (
+    call_with_timeout,
+    create_group_consumer,
+    fetch,
+    join_group,
+    leave,
+    pause_and_resume,
+)
 from reliamq_kafka.wire.private import (
-    WholeRecords,
+    RecordDeserializer,
     generation_of,
     known_positions,
-    let_fetches_wait,
-    note_heartbeats,
+    observe_heartbeats,
     screen_fetches,
+    set_fetch_max_wait,
 )
-from reliamq_kafka.wire.progress import Progress, anchor_of, decode, reach
+from reliamq_kafka.wire.progress import Progress, anchor_of, decode, finished_end
 from reliamq_kafka.wire.records import Record
 
 __all__ = ["Membership"]
 
 logger = logging.getLogger("reliamq.kafka")
-POLL_SECONDS, WAIT_SECONDS = 0.1, 0.5
-"""How long the member waits for records before it looks at its windows again, and how long a broker waits for them."""
-HURRY_SECONDS, HURRIED_WAIT_SECONDS = 1.0, 0.02
-"""For so long after a window has become full, the member and the brokers wait only so long.
+POLL_SECONDS = 0.1
+"""How long a poll waits for records before the windows are checked again."""
+WAIT_SECONDS = 0.5
+"""How long a broker waits for records before it responds to a fetch."""
+FAST_POLL_PERIOD_SECONDS = 1.0
+FAST_POLL_SECONDS = 0.02
+"""For `FAST_POLL_PERIOD_SECONDS` after a window fills up, polls and fetches wait only this long.
 
-The client sends a broker one fetch at a time.  So a partition whose window has room again must wait for the end of a
-fetch from other partitions, which may have no records.  A window that empties more slowly lasts through that wait.
+aiokafka sends a broker one fetch at a time. A partition that is resumed must therefore wait for the end of a fetch
+from other partitions, which may have no records. A window that drains more slowly outlasts that wait.
 """
-RECORDS_AT_ONCE = 1000
-"""The most records in one fetch.  It is small, because heartbeats wait while the client unpacks the records."""
+MAX_POLL_RECORDS = 1000
+"""The maximum number of records in a poll. It is small, because unpacking the records delays heartbeats."""
 REJOIN_SECONDS = 0.5
-LOOK_SECONDS = 2.0
+METADATA_RETRY_SECONDS = 2.0
 SETTLE_SECONDS = 2.0
-"""How long a group waits for deliveries whose handler has not started: the worker releases them as soon as it can."""
-HANDOVER_PART = 0.8
-"""The part of the rebalance timeout for handlers that run.  The rest is for the last commit and for joining."""
-CUT_OFF_SESSIONS = 2
+"""How long a rebalance waits for deliveries whose handlers have not started. The worker releases them promptly."""
+REVOKE_FRACTION = 0.8
+"""The fraction of the rebalance timeout that running handlers get. The rest is for the last commit and rejoining."""
+UNREADY_SESSIONS = 2
 """After this many session timeouts without an answer to a heartbeat, the worker is not ready."""
 
 
@@ -80,62 +90,71 @@ class _Opened:
 
 
 class _Listener(aiokafka.ConsumerRebalanceListener):  # type: ignore[misc]  # the client has no types
-    """Tells the membership which partitions its consumer gets and loses."""
+    """Forwards a consumer's rebalance callbacks to its membership."""
 
     def __init__(self, membership: Membership, consumer: AIOKafkaConsumer) -> None:
         self._consumer = consumer
-        # leaving: the member is leaving its group, so its last commit must not be held up
-        # deaf: the member has left its group, so what this consumer still hears of partitions is ignored
-        self._membership, self.leaving, self.deaf = membership, False, False
+        self._membership = membership
+        self.leaving = False  # the consumer is leaving its group, so its last commit must not be blocked
+        self.has_left = False  # further callbacks are ignored
 
     async def on_partitions_revoked(self, revoked: Collection[TopicPartition]) -> None:
-        if not self.deaf:
-            await self._membership.hand_over(self)
+        if not self.has_left:
+            await self._membership.on_revoked(self)
 
     async def on_partitions_assigned(self, assigned: Collection[TopicPartition]) -> None:
-        # A broker answers questions about a log only after a fetch on the same connection, which may wait for records.
-        # So nothing is fetched before these partitions have windows
+        # Requests about a log queue behind a fetch on the same connection, which may be waiting for records. So fetch
+        # nothing until these partitions have windows.
         self._consumer.pause(*assigned)
-        if not self.deaf:
-            self._membership.note(assigned)
+        if not self.has_left:
+            self._membership.on_assigned(assigned)
 
 
 class Membership(Presence):
-    """Keeps a member in its Kafka group while its worker asks for messages, and fetches the messages."""
+    """Keeps a consumer in its group while its worker asks for messages, and fetches them.
+
+    Attributes:
+        windows: The window of each assigned partition, by number.
+        rebalancing: True from the revocation of the partitions until the new assignment is opened. No message may be
+            delivered or started meanwhile.
+        settled: Set whenever a delivery ends.
+    """
 
     def __init__(self, admin: Admin, settings: KafkaSettings, topic: str, group: str) -> None:
         self._group = group_id(topic, group)
-        # The pause is longer than for other brokers, because joining disturbs all members
+        # The backoff is longer than for other brokers, because each join rebalances the whole group.
         super().__init__(f"group {self._group}", logger, (KafkaError, OSError), rejoin_seconds=REJOIN_SECONDS)
-        self._admin, self._settings, self._topic, self._name = admin, settings, topic, group
-        self.windows: dict[int, PartitionWindow] = {}  # by the number of the partition
+        self._admin = admin
+        self._settings = settings
+        self._topic = topic
+        self._name = group
+        self.windows: dict[int, PartitionWindow] = {}
         self._guard = FetchGuard(admin, topic)
-        self.commits = Commits(
+        self.commits = OffsetCommitter(
             admin, settings, topic, self._group, self.windows, anchor=self._guard.anchor, reopen=self._reopen
         )
-        # recalled: the group is taking partitions back or distributing them, so nothing may be delivered or started
-        # settled: set whenever a delivery has ended
-        self.recalled, self.settled = False, asyncio.Event()
-        self._heard_at = -math.inf
-        self._missing: Collection[int] | None = None  # this member's, still without a window
+        self.rebalancing = False
+        self.settled = asyncio.Event()
+        self._heartbeat_at = -math.inf
+        self._unopened: Collection[int] | None = None  # assigned partitions that have no window yet
         self._restore_at = 0.0
 
     @property
     def is_sure(self) -> bool:
-        """Whether this member certainly still has its partitions (C3)."""
-        # Without heartbeats the group gives them to others
-        return not self.recalled and time.monotonic() < self._heard_at + self._settings.session_timeout_seconds
+        """Whether this consumer certainly still owns its partitions (C3)."""
+        # Without heartbeats, the group reassigns them after the session timeout.
+        return not self.rebalancing and time.monotonic() < self._heartbeat_at + self._settings.session_timeout_seconds
 
     @property
     def is_cut_off(self) -> bool:
         """Whether heartbeats have gone unanswered for longer than a failover of the coordinator takes."""
-        silent_seconds = time.monotonic() - self._heard_at
-        return not self.recalled and silent_seconds > CUT_OFF_SESSIONS * self._settings.session_timeout_seconds
+        silent_seconds = time.monotonic() - self._heartbeat_at
+        return not self.rebalancing and silent_seconds > UNREADY_SESSIONS * self._settings.session_timeout_seconds
 
-    def _hear(self, at: float) -> None:
-        if at > self._heard_at + self._settings.session_timeout_seconds:
+    def _record_heartbeat(self, sent_at: float) -> None:
+        if sent_at > self._heartbeat_at + self._settings.session_timeout_seconds:
             self.changed.set()
-        self._heard_at = at
+        self._heartbeat_at = sent_at
 
     def unavailable(self, what: str, error: BaseException) -> BrokerUnavailable:
         if isinstance(error, BrokerUnavailable):
@@ -143,198 +162,222 @@ class Membership(Presence):
         return BrokerUnavailable(self._settings.url, f"{what}: {error!r}")
 
     def handed(self) -> int:
-        """Return how many deliveries the worker still has."""
+        """Return the number of unsettled deliveries."""
         return sum(window.handed for window in self.windows.values())
 
-    # --- in the group ----------------------------------------------------------------------------------------------
+    # --- joining, fetching and leaving -----------------------------------------------------------------------------
 
     async def join(self) -> None:
         """Join the group, fetch records until `is_idle` says that the worker needs none, and leave the group."""
         consumer = self._new_consumer()
         listener = _Listener(self, consumer)
         try:
-            await answered_in_time(self._settings, self._group, join_group(consumer, self._topic, listener))
+            await call_with_timeout(self._settings, self._group, join_group(consumer, self._topic, listener))
             self.commits.attach(consumer)
             self.joined = True
             screen_fetches(consumer, self._guard.screen)
-            note_heartbeats(consumer, self._hear)
+            observe_heartbeats(consumer, self._record_heartbeat)
             await self._fetch_until_idle(consumer)
         finally:
-            # Also when cancelled: others can then have the partitions at once (C8)
+            # Leave even when cancelled, so that the partitions are reassigned immediately (C8).
             await run_shielded(self._leave(consumer, listener))
 
     def _new_consumer(self) -> AIOKafkaConsumer:
-        # The client keeps state in the class, so no two consumers share it
+        # The assignor keeps its state in the class, so each consumer needs its own subclass.
         class Sticky(StickyPartitionAssignor):  # type: ignore[misc]  # the client has no types
-            """Distributes the partitions so that each member keeps as many of its own as possible."""
+            """Assigns partitions so that each consumer keeps as many of its previous ones as possible."""
 
-        name, read = self._settings.member_name, WholeRecords(self._read)
-        return new_member(self._settings, self._group, Sticky, group_instance_id=name, value_deserializer=read)
+        name = self._settings.member_name
+        read = RecordDeserializer(self._read)
+        return create_group_consumer(
+            self._settings, self._group, Sticky, group_instance_id=name, value_deserializer=read
+        )
 
     def _read(self, part: TopicPartition, record: Record) -> Entry[Fetched]:
-        """Return a record of a partition as its window takes it.  The client calls this while it unpacks records."""
+        """Convert a record to a window entry. aiokafka calls this while it unpacks a fetch response."""
         return entry_of(self._topic, record)
 
     async def _fetch_until_idle(self, consumer: AIOKafkaConsumer) -> None:
-        hurries_until = -math.inf
+        fast_until = -math.inf
         while not self.is_idle():
             await self._check_for_rollback()
-            if self._missing is not None and time.monotonic() >= self._restore_at:
-                await self._restore(consumer, self._missing)
-            # Fetch nothing from a partition while enough of its records wait in memory (C10)
-            if fetch_only(consumer, self._topic, {number: one.wants_more() for number, one in self.windows.items()}):
-                hurries_until = time.monotonic() + HURRY_SECONDS
-            wait = HURRIED_WAIT_SECONDS if time.monotonic() < hurries_until else WAIT_SECONDS
-            let_fetches_wait(consumer, wait)
-            # Only this task fetches, and it is not cancelled while the consumer is in use: see answered_in_time
-            fetched = await fetch(consumer, self._settings, self._group, min(wait, POLL_SECONDS), RECORDS_AT_ONCE)
+            if self._unopened is not None and time.monotonic() >= self._restore_at:
+                await self._restore(consumer, self._unopened)
+
+            # Pause each partition whose window is full (C10).
+            should_fetch = {number: window.wants_more() for number, window in self.windows.items()}
+            if pause_and_resume(consumer, self._topic, should_fetch):
+                fast_until = time.monotonic() + FAST_POLL_PERIOD_SECONDS
+            wait = FAST_POLL_SECONDS if time.monotonic() < fast_until else WAIT_SECONDS
+            set_fetch_max_wait(consumer, wait)
+
+            # Only this task fetches, and it is not cancelled while the consumer is in use: see `call_with_timeout`.
+            fetched = await fetch(consumer, self._settings, self._group, min(wait, POLL_SECONDS), MAX_POLL_RECORDS)
             for part, entries in fetched.items():
-                self._take_in(part.partition, entries)
-            self._pass_over(consumer)
+                self._add_fetched(part.partition, entries)
+            self._sync_positions(consumer)
 
     async def _check_for_rollback(self) -> None:
-        """Reopen the partitions whose log or committed offset is no longer what this member has seen."""
+        """Reopen the partitions whose log or committed offset is no longer what this consumer has seen."""
         if diverged := self._guard.diverged() & self.windows.keys():
             self._reopen(diverged)
 
-        if not self.recalled:
+        if not self.rebalancing:
             with suppress(BrokerUnavailable):  # the next commit repeats the check, and reports the error
                 await self.commits.verify()
 
     def _reopen(self, partitions: Collection[int]) -> None:
         """Discard the windows of these partitions, and have new ones made from the broker's state."""
         self._drop(partitions)
-        if not self.recalled:  # otherwise all assigned partitions without a window are restored anyway
-            self._missing = [*(self._missing or ()), *partitions]
+        if not self.rebalancing:  # otherwise all assigned partitions without a window are restored anyway
+            self._unopened = [*(self._unopened or ()), *partitions]
             self._restore_at = 0.0
 
-    def _pass_over(self, consumer: AIOKafkaConsumer) -> None:
-        """Count as read what the client never returns: ends of transactions, and messages of aborted ones.
+    def _sync_positions(self, consumer: AIOKafkaConsumer) -> None:
+        """Advance the windows past offsets that are never returned: transaction markers and aborted records.
 
-        If the client went back, because the log was cut off or replaced, the partition begins anew there.
+        If the consumer's position moved back, because the log was truncated or replaced, restart the partition there.
         """
-        if self.recalled:  # the client's positions do not belong to the windows now
+        if self.rebalancing:  # the consumer's positions do not correspond to the windows now
             return
+
         windows = {TopicPartition(self._topic, number): window for number, window in self.windows.items()}
         for part, position in known_positions(consumer, windows).items():
             if position < windows[part].position:
-                self._begin_anew(part.partition, position)
-            else:  # also if the next records were removed: the client then goes on at the start of the log
-                windows[part].pass_over(position)
+                self._restart_partition(part.partition, position)
+            else:  # also if the next records were deleted, and the consumer has reset to the log start offset
+                windows[part].skip_to(position)
 
-    def _take_in(self, number: int, entries: Sequence[Entry[Fetched]]) -> None:
+    def _add_fetched(self, number: int, entries: Sequence[Entry[Fetched]]) -> None:
         window = self.windows.get(number)
-        if window is None or self.recalled:  # the partition may be another member's: these are fetched again
+        if window is None or self.rebalancing:  # the partition may be reassigned; the records are fetched again
             return
+
         if entries and entries[0].position < window.position:
-            window = self._begin_anew(number, entries[0].position)
+            window = self._restart_partition(number, entries[0].position)
         window.fetched(entries)
         self.had_share = True
         self.changed.set()
 
-    def _begin_anew(self, number: int, offset: int) -> PartitionWindow:
-        """Begin again at `offset` in a partition that has lost its last records, and return the new window."""
+    def _restart_partition(self, number: int, offset: int) -> PartitionWindow:
+        """Restart a truncated partition at `offset`, and return its new window."""
         self._report_truncation(number, self.windows[number].position, offset)
         self._guard.follow(number, None)
-        # The old window would skip the new records, up to the offset that it had come to
-        window = self.windows[number] = self._window(number, Progress(offset, offset, offset))
+        # The old window would skip the new records up to its old position.
+        window = self._new_window(number, Progress(offset, offset, offset))
+        self.windows[number] = window
         return window
 
     async def _leave(self, consumer: AIOKafkaConsumer, listener: _Listener) -> None:
-        self.recalled, self._missing = True, None
+        self.rebalancing = True
+        self._unopened = None
         listener.leaving = True
-        await self._write_all()
+        await self._commit_all()
         self._drop(list(self.windows))
-        self.commits.consumer, listener.deaf = None, True
-        await close_in_time(leave(consumer), f"the member of group {self._group}")
+        self.commits.consumer = None
+        listener.has_left = True
+        await close_in_time(leave(consumer), f"the consumer in group {self._group}")
 
-    # --- partitions come and go ------------------------------------------------------------------------------------
+    # --- rebalancing -----------------------------------------------------------------------------------------------
 
-    async def hand_over(self, listener: _Listener) -> None:
-        """Wait a limited time for running handlers, then commit, because the group takes back the partitions (C3).
+    async def on_revoked(self, listener: _Listener) -> None:
+        """Wait for running handlers, with a timeout, and commit before the partitions are revoked (C3).
 
-        listener: the caller, which knows whether its consumer is leaving the group.
+        Args:
+            listener: The caller, which knows whether its consumer is leaving the group.
         """
-        # The member learns later which partitions it keeps, and keeps all windows until then
-        self.recalled, self._missing = True, None
+        # Keep all windows until the new assignment shows which partitions stay.
+        self.rebalancing = True
+        self._unopened = None
         self.changed.set()
         await self._wait_for_handlers()
-        if not listener.deaf:
-            await self._write_all()
+        if not listener.has_left:
+            await self._commit_all()
         if not listener.leaving:
             self.commits.allowed.clear()
 
     async def _wait_for_handlers(self) -> None:
-        began = time.monotonic()
+        started_at = time.monotonic()
         while self.handed():
             started = any(window.started for window in self.windows.values())
-            patience = self._settings.rebalance_timeout_seconds * HANDOVER_PART if started else SETTLE_SECONDS
-            left = began + patience - time.monotonic()
-            if left <= 0:
+            timeout = self._settings.rebalance_timeout_seconds * REVOKE_FRACTION if started else SETTLE_SECONDS
+            remaining = started_at + timeout - time.monotonic()
+            if remaining <= 0:
                 return
             self.settled.clear()
-            await wait_for_event(self.settled, min(left, SETTLE_SECONDS))
+            await wait_for_event(self.settled, min(remaining, SETTLE_SECONDS))
 
-    async def _write_all(self) -> None:
-        """Commit the progress of all partitions, so that their next owners go on there."""
-        # If a handler is still running, the next owner treats its record as after a crash
+    async def _commit_all(self) -> None:
+        """Commit the progress of all partitions, so that their next owners resume there."""
+        # If a handler is still running, the next owner treats its record as if this consumer had crashed.
         self.commits.clean = self.stopping or not self.handed()
         self.commits.allowed.set()
-        unwritten = any(window.written < window.version for window in self.windows.values())
+        has_uncommitted = any(window.written < window.version for window in self.windows.values())
         try:
             if self.windows:
                 await self.commits.commit()
-        except (NoLongerMember, BrokerUnavailable) as error:
-            if unwritten:
-                logger.warning("group %s: left without a last commit; some may come again: %r", self._group, error)
+        except (MembershipLost, BrokerUnavailable) as error:
+            if has_uncommitted:
+                text = "group %s: the final offset commit failed; some messages may be redelivered: %r"
+                logger.warning(text, self._group, error)
             self._drop(list(self.windows))
         finally:
             self.commits.clean = False
 
-    def note(self, assigned: Collection[TopicPartition]) -> None:
-        """Remember which partitions the group has given to this member."""
-        # The fetching task opens their windows later, because heartbeats wait while this callback of the client runs
-        self.recalled, self._missing, self._restore_at = True, [part.partition for part in assigned], 0.0
-        self._hear(time.monotonic())
+    def on_assigned(self, assigned: Collection[TopicPartition]) -> None:
+        """Record the new assignment."""
+        # The fetch task opens the windows later, because heartbeats are blocked while this callback runs.
+        self.rebalancing = True
+        self._unopened = [part.partition for part in assigned]
+        self._restore_at = 0.0
+        self._record_heartbeat(time.monotonic())
 
-    async def _restore(self, consumer: AIOKafkaConsumer, missing: Collection[int]) -> None:
-        """Give these partitions windows: the old one if no other member had the partition meanwhile, else a new one."""
-        self._restore_at = time.monotonic() + LOOK_SECONDS
+    async def _restore(self, consumer: AIOKafkaConsumer, unopened: Collection[int]) -> None:
+        """Give each partition a window: its old one if it has had no other owner meanwhile, otherwise a new one."""
+        self._restore_at = time.monotonic() + METADATA_RETRY_SECONDS
         generation = generation_of(consumer)
-        commits = await self._admin.commits(self._group, self._topic, list(missing)) if missing else {}
-        # These windows are kept, because nobody else had their partitions meanwhile
-        stay = {number for number in missing if self.commits.wrote(number, commits.get(number))}
-        opened = await self._found(set(missing) - stay, commits)
-        if self._missing is not missing or generation != generation_of(consumer):  # they changed hands again
+        commits = await self._admin.commits(self._group, self._topic, list(unopened)) if unopened else {}
+        # The stored commit is still this consumer's own, so these windows are up to date.
+        retained = {number for number in unopened if self.commits.wrote(number, commits.get(number))}
+        opened = await self._open_windows(set(unopened) - retained, commits)
+        if self._unopened is not unopened or generation != generation_of(consumer):  # another rebalance has begun
             return
-        windows = {number: one.window for number, one in opened.items()}
-        if self.recalled:  # the group has just shared out its partitions
-            self._drop([number for number in self.windows if number not in stay])
+
+        windows = {number: partition.window for number, partition in opened.items()}
+        if self.rebalancing:  # this is a new assignment
+            self._drop([number for number in self.windows if number not in retained])
             # If such a partition came back much later, its old anchor would report a loss that is long repaired.
-            self._guard.forget_others(missing)
+            self._guard.forget_others(unopened)
             windows |= self.windows
+
         for number, window in windows.items():
-            with suppress(IllegalStateError):  # the partition is changing hands
+            with suppress(IllegalStateError):  # the partition is being reassigned
                 consumer.seek(TopicPartition(self._topic, number), window.position)
                 self.windows[number] = window
                 if number in opened:
                     self._guard.follow(number, opened[number].anchor)
                     self.commits.expect(number, opened[number].commit)
-        # Partitions without a leader are tried again later
-        self._missing = [number for number in missing if number not in self.windows] or None
-        self.recalled, self.commits.generation = False, generation
+
+        # Partitions without a leader are retried later.
+        self._unopened = [number for number in unopened if number not in self.windows] or None
+        self.rebalancing = False
+        self.commits.generation = generation
         self.commits.allowed.set()
-        if len(commits) < len(missing):  # for example after partitions were added: an audit must find the group there
-            # Not at once: the group's broker may not have heard of the new partitions, and would refuse the commit
-            asyncio.get_running_loop().call_later(LOOK_SECONDS, self.commits.ask)
+
+        # Commit on partitions that have no offset yet, such as added ones, so that an audit finds the group there.
+        if len(commits) < len(unopened):
+            # Wait first: the coordinator may not know the new partitions yet, and would refuse the commit.
+            asyncio.get_running_loop().call_later(METADATA_RETRY_SECONDS, self.commits.request)
         self.changed.set()
 
-    async def _found(self, numbers: Collection[int], commits: Mapping[int, tuple[int, str]]) -> dict[int, _Opened]:
-        """Return new windows for those partitions that have a leader, beginning where the group's `commits` say."""
+    async def _open_windows(
+        self, numbers: Collection[int], commits: Mapping[int, tuple[int, str]]
+    ) -> dict[int, _Opened]:
+        """Return new windows for those partitions that have a leader, starting at the group's commits."""
         if not numbers:
             return {}
         logs = await self._admin.logs(self._topic, numbers)
-        group = await self._declared() if any(log.partition not in commits for log in logs) else None
+        group = await self._find_declaration() if any(log.partition not in commits for log in logs) else None
 
         opened = {}
         for log in logs:
@@ -365,7 +408,7 @@ class Membership(Presence):
             anchor = None
 
         anchor = anchor or await anchor_before(self._admin, log, progress.known)
-        return _Opened(self._window(log.partition, progress), anchor, commit)
+        return _Opened(self._new_window(log.partition, progress), anchor, commit)
 
     async def _find_divergence(self, log: Log, anchor: Anchor | None) -> Divergence | None:
         divergence = await find_divergence(self._admin, log, anchor)
@@ -380,47 +423,58 @@ class Membership(Presence):
         )
         report_data_loss(logger, f"topic '{self._topic}'", evidence, since=since)
 
-    def _window(self, number: int, progress: Progress) -> PartitionWindow:
+    def _new_window(self, number: int, progress: Progress) -> PartitionWindow:
         return PartitionWindow(self._name, progress, now(), number, self.settled)
 
-    async def _declared(self) -> DeclaredGroup | None:
-        declared = await Groups(self._admin, self._settings).of(self._topic)
+    async def _find_declaration(self) -> DeclaredGroup | None:
+        declared = await GroupTable(self._admin, self._settings).of(self._topic)
         return next((group for group in declared if group.id == self._group), None)
 
     def _progress_of(
         self, partition: int, commit: tuple[int, str] | None, start: int, end: int, group: DeclaredGroup | None
     ) -> Progress:
-        """Return the progress with which the window of a partition begins.
+        """Return the progress from which a partition's window starts.
 
-        commit: the committed offset and metadata, if any.  group: says where to begin without a commit.
-        start, end: the offset of the log's first record, and the one after its last.
+        Args:
+            partition: The number of the partition.
+            commit: The committed offset and metadata, if any.
+            start: The log start offset.
+            end: The high watermark.
+            group: The group's declaration, which gives the starting offset if there is no commit.
         """
-        if commit is None:  # the group's declaration says where it begins
-            offset = start if group is None else group.begins_at(partition, start, end)
+        if commit is None:
+            offset = start if group is None else group.start_offset(partition, start, end)
             logger.error(
-                "group %s has no position on partition %d and begins at %d; what it handled before comes again",
-                *(self._group, partition, offset),
+                "group %s has no committed offset on partition %d and starts at %d; messages may be redelivered",
+                self._group,
+                partition,
+                offset,
             )
             return Progress(offset, offset, offset)
+
         offset, metadata = commit
-        reached = reach(offset, metadata)
+        reached = finished_end(offset, metadata)
         if offset < start:
-            # Trimming while the group is declared can do that and loses nothing; else an administrator did it
+            # Either trimming raced with the group's declaration, which loses nothing, or an administrator deleted them.
             self._log_removed(partition, offset, start)
             return Progress(start, start, start)
         if reached > end:
             first, limit = (offset, end) if offset <= end else (start, start)
             self._report_truncation(partition, reached, first)
             return Progress(first, first, limit)
+
         progress = decode(offset, metadata) or Progress(offset, offset, offset)
         # The previous owner cannot have delivered records that do not exist yet, so they need not run one at a time.
         return replace(progress, limit=min(progress.limit, end))
 
     def _log_removed(self, partition: int, offset: int, start: int) -> None:
-        """Log that a partition's log begins at `start`, although the group had come only to `offset`."""
+        """Log that the log start offset, `start`, is past the group's position, `offset`."""
         logger.error(
-            "group %s, partition %d: the records from %d to %d were removed before the group came to them",
-            *(self._group, partition, offset, start - 1),
+            "group %s, partition %d: the records from %d to %d were removed before the group consumed them",
+            self._group,
+            partition,
+            offset,
+            start - 1,
         )
 
     def _drop(self, partitions: Collection[int]) -> None:

@@ -1,7 +1,7 @@
-"""Receives and settles the messages of one topic on Kafka, as one member of one group.
+"""Receives and settles the messages of one topic, as one consumer in a consumer group.
 
-The client acknowledges nothing by itself.  A settlement changes the window of its partition, and settling returns when
-the progress of the windows is committed (C1).  The membership joins and leaves the group.
+Auto-commit is off. A settlement updates its partition's window, and `settle` returns once the progress of the windows
+is committed (C1). Joining and leaving the group are handled by the membership.
 """
 
 from __future__ import annotations
@@ -33,12 +33,12 @@ from reliamq.spi import (
 )
 from reliamq_kafka.catalog.declarations import Declarations
 from reliamq_kafka.catalog.own_topics import DEAD_LETTERS_TOPIC, DELAYS_TOPIC
-from reliamq_kafka.catalog.permissions import Missing, lacking_to_use, not_permitted
-from reliamq_kafka.consuming.commits import NoLongerMember
-from reliamq_kafka.consuming.foreign import ForeignMembership, ForeignRecord
+from reliamq_kafka.catalog.permissions import MissingAcl, missing_acls_to_use, not_permitted
+from reliamq_kafka.consuming.commits import MembershipLost
+from reliamq_kafka.consuming.foreign import ExternalMembership, ExternalRecord
 from reliamq_kafka.consuming.membership import Membership
 from reliamq_kafka.consuming.window import Fetched, PartitionWindow
-from reliamq_kafka.delays.delays import Delays, Postponement, SharedDelays
+from reliamq_kafka.delays.delays import DelayedRetry, DelayQueue, SharedDelayQueue
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.storage.retention import trim_topic
 from reliamq_kafka.wire.admin import Admin, group_id, open_admin
@@ -52,63 +52,67 @@ FIRST_PARTITION = 0
 
 
 class KafkaSubscription(PostponingSubscription[PartitionWindow, Fetched]):
-    """Receives messages as one member of a Kafka group, and stores how their deliveries ended."""
+    """Receives messages as a member of a consumer group, and commits their settlements."""
 
     def __init__(
         self,
         membership: Membership,
-        delays: Delays,
+        delays: DelayQueue,
         topic: str,
         group: str,
         lease: timedelta,
         declarations: Declarations,
     ) -> None:
         super().__init__(membership, membership.windows, group, lease, logger)
-        self._membership, self._delays, self._topic = membership, delays, topic
+        self._membership = membership
+        self._delays = delays
+        self._topic = topic
         self._declarations = declarations
         self._blocked = asyncio.Event()
 
     @property
     def joined(self) -> bool:
-        """Whether this member is in its group, on a topic that the cluster has not lost."""
+        """Whether this consumer is in its group, on a topic that the cluster has not lost."""
         return super().joined and not self._membership.is_cut_off and self._topic not in self._declarations.lost
 
     def message(self, share: PartitionWindow, entry: Entry[Fetched]) -> tuple[Message, str]:
-        """Return the message of a record, and the partition and offset of the record as text."""
-        record, place = entry.content, f"{share.number}/{entry.position}"
+        """Return a record's message, and its position as `partition/offset`."""
+        record = entry.content
+        position = f"{share.number}/{entry.position}"
         if isinstance(record, Message):
-            return record, place
+            return record, position
         try:
-            return message_of(self._topic, record.key, record.value, record.headers), place
-        except (KeyError, ValueError):  # what cannot be read is delivered as it is (C11)
-            message = foreign_message(self._topic, place, "kafka", record.value or b"", readable(record.headers))
-            return replace(message, key=record.key, time=time_of(record.timestamp)), place
+            return message_of(self._topic, record.key, record.value, record.headers), position
+        except (KeyError, ValueError):  # an undecodable record is delivered as it is (C11)
+            message = foreign_message(self._topic, position, "kafka", record.value or b"", readable(record.headers))
+            return replace(message, key=record.key, time=time_of(record.timestamp)), position
 
     # --- receiving -------------------------------------------------------------------------------------------------
 
     def _take(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
-        """Return deliveries as the base class does, but finish messages that only another group may get."""
+        """Take deliveries as the base class does, but skip messages that are addressed to another group."""
         taken = super()._take(limit, max_bytes)
-        # A message that only another group may get, such as its long retry, counts as finished here
-        ours = [one for one in taken if one.message.only_group in (None, self._group)]
-        if len(ours) < len(taken):
-            for one in taken:
-                if one.message.only_group not in (None, self._group) and (held := self._held(one)):
-                    held[1].finish(held[2])
+        # Such a message, for example another group's delayed retry, counts as finished for this group.
+        addressed = [delivery for delivery in taken if delivery.message.only_group in (None, self._group)]
+        if len(addressed) < len(taken):
+            for delivery in taken:
+                if delivery.message.only_group not in (None, self._group) and (held := self._held(delivery)):
+                    _, window, entry = held
+                    window.finish(entry)
             self._membership.changed.set()  # there may be more behind these
-            self._membership.commits.ask()  # on a quiet topic nothing else would
+            self._membership.commits.request()  # on an idle topic, nothing else would trigger a commit
         elif not taken and any(share.needs_limit for share, _ in self._open()):
             self._blocked.set()
-        return ours
+        return addressed
 
     async def raise_limits(self) -> None:
-        """Until cancelled, commit whenever that is needed before more messages can be delivered."""
+        """Commit whenever a window must raise its committed delivery limit to deliver more. Runs until cancelled."""
         while True:
             await self._blocked.wait()
             self._blocked.clear()
             try:
                 await self._membership.commits.commit()
-            except NoLongerMember:
+            except MembershipLost:
                 continue
             except BrokerUnavailable as error:
                 self._membership.fail("the next messages cannot be delivered", error)
@@ -116,86 +120,92 @@ class KafkaSubscription(PostponingSubscription[PartitionWindow, Fetched]):
 
     @property
     def withholds(self) -> bool:
-        """Whether new messages are held back until the worker gives some of its messages back."""
-        # That is so while no more attempts fit into a commit
+        """Whether new messages are held back until the worker settles some of its deliveries."""
+        # This happens while the commit metadata has no room for more attempt counts.
         return any(window.is_crowded for window in self._membership.windows.values())
 
     # --- settling --------------------------------------------------------------------------------------------------
 
     async def write(self, shares: Collection[PartitionWindow]) -> Collection[PartitionWindow]:
-        """Commit the progress of these partitions, and return those that this member had lost before."""
+        """Commit the progress of these partitions, and return those that this consumer had already lost."""
         versions = [(window, window.version) for window in shares]
         if versions:
-            with suppress(NoLongerMember):
+            with suppress(MembershipLost):
                 await self._membership.commits.commit()
         return [window for window, version in versions if window.written < version]
 
     async def postpone(
         self, leaving: Mapping[Hashable, tuple[PartitionWindow, Fetched, Attempts, timedelta]]
     ) -> Collection[object]:
-        """Store messages that wait long for a retry in a topic of their own.  Return the receipts of those stored."""
-        # So the committed offset can pass them (C6)
-        batch = [self._postponement(*retry[1:]) for retry in leaving.values()]
+        """Move retries with long delays to the delay topic, and return the receipts of those that were stored."""
+        # This lets the committed offset advance past them (C6).
+        batch = [self._delayed_retry(*retry[1:]) for retry in leaving.values()]
         try:
             outcomes = await self._delays.postpone(batch, deadline=time.monotonic() + POSTPONE_SECONDS)
         except (BrokerUnavailable, NotPermitted) as error:
-            logger.warning("group '%s': long retries wait in their partitions: %s", self._group, error)
+            logger.warning("group '%s': cannot use the delay topic; retries wait in place: %s", self._group, error)
             return ()
-        return {receipt for receipt, one in zip(leaving, outcomes, strict=True) if isinstance(one, Confirmation)}
+        return {
+            receipt for receipt, outcome in zip(leaving, outcomes, strict=True) if isinstance(outcome, Confirmation)
+        }
 
-    def _postponement(self, fetched: Fetched, attempts: Attempts, delay: timedelta) -> Postponement:
+    def _delayed_retry(self, fetched: Fetched, attempts: Attempts, delay: timedelta) -> DelayedRetry:
         record = record_of(fetched) if isinstance(fetched, Message) else fetched
-        return Postponement(self._topic, self._group, record, attempts, delay)
+        return DelayedRetry(self._topic, self._group, record, attempts, delay)
 
 
-class ForeignSubscription(KafkaSubscription):
-    """Receives messages from a topic of another program, and writes nothing to that topic (C13)."""
+class ExternalSubscription(KafkaSubscription):
+    """Receives messages from an external topic, and never writes to that topic (C13)."""
 
     def message(self, share: PartitionWindow, entry: Entry[Fetched]) -> tuple[Message, str]:
-        """Return the message that was read when its record was fetched, and the partition and offset as text."""
-        return cast(ForeignRecord, entry.content).message, f"{share.number}/{entry.position}"
+        """Return the message that was decoded when its record was fetched, and its position as `partition/offset`."""
+        return cast(ExternalRecord, entry.content).message, f"{share.number}/{entry.position}"
 
-    def _postponement(self, fetched: Fetched, attempts: Attempts, delay: timedelta) -> Postponement:
-        own = cast(ForeignRecord, fetched).as_own()
-        return Postponement(return_topic(self._topic), self._group, own, attempts, delay)
+    def _delayed_retry(self, fetched: Fetched, attempts: Attempts, delay: timedelta) -> DelayedRetry:
+        record = cast(ExternalRecord, fetched).as_own()
+        return DelayedRetry(return_topic(self._topic), self._group, record, attempts, delay)
 
 
-async def trim_for_ever(membership: Membership, admin: Admin, settings: KafkaSettings, topic: str) -> None:
-    """Until cancelled, remove old messages that every group has finished, while this member has partition 0 (C9)."""
+async def trim_periodically(membership: Membership, admin: Admin, settings: KafkaSettings, topic: str) -> None:
+    """Periodically delete old messages that every group has finished, while this consumer owns partition 0 (C9)."""
     while True:
         await asyncio.sleep(settings.trim_interval_seconds)
-        if FIRST_PARTITION not in membership.windows:  # another member does it
+        if FIRST_PARTITION not in membership.windows:  # its owner does the trimming
             continue
+
         try:
             removed = await trim_topic(admin, settings, topic)
-        except Exception as error:  # nothing is lost by records that stay
-            logger.warning("topic %s cannot be trimmed, trying again later: %r", topic, error)
+        except Exception as error:  # keeping records longer loses nothing
+            logger.warning("cannot trim topic %s; retrying later: %r", topic, error)
         else:
             if count := sum(removed.values()):
                 logger.info("topic %s: removed %d finished records", topic, count)
 
 
-async def _check_rights(admin: Admin, settings: KafkaSettings, topic: str, group: str, *, is_foreign: bool) -> None:
-    """Raise NotPermitted if this user has no right to handle a topic's messages for a group.  group: its Kafka name."""
+async def _check_acls(admin: Admin, settings: KafkaSettings, topic: str, group: str, *, is_external: bool) -> None:
+    """Raise `NotPermitted` if this user lacks an ACL to consume a topic in the consumer group with this id."""
     try:
         async with asyncio.timeout(settings.request_timeout_seconds):
-            seen, cluster = await admin.seen([topic, DEAD_LETTERS_TOPIC, DELAYS_TOPIC])
-            may_join = {name: "Read" in await admin.may_with_group(name) for name in (group, DELAYS_TOPIC)}
-    except (KafkaError, OSError, BrokerUnavailable):  # the member waits for the cluster anyway
+            access, cluster = await admin.describe_access([topic, DEAD_LETTERS_TOPIC, DELAYS_TOPIC])
+            may_join = {name: "Read" in await admin.group_operations(name) for name in (group, DELAYS_TOPIC)}
+    except (KafkaError, OSError, BrokerUnavailable):  # the consumer waits for the cluster anyway
         return
 
-    def on(name: str, *needed: str) -> list[Missing]:
-        return lacking_to_use(name, seen[name], cluster, *needed)
+    def missing_on(name: str, *needed: str) -> list[MissingAcl]:
+        return missing_acls_to_use(name, access[name], cluster, *needed)
 
-    groups = {name: [] if may else [Missing(["Read"], f"group '{name}'")] for name, may in may_join.items()}
-    if missing := [*on(topic, "Read"), *groups[group], *on(DEAD_LETTERS_TOPIC, "Write")]:
+    groups = {
+        name: [] if is_allowed else [MissingAcl(["Read"], f"group '{name}'")] for name, is_allowed in may_join.items()
+    }
+    if missing := [*missing_on(topic, "Read"), *groups[group], *missing_on(DEAD_LETTERS_TOPIC, "Write")]:
         raise not_permitted(settings, missing)
-    if is_foreign:  # the member on its return topic checks the rights for long retries
+    if is_external:  # the consumer of its return topic checks the ACLs for delayed retries
         return
-    # Only long retries need these rights, and everything else works without them
-    if missing := [*on(topic, "Write"), *on(DELAYS_TOPIC, "Read", "Write"), *groups[DELAYS_TOPIC]]:
-        why = "group %s: retries that give way for long stay in their partitions, or are not brought back: %s"
-        logger.warning(why, group, not_permitted(settings, missing))
+
+    # Only delayed retries need these ACLs. Everything else works without them.
+    if missing := [*missing_on(topic, "Write"), *missing_on(DELAYS_TOPIC, "Read", "Write"), *groups[DELAYS_TOPIC]]:
+        text = "group %s: long non-blocking retries will wait in place, or not return from the delay topic: %s"
+        logger.warning(text, group, not_permitted(settings, missing))
 
 
 @asynccontextmanager
@@ -205,28 +215,40 @@ async def open_subscription(
     group: str,
     lease: timedelta,
     *,
-    shared: SharedDelays,
+    shared: SharedDelayQueue,
     declarations: Declarations,
     foreign: Mapping[str, Foreign] = NO_FOREIGN,
 ) -> AsyncIterator[KafkaSubscription]:
-    """Receive a topic's messages for a group while the block runs.  Raises BrokerUnavailable, NotPermitted.
+    """Consume a topic for a group for the duration of the block.
 
-    shared: stores the messages of this process that wait long for a retry.
-    declarations: says whether the cluster has lost the topic.
-    lease: how long a delivery belongs to this member if it is not extended.
-    foreign: how the topics of other programs are read, by their names.
+    Args:
+        settings: The cluster's settings.
+        topic: The topic.
+        group: The name of the group.
+        lease: How long a delivery belongs to this consumer unless it is extended.
+        shared: The delay queue of this process.
+        declarations: Tracks whether the cluster has lost the topic.
+        foreign: How to decode each external topic, by name.
+
+    Raises:
+        BrokerUnavailable: The cluster is unreachable.
+        NotPermitted: The user lacks a required ACL.
     """
     async with open_admin(settings) as admin, shared.in_use() as delays:
-        await _check_rights(admin, settings, topic, group_id(topic, group), is_foreign=topic in foreign)
-        if topic in foreign:  # nothing is removed from it, even if reliamq once made or adopted it
-            membership: Membership = ForeignMembership(admin, settings, topic, group, foreign[topic])
-            subscription: KafkaSubscription = ForeignSubscription(membership, delays, topic, group, lease, declarations)
+        await _check_acls(admin, settings, topic, group_id(topic, group), is_external=topic in foreign)
+        if topic in foreign:  # never trimmed, even if reliamq once created or adopted it
+            membership: Membership = ExternalMembership(admin, settings, topic, group, foreign[topic])
+            subscription: KafkaSubscription = ExternalSubscription(
+                membership, delays, topic, group, lease, declarations
+            )
             trimming = []
         else:
             membership = Membership(admin, settings, topic, group)
             subscription = KafkaSubscription(membership, delays, topic, group, lease, declarations)
-            trimming = [trim_for_ever(membership, admin, settings, topic)]
-        work, name = (subscription.watch(), subscription.raise_limits(), *trimming), f"{group}@{topic}"
-        # In this order: the last commit is made while the member leaves
+            trimming = [trim_periodically(membership, admin, settings, topic)]
+
+        work = (subscription.watch(), subscription.raise_limits(), *trimming)
+        name = f"{group}@{topic}"
+        # The commit task must outlive the membership, which makes a last commit while it leaves.
         async with background_tasks(membership.commits.run(), name=name), present(membership, *work, name=name):
             yield subscription

@@ -1,1 +1,1 @@
-"""How messages with long retries wait in a topic of their own, and come back when they are due."""
+"""The delay queue: retries with long delays wait in a separate topic, and return to their own topic when due."""

@@ -1,4 +1,4 @@
-"""Moves a delayed record when one of its waits is over: into the next wait, or back to the topic that it came from."""
+"""Forwards a delayed record whose wait is over: to the next delay tier, or back to its source topic."""
 
 from __future__ import annotations
 
@@ -13,147 +13,186 @@ from aiokafka import ConsumerRecord
 from aiokafka.errors import KafkaError
 
 from reliamq.spi import BrokerUnavailable, Confirmation
-from reliamq_kafka.catalog.topics import KnownTopics, TopicFacts
-from reliamq_kafka.delays.delayed import Delayed, due_at, original, returning
+from reliamq_kafka.catalog.topics import TopicCache, TopicMetadata
+from reliamq_kafka.delays.delayed import DelayState, due_at, original_headers, return_headers
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin
-from reliamq_kafka.wire.partition_queue import Addressed, Lines, Sending
+from reliamq_kafka.wire.partition_queue import AddressedRecord, PendingRecord, RecordWriter
 from reliamq_kafka.wire.records import partition_of
 
-__all__ = ["Carrier", "Place"]
+__all__ = ["Forwarder", "RecordPosition"]
 
 logger = logging.getLogger("reliamq.kafka")
 Address = tuple[str, str]
 """Topic and group."""
-Place = tuple[int, int, int]
-"""Partition, offset and timestamp of a record in the topic of delays."""
-TURNED_AWAY_SECONDS = (32, 64, 128)
-"""How many seconds a record waits before it is tried again, if its topic does not accept it."""
+RecordPosition = tuple[int, int, int]
+"""The partition, offset and timestamp of a record in the delay topic."""
+DEFER_SECONDS = (32, 64, 128)
+"""The possible extra delays for a record that its source topic does not accept."""
 
 
-class Carrier:
-    """Moves records out of the topic in which they wait for a retry.  The topic must exist."""
+class Forwarder:
+    """Forwards due records from the delay topic, which must exist.
+
+    Args:
+        admin: The admin client.
+        settings: The cluster's settings.
+        writer: Writes the records.
+        topics: Looks up the metadata of source topics.
+        name: The name of the delay topic.
+        forwarded: Records that were forwarded although an earlier one failed. They are fetched again with that one,
+            and must not be forwarded twice. The next forwarder gets the same set.
+    """
 
     def __init__(
-        self, admin: Admin, settings: KafkaSettings, lines: Lines, topics: KnownTopics, name: str, stored: set[Place]
+        self,
+        admin: Admin,
+        settings: KafkaSettings,
+        writer: RecordWriter,
+        topics: TopicCache,
+        name: str,
+        forwarded: set[RecordPosition],
     ) -> None:
-        # stored: records that were moved although an earlier one was not.  They are read again with that one, and must
-        # not be moved again.  The next carrier gets the same set
-        self._admin, self._settings, self._lines = admin, settings, lines
-        self._topics, self._name, self._stored = topics, name, stored
+        self._admin = admin
+        self._settings = settings
+        self._writer = writer
+        self._topics = topics
+        self._name = name
+        self._forwarded = forwarded
         self._partitions = 0
 
-    async def carry(self, records: Sequence[ConsumerRecord], now: float) -> Sequence[bool]:
-        """Let each record wait once more or go back to its topic, and return for each whether that is stored.
+    async def forward(self, records: Sequence[ConsumerRecord], now: float) -> Sequence[bool]:
+        """Send each record to its next delay tier or back to its source topic.
 
-        A record that reliamq did not postpone is dropped, and counts as stored.
-        Raises BrokerUnavailable if no record could be tried.  now: Unix time.
+        Args:
+            records: Records whose current wait is over.
+            now: The current Unix time.
+
+        Returns:
+            For each record, whether it is stored. A record that reliamq did not write is dropped, and counts as stored.
+
+        Raises:
+            BrokerUnavailable: No record could be sent.
         """
         self._partitions = self._partitions or len(await self._admin.partitions(self._name) or ())
         if not self._partitions:
-            raise self._admin.unavailable(f"there is no topic {self._name} any more")
-        began = time.monotonic()
+            raise self._admin.unavailable(f"topic {self._name} no longer exists")
+
+        started_at = time.monotonic()
         delayed = {
-            place: one
-            for place, record in enumerate(records)
-            if _place(record) not in self._stored and (one := _read(record, now)) is not None
+            index: state
+            for index, record in enumerate(records)
+            if _position(record) not in self._forwarded and (state := _read(record, now)) is not None
         }
-        facts = await self._all_facts({(one.topic, one.group) for one in delayed.values() if not one.left}, began)
-        ways = {place: self._way(records[place], one, facts) for place, one in delayed.items()}
-        stored = await self._send(ways)  # if this is cancelled, any record may be stored
-        # What its own topic does not accept waits once more, and delays no other record.  For example, the topic or the
-        # group is gone, there are too few replicas, or nobody answers in time
-        turned_away = {
-            place: self._turn_away(records[place], delayed[place])
-            for place, way in ways.items()
-            if place not in stored and way.topic != self._name
+        addresses = {(state.topic, state.group) for state in delayed.values() if not state.left}
+        metadata = await self._look_up_all(addresses, started_at)
+        routes = {index: self._route(records[index], state, metadata) for index, state in delayed.items()}
+        stored = await self._send(routes)  # if this is cancelled, any record may be stored
+
+        # A record that its source topic does not accept is delayed again, so that it blocks no other record. For
+        # example, the topic or group is gone, there are too few in-sync replicas, or the request timed out.
+        deferred = {
+            index: self._defer(records[index], delayed[index])
+            for index, route in routes.items()
+            if index not in stored and route.topic != self._name
         }
-        stored |= await self._send(turned_away)
-        done = [place in stored or place not in delayed for place in range(len(records))]
-        looked_at = {record.partition for record in records}
-        self._stored -= {place for place in self._stored if place[0] in looked_at}
+        stored |= await self._send(deferred)
+
+        done = [index in stored or index not in delayed for index in range(len(records))]
+        partitions = {record.partition for record in records}
+        self._forwarded -= {position for position in self._forwarded if position[0] in partitions}
         if not all(done):
-            self._stored |= {_place(record) for record, is_done in zip(records, done, strict=True) if is_done}
+            self._forwarded |= {_position(record) for record, is_done in zip(records, done, strict=True) if is_done}
         return done
 
-    async def _send(self, ways: Mapping[int, Addressed]) -> set[int]:
-        """Send numbered records to their destinations, and return the numbers of those that are confirmed."""
+    async def _send(self, routes: Mapping[int, AddressedRecord]) -> set[int]:
+        """Send indexed records to their destinations, and return the indexes of those that are confirmed."""
         deadline = time.monotonic() + self._settings.request_timeout_seconds
-        outcomes = await self._lines.send(list(ways.values()), deadline=deadline)
-        missing = [outcome for outcome in outcomes if not isinstance(outcome, Confirmation)]
-        if missing:
-            logger.warning("%s: %d records not confirmed, the first: %s", self._name, len(missing), missing[0])
-        return {place for place, one in zip(ways, outcomes, strict=True) if isinstance(one, Confirmation)}
+        outcomes = await self._writer.send(list(routes.values()), deadline=deadline)
+        unconfirmed = [outcome for outcome in outcomes if not isinstance(outcome, Confirmation)]
+        if unconfirmed:
+            text = "%s: %d records were not confirmed; the first outcome: %s"
+            logger.warning(text, self._name, len(unconfirmed), unconfirmed[0])
+        return {index for index, outcome in zip(routes, outcomes, strict=True) if isinstance(outcome, Confirmation)}
 
-    # --- where to --------------------------------------------------------------------------------------------------
+    # --- routing ---------------------------------------------------------------------------------------------------
 
-    def _way(self, record: ConsumerRecord, delayed: Delayed, known: Mapping[Address, TopicFacts | None]) -> Addressed:
+    def _route(
+        self, record: ConsumerRecord, delayed: DelayState, known: Mapping[Address, TopicMetadata | None]
+    ) -> AddressedRecord:
         if delayed.left:
-            return self._wait(record, delayed)
-        facts = known[delayed.topic, delayed.group]
-        if facts is None:
-            return self._turn_away(record, delayed)
-        return self._home(record, delayed, facts)
+            return self._to_next_tier(record, delayed)
+        metadata = known[delayed.topic, delayed.group]
+        if metadata is None:
+            return self._defer(record, delayed)
+        return self._to_source_topic(record, delayed, metadata)
 
-    async def _all_facts(self, addresses: Collection[Address], began: float) -> Mapping[Address, TopicFacts | None]:
-        """Return what is known of each topic, by topic and group; None if it cannot be looked up or lacks the group.
-
-        began: the monotonic time at which this move began.
-        """
-        found = await asyncio.gather(*(self._facts(*address, began) for address in addresses))  # one may be late
+    async def _look_up_all(
+        self, addresses: Collection[Address], started_at: float
+    ) -> Mapping[Address, TopicMetadata | None]:
+        """Return the metadata for each topic and group, or None where the lookup fails or the group is undeclared."""
+        # The lookups run concurrently, because one may be slow.
+        found = await asyncio.gather(*(self._look_up(*address, started_at) for address in addresses))
         return dict(zip(addresses, found, strict=True))
 
-    async def _facts(self, topic: str, group: str, began: float) -> TopicFacts | None:
+    async def _look_up(self, topic: str, group: str, started_at: float) -> TopicMetadata | None:
         try:
-            deadline = began + self._settings.request_timeout_seconds
-            facts = await self._topics.of(topic, group=group, since=began, deadline=deadline)
-        except (KafkaError, BrokerUnavailable) as error:  # a right that is missing, say, must not hold up others
-            why = f"cannot be looked up: {error!r}"
+            deadline = started_at + self._settings.request_timeout_seconds
+            metadata = await self._topics.of(topic, group=group, since=started_at, deadline=deadline)
+        except (KafkaError, BrokerUnavailable) as error:  # a missing ACL, for example, must not block other topics
+            problem = f"cannot be looked up: {error!r}"
         else:
-            if facts is not None and group in facts.groups:
-                return facts
-            why = "is not declared"
+            if metadata is not None and group in metadata.groups:
+                return metadata
+            problem = "is not declared"
+
         logger.warning(
-            "%s: group '%s' of topic '%s' %s; what is for it waits up to %d s more",
-            *(self._name, group, topic, why, max(TURNED_AWAY_SECONDS)),
+            "%s: group '%s' of topic '%s' %s; its retries are delayed by up to %d s more",
+            self._name,
+            group,
+            topic,
+            problem,
+            max(DEFER_SECONDS),
         )
         return None
 
-    def _turn_away(self, record: ConsumerRecord, delayed: Delayed) -> Addressed:
-        # By chance, so that sooner or later another member gets the record, which may have a right that this one lacks
-        left = random.choice(TURNED_AWAY_SECONDS)  # noqa: S311  # no secret
-        return self._wait(record, replace(delayed, left=left))
+    def _defer(self, record: ConsumerRecord, delayed: DelayState) -> AddressedRecord:
+        # A random tier eventually takes the record to another consumer, which may have an ACL that this one lacks.
+        left = random.choice(DEFER_SECONDS)  # noqa: S311  # not for cryptography
+        return self._to_next_tier(record, replace(delayed, left=left))
 
-    def _wait(self, record: ConsumerRecord, delayed: Delayed) -> Addressed:
-        number, then = delayed.into(self._partitions)
-        headers = [*original(record.headers), *then.headers()]
-        return Addressed(self._name, number, _sending(record, headers))
+    def _to_next_tier(self, record: ConsumerRecord, delayed: DelayState) -> AddressedRecord:
+        number, remaining = delayed.into(self._partitions)
+        headers = [*original_headers(record.headers), *remaining.headers()]
+        return AddressedRecord(self._name, number, _pending(record, headers))
 
-    def _home(self, record: ConsumerRecord, delayed: Delayed, facts: TopicFacts) -> Addressed:
-        """Address a record to its own topic, on the partition of its key."""
-        number = random.randrange(facts.partitions)  # noqa: S311  # no secret
+    def _to_source_topic(self, record: ConsumerRecord, delayed: DelayState, metadata: TopicMetadata) -> AddressedRecord:
+        """Address a record to its source topic, on the partition of its key."""
+        number = random.randrange(metadata.partitions)  # noqa: S311  # not for cryptography
         if record.key is not None:
-            number = partition_of(record.key, facts.partitions, self._settings.partitioner)
-        return Addressed(delayed.topic, number, _sending(record, returning(record.headers, delayed)), facts.largest)
+            number = partition_of(record.key, metadata.partitions, self._settings.partitioner)
+        return AddressedRecord(
+            delayed.topic, number, _pending(record, return_headers(record.headers, delayed)), metadata.max_batch_bytes
+        )
 
 
-def _place(record: ConsumerRecord) -> Place:
+def _position(record: ConsumerRecord) -> RecordPosition:
     return record.partition, record.offset, record.timestamp
 
 
-def _sending(record: ConsumerRecord, headers: list[tuple[str, bytes]]) -> Sending:
-    return Sending(f"{record.partition}/{record.offset}", record.key, record.value, headers)
+def _pending(record: ConsumerRecord, headers: list[tuple[str, bytes]]) -> PendingRecord:
+    return PendingRecord(f"{record.partition}/{record.offset}", record.key, record.value, headers)
 
 
-def _read(record: ConsumerRecord, now: float) -> Delayed | None:
-    """Return what the headers of a record say about its delay; None if reliamq did not postpone the record.
+def _read(record: ConsumerRecord, now: float) -> DelayState | None:
+    """Return the delay state in a record's headers, or None if reliamq did not write the record.
 
-    If its last wait took a minute too long or more, what is left to wait is shortened by that time.  now: Unix time.
+    If its last wait overran by a minute or more at the Unix time `now`, the remaining delay is reduced accordingly.
     """
     try:
-        delayed = Delayed.read(record.headers)
+        delayed = DelayState.read(record.headers)
     except (KeyError, ValueError) as error:
-        place = f"{record.topic} {record.partition}/{record.offset}"
-        logger.error("%s: reliamq did not postpone this record, so it is dropped: %r", place, error)
+        position = f"{record.topic} {record.partition}/{record.offset}"
+        logger.error("%s: dropping a record that reliamq did not write: %r", position, error)
         return None
     return delayed.late(now - due_at(record.partition, record.timestamp))

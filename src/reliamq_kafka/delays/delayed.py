@@ -1,9 +1,9 @@
-"""The headers of a postponed record, and the choice of the partition where it waits next.  Nothing here awaits.
+"""The headers of a delayed record, and the choice of its next delay tier.
 
-A delay is rounded up to whole seconds and cut into waits of 1, 2, 4, 8, … seconds, the longest first.  Each length has
-a partition of its own.  All records there wait equally long, so the first is due first, and a long delay never holds up
-a short one.  Records with equal delays take the same way and stay in order.  If a record is more than a minute late,
-its remaining waits are shortened by that time.
+A delay is rounded up to whole seconds and split into waits of 1, 2, 4, 8, … seconds, longest first. Each length is a
+tier with its own partition. All records in a tier wait equally long, so the first one is due first, and a long delay
+never blocks a short one. Records with equal delays pass through the same tiers and stay in order. If a record is more
+than a minute late, its remaining delay is reduced by that time.
 """
 
 from __future__ import annotations
@@ -13,104 +13,125 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 
 from reliamq.parts.attempts import NONE, Attempts
-from reliamq_kafka.catalog.own_topics import PARTITIONS
-from reliamq_kafka.wire.records import ATTRIBUTE, OURS, Headers, Record
+from reliamq_kafka.catalog.own_topics import DELAY_TIERS
+from reliamq_kafka.wire.records import ATTRIBUTE_PREFIX, INTERNAL_PREFIX, Headers, Record
 
-__all__ = ["PARTITIONS", "Delayed", "attempts_of", "due_at", "first_wait", "may_return", "original", "returning"]
+__all__ = [
+    "DELAY_TIERS",
+    "DelayState",
+    "attempts_of",
+    "due_at",
+    "initial_state",
+    "may_have_returned",
+    "original_headers",
+    "return_headers",
+]
 
 LATE_SECONDS = 60
-TARGET, GROUP, LEFT = OURS + "target", OURS + "group", OURS + "left"
-FAILURES, CRASHES = OURS + "failures", OURS + "crashes"
-FACTS = frozenset((TARGET, GROUP, LEFT, FAILURES, CRASHES))
-ONLY_GROUP = ATTRIBUTE + "onlygroup"
+TARGET = INTERNAL_PREFIX + "target"
+GROUP = INTERNAL_PREFIX + "group"
+LEFT = INTERNAL_PREFIX + "left"
+FAILURES = INTERNAL_PREFIX + "failures"
+CRASHES = INTERNAL_PREFIX + "crashes"
+DELAY_HEADERS = frozenset((TARGET, GROUP, LEFT, FAILURES, CRASHES))
+ONLY_GROUP = ATTRIBUTE_PREFIX + "onlygroup"
 
 
 @dataclass(frozen=True, slots=True)
-class Delayed:
-    """What the headers of a postponed record say: where it goes back to, the attempts at it, and how long it waits."""
+class DelayState:
+    """The state in the headers of a delayed record.
 
-    topic: str  # the one to which it goes back
-    group: str  # the only one that gets it there
-    failures: int  # how many attempts failed
-    crashes: int  # how many attempts ended in a crash
-    left: int  # how many whole seconds it must still wait; the headers of a stored record do not count its present wait
+    Attributes:
+        topic: The topic to which the record returns.
+        group: The only group that receives it there.
+        failures: The number of failed attempts.
+        crashes: The number of attempts that ended in a crash.
+        left: The remaining delay in whole seconds. In a stored record, this excludes the wait in its current tier.
+    """
 
-    def into(self, partitions: int) -> tuple[int, Delayed]:
-        """Return the number of the partition in which the record waits next, and what its headers say there."""
-        number = min(max(1, self.left).bit_length(), partitions, PARTITIONS) - 1
+    topic: str
+    group: str
+    failures: int
+    crashes: int
+    left: int
+
+    def into(self, partitions: int) -> tuple[int, DelayState]:
+        """Return the partition of the record's next tier, and its state there."""
+        number = min(max(1, self.left).bit_length(), partitions, DELAY_TIERS) - 1
         return number, replace(self, left=max(0, self.left - (1 << number)))
 
-    def late(self, seconds: float) -> Delayed:
-        """Shorten what is left to wait, if the last wait took `seconds` too long and that is a minute or more."""
-        # Less than a minute is ignored, so that the record does not overtake others with an equal delay
+    def late(self, seconds: float) -> DelayState:
+        """Reduce the remaining delay if the last wait overran by `seconds`, and that is a minute or more."""
+        # Shorter overruns are ignored, so that the record does not overtake others with an equal delay.
         return self if seconds < LATE_SECONDS else replace(self, left=max(0, self.left - int(seconds)))
 
     def headers(self) -> Headers:
         """Return the headers that reliamq adds to the record while it waits."""
-        texts = {TARGET: self.topic, LEFT: str(self.left), **_texts(self.group, self.failures, self.crashes)}
+        texts = {TARGET: self.topic, LEFT: str(self.left), **_attempt_headers(self.group, self.failures, self.crashes)}
         return [(name, text.encode()) for name, text in texts.items()]
 
     @classmethod
-    def read(cls, headers: Sequence[tuple[str, bytes]]) -> Delayed:
-        """Read the headers of a postponed record.  Raises KeyError, ValueError if reliamq did not postpone it."""
-        facts = _facts(headers)
-        return cls(facts[TARGET], facts[GROUP], int(facts[FAILURES]), int(facts[CRASHES]), int(facts[LEFT]))
+    def read(cls, headers: Sequence[tuple[str, bytes]]) -> DelayState:
+        """Parse a delayed record's headers. Raises `KeyError` or `ValueError` if reliamq did not write them."""
+        values = _decode(headers)
+        return cls(values[TARGET], values[GROUP], int(values[FAILURES]), int(values[CRASHES]), int(values[LEFT]))
 
 
-def first_wait(topic: str, group: str, attempts: Attempts, delay: timedelta) -> Delayed:
-    """Return what to note of a record that is postponed for `delay`.  `Delayed.into` begins its first wait."""
+def initial_state(topic: str, group: str, attempts: Attempts, delay: timedelta) -> DelayState:
+    """Return the state of a record that is newly delayed, before `DelayState.into` chooses its first tier."""
     seconds = -(-delay // timedelta(seconds=1))  # rounded up
-    return Delayed(topic, group, attempts.failures, attempts.crashes, max(1, seconds))
+    return DelayState(topic, group, attempts.failures, attempts.crashes, max(1, seconds))
 
 
 def due_at(partition: int, timestamp: int) -> float:
-    """Return the Unix time at which a wait in this partition ends.  timestamp: when it began, in milliseconds."""
+    """Return the Unix time at which a wait in this partition ends, if it began at `timestamp` in milliseconds."""
     return timestamp / 1000 + (1 << partition)
 
 
-def original(headers: Sequence[tuple[str, bytes]]) -> Headers:
-    """Return a record's headers without those that reliamq added when it postponed the record."""
-    return [(name, data) for name, data in headers if name not in FACTS]
+def original_headers(headers: Sequence[tuple[str, bytes]]) -> Headers:
+    """Return a record's headers without the delay headers."""
+    return [(name, data) for name, data in headers if name not in DELAY_HEADERS]
 
 
-def returning(headers: Sequence[tuple[str, bytes]], delayed: Delayed) -> Headers:
-    """Return the headers with which a record goes back to its topic after its last wait.
+def return_headers(headers: Sequence[tuple[str, bytes]], delayed: DelayState) -> Headers:
+    """Return the headers with which a record returns to its source topic.
 
-    They are its own headers, and those that name the only group that gets it and count the attempts at it.
+    These are its original headers, plus its target group and its attempt counts.
     """
     address = ONLY_GROUP, delayed.group.encode()
-    own = original(headers)
-    if address not in own:
-        own = [*((name, data) for name, data in own if name != ONLY_GROUP), address]
-    texts = _texts(delayed.group, delayed.failures, delayed.crashes)
-    return own + [(name, text.encode()) for name, text in texts.items()]  # at the end, where may_return looks
+    result = original_headers(headers)
+    if address not in result:
+        result = [*((name, data) for name, data in result if name != ONLY_GROUP), address]
+
+    texts = _attempt_headers(delayed.group, delayed.failures, delayed.crashes)
+    return result + [(name, text.encode()) for name, text in texts.items()]  # last, where `may_have_returned` checks
 
 
 def group_of(headers: Sequence[tuple[str, bytes]]) -> str | None:
-    """Return the group for which a record came back from a wait; None if the record did not wait."""
+    """Return the group for which a record returned from the delay topic, or None if it was never delayed."""
     return next((data.decode(errors="replace") for name, data in headers if name == GROUP and data is not None), None)
 
 
-def may_return(record: Record) -> bool:
-    """Return whether a record may have come back from a wait."""
-    # Every record pays for this, so only the last header is read
-    return bool(record.headers) and record.headers[-1][0].startswith(OURS)
+def may_have_returned(record: Record) -> bool:
+    """Return whether a record may have returned from the delay topic."""
+    # This runs for every record, so it checks only the last header.
+    return bool(record.headers) and record.headers[-1][0].startswith(INTERNAL_PREFIX)
 
 
 def attempts_of(headers: Sequence[tuple[str, bytes]], group: str) -> Attempts:
-    """Return a group's attempts at a record that came back from a wait; none for other records (C4)."""
+    """Return a group's attempts from the headers of a returned record (C4). Other records have none."""
     if group_of(headers) != group:
         return NONE
     try:
-        facts = _facts(headers)
-        return Attempts(failures=int(facts[FAILURES]), crashes=int(facts[CRASHES]))
-    except (KeyError, ValueError):  # another program uses a header of that name
+        values = _decode(headers)
+        return Attempts(failures=int(values[FAILURES]), crashes=int(values[CRASHES]))
+    except (KeyError, ValueError):  # an external producer uses a header with the same name
         return NONE
 
 
-def _texts(group: str, failures: int, crashes: int) -> dict[str, str]:
+def _attempt_headers(group: str, failures: int, crashes: int) -> dict[str, str]:
     return {GROUP: group, FAILURES: str(failures), CRASHES: str(crashes)}
 
 
-def _facts(headers: Sequence[tuple[str, bytes]]) -> dict[str, str]:
-    return {name: data.decode() for name, data in headers if name in FACTS and data is not None}
+def _decode(headers: Sequence[tuple[str, bytes]]) -> dict[str, str]:
+    return {name: data.decode() for name, data in headers if name in DELAY_HEADERS and data is not None}

@@ -1,8 +1,8 @@
-"""Long retries (C6): a message that gives way waits in the topic of delays, and then comes back to its own topic.
+"""Non-blocking retries with long delays (C6): a message waits in the delay topic, and then returns to its own topic.
 
-The topic of delays has the record before the original is marked as finished.  A crash in between may double the
-message, but never loses it.  The mover brings it back.  `reliamq_kafka.delays.delayed` says how a delay is cut
-into waits.
+The record is stored in the delay topic before the original is marked as finished. A crash in between may duplicate
+the message, but never loses it. `DelayScheduler` returns it when it is due, and `reliamq_kafka.delays.delayed`
+explains how a delay is split into tiers.
 """
 
 from __future__ import annotations
@@ -20,133 +20,157 @@ from aiokafka.errors import KafkaError
 from reliamq.parts.attempts import Attempts
 from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import Confirmation, Outcome, Rejection, RejectionReason
-from reliamq_kafka.catalog.own_topics import DELAYS_TOPIC, create_delays
-from reliamq_kafka.catalog.topics import KnownTopics
-from reliamq_kafka.delays.delayed import first_wait, original
-from reliamq_kafka.delays.mover import Mover
+from reliamq_kafka.catalog.own_topics import DELAYS_TOPIC, create_delay_topic
+from reliamq_kafka.catalog.topics import TopicCache
+from reliamq_kafka.delays.delayed import initial_state, original_headers
+from reliamq_kafka.delays.mover import DelayScheduler
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin, open_admin
 from reliamq_kafka.wire.consumers import bounded
-from reliamq_kafka.wire.partition_queue import Addressed, Lines, Sending
+from reliamq_kafka.wire.partition_queue import AddressedRecord, PendingRecord, RecordWriter
 from reliamq_kafka.wire.records import Record
 
-__all__ = ["Delays", "Postponement", "SharedDelays", "open_delays"]
+__all__ = ["DelayQueue", "DelayedRetry", "SharedDelayQueue", "open_delay_queue"]
 
-ADDED_BYTES, HEADER_BYTES = 1024, 10
-"""How many bytes a batch and the headers for a long retry add to a record, and how many a batch adds to each header."""
+ADDED_BYTES = 1024
+"""An upper bound on the bytes that the batch header and the delay headers add to a record."""
+HEADER_BYTES = 10
+"""An upper bound on the encoding overhead of each header."""
 
 
 @dataclass(frozen=True, slots=True)
-class Postponement:
-    """A record of `topic` that is to come back to `group` after `delay`."""
+class DelayedRetry:
+    """A record to redeliver to `group` on `topic` after `delay`."""
 
     topic: str
     group: str
     record: Record
-    attempts: Attempts  # with the present one
+    attempts: Attempts  # including the current attempt
     delay: timedelta
 
 
-class Delays:
-    """Stores the records that wait long for a retry, for all groups."""
+class DelayQueue:
+    """Stores the retries with long delays of all groups in the delay topic."""
 
-    def __init__(self, settings: KafkaSettings, name: str, mover: Mover, lines: Lines, stack: AsyncExitStack) -> None:
-        self._settings, self._name, self._mover, self._lines, self._stack = settings, name, mover, lines, stack
+    def __init__(
+        self, settings: KafkaSettings, name: str, scheduler: DelayScheduler, writer: RecordWriter, stack: AsyncExitStack
+    ) -> None:
+        self._settings = settings
+        self._name = name
+        self._scheduler = scheduler
+        self._writer = writer
+        self._stack = stack
         self._admin: Admin | None = None
-        self._topics: KnownTopics
-        self._partitions = 0  # of the topic of delays; 0: it may not exist
+        self._topics: TopicCache
+        self._partitions = 0  # of the delay topic; 0 if it may not exist
         self._preparing = asyncio.Lock()
 
-    async def postpone(self, batch: Sequence[Postponement], *, deadline: float) -> Sequence[Outcome]:
-        """Store records that come back after their delay, and return one outcome for each, in the given order.
+    async def postpone(self, batch: Sequence[DelayedRetry], *, deadline: float) -> Sequence[Outcome]:
+        """Store records for redelivery after their delay.
 
-        The original may be marked as finished only if the outcome is a Confirmation.  deadline: monotonic seconds.
-        Raises BrokerUnavailable, NotPermitted if no record could be tried.
+        Args:
+            batch: The retries.
+            deadline: When to stop waiting, in seconds on the monotonic clock.
+
+        Returns:
+            One outcome for each retry, in input order. The original record may be marked as finished only after a
+            `Confirmation`.
+
+        Raises:
+            BrokerUnavailable: No record could be sent.
+            NotPermitted: The user may not create the delay topic, or may not produce.
         """
         if not batch:
             return ()
+
         partitions = await self._prepare(deadline)
-        limits = {topic: await self._limit(topic, deadline) for topic in {one.topic for one in batch}}
-        going = {
-            place: self._addressed(one, partitions)
-            for place, one in enumerate(batch)
-            if _size_back(one.record) <= limits[one.topic]
+        limits = {topic: await self._limit(topic, deadline) for topic in {retry.topic for retry in batch}}
+        accepted = {
+            index: self._addressed(retry, partitions)
+            for index, retry in enumerate(batch)
+            if _return_size(retry.record) <= limits[retry.topic]
         }
-        # If this is cancelled, any record may be stored.  One that is not confirmed may come back twice
-        outcomes = dict(zip(going, await self._lines.send(list(going.values()), deadline=deadline), strict=True))
+
+        # If this is cancelled, any record may be stored. An unconfirmed record may be redelivered twice.
+        outcomes = dict(zip(accepted, await self._writer.send(list(accepted.values()), deadline=deadline), strict=True))
         if not all(isinstance(outcome, Confirmation) for outcome in outcomes.values()):
             self._partitions = 0
-        self._mover.wake()
-        return [outcomes.get(place) or _too_large(one) for place, one in enumerate(batch)]
+        self._scheduler.wake()
+        return [outcomes.get(index) or _too_large(retry) for index, retry in enumerate(batch)]
 
     async def _prepare(self, deadline: float) -> int:
-        """Create the topic of delays if it is missing, and return how many partitions it has."""
+        """Create the delay topic if it is missing, and return its number of partitions."""
         async with bounded(self._settings, f"preparing {self._name}", deadline - time.monotonic()), self._preparing:
             if self._admin is None:
                 self._admin = await self._stack.enter_async_context(open_admin(self._settings))
-                self._topics = await self._stack.enter_async_context(aclosing(KnownTopics(self._admin, self._settings)))
-            self._partitions = self._partitions or await create_delays(self._admin, self._settings, self._name)
+                self._topics = await self._stack.enter_async_context(aclosing(TopicCache(self._admin, self._settings)))
+            self._partitions = self._partitions or await create_delay_topic(self._admin, self._settings, self._name)
             return self._partitions
 
     async def _limit(self, topic: str, deadline: float) -> float:
-        """Return the size in bytes of the largest batch that a topic accepts; infinite if the cluster does not say."""
+        """Return a topic's `max.message.bytes`, or infinity if the cluster does not report it."""
         try:
-            facts = await self._topics.of(topic, since=0.0, deadline=deadline)
-        except KafkaError:  # the mover will say what is wrong with the topic
+            metadata = await self._topics.of(topic, since=0.0, deadline=deadline)
+        except KafkaError:  # the scheduler will report what is wrong with the topic
             return inf
-        return inf if facts is None else facts.largest
+        return inf if metadata is None else metadata.max_batch_bytes
 
-    def _addressed(self, one: Postponement, partitions: int) -> Addressed:
-        number, delayed = first_wait(one.topic, one.group, one.attempts, one.delay).into(partitions)
-        headers = [*original(one.record.headers), *delayed.headers()]
-        return Addressed(self._name, number, Sending(_name(one), one.record.key, one.record.value, headers))
-
-
-def _name(one: Postponement) -> str:
-    return f"{one.topic} at {one.record.offset}" if one.record.offset >= 0 else f"a message of {one.topic}"
+    def _addressed(self, retry: DelayedRetry, partitions: int) -> AddressedRecord:
+        number, delayed = initial_state(retry.topic, retry.group, retry.attempts, retry.delay).into(partitions)
+        headers = [*original_headers(retry.record.headers), *delayed.headers()]
+        return AddressedRecord(
+            self._name, number, PendingRecord(_name(retry), retry.record.key, retry.record.value, headers)
+        )
 
 
-def _size_back(record: Record) -> int:
-    """Return how many bytes a record has at most when it is sent back to its topic after its delay."""
-    # That may be more than the topic accepts: another program may have compressed the record, and reliamq does not
+def _name(retry: DelayedRetry) -> str:
+    return f"{retry.topic} at {retry.record.offset}" if retry.record.offset >= 0 else f"a message of {retry.topic}"
+
+
+def _return_size(record: Record) -> int:
+    """Return an upper bound on the size of a record when it returns to its source topic."""
+    # This may exceed the topic's limit: an external producer may have compressed the record, and reliamq does not.
     headers = sum(HEADER_BYTES + len(name) + len(data or b"") for name, data in record.headers)
     return ADDED_BYTES + len(record.key or b"") + len(record.value or b"") + headers
 
 
-def _too_large(one: Postponement) -> Rejection:
-    detail = f"it would not fit into {one.topic} when it comes back"
-    return Rejection(_name(one), RejectionReason.TOO_LARGE, detail)
+def _too_large(retry: DelayedRetry) -> Rejection:
+    detail = f"it would exceed the size limit of {retry.topic} when it returns"
+    return Rejection(_name(retry), RejectionReason.TOO_LARGE, detail)
 
 
 @asynccontextmanager
-async def open_delays(settings: KafkaSettings, name: str = DELAYS_TOPIC) -> AsyncIterator[Delays]:
-    """Store records that wait long for a retry, and move back those that are due, while the block runs.
+async def open_delay_queue(settings: KafkaSettings, name: str = DELAYS_TOPIC) -> AsyncIterator[DelayQueue]:
+    """Open the delay queue, and forward its due records for the duration of the block.
 
-    name: of the topic in which they wait, and of the group of all processes that move them back.
+    Args:
+        settings: The cluster's settings.
+        name: The name of the delay topic, and of the consumer group in which all processes consume it.
     """
-    lines = Lines(settings)  # nothing here connects before it is needed
-    mover = Mover(settings, lines, name)
+    writer = RecordWriter(settings)  # nothing here connects before it is needed
+    scheduler = DelayScheduler(settings, writer, name)
     async with (
-        aclosing(lines),
-        background_tasks(mover.move_for_ever(), name=f"moving {name}"),
+        aclosing(writer),
+        background_tasks(scheduler.run(), name=f"forwarding {name}"),
         AsyncExitStack() as stack,
     ):
-        yield Delays(settings, name, mover, lines, stack)
+        yield DelayQueue(settings, name, scheduler, writer, stack)
 
 
-class SharedDelays:
-    """Gives all subscriptions of a process one store for the records that wait long for a retry."""
+class SharedDelayQueue:
+    """Shares one `DelayQueue` among all subscriptions of a process."""
 
     def __init__(self, settings: KafkaSettings, name: str = DELAYS_TOPIC) -> None:
-        self._settings, self._name = settings, name
+        self._settings = settings
+        self._name = name
         self._users = 0
 
     @asynccontextmanager
-    async def in_use(self) -> AsyncIterator[Delays]:
-        """Yield the `Delays` of this process, which the first user opens and the last one closes."""
+    async def in_use(self) -> AsyncIterator[DelayQueue]:
+        """Yield the shared queue. The first user opens it, and the last one closes it."""
         if not self._users:
-            self._stack = AsyncExitStack()  # entering does not wait, so no other user comes between
-            self._delays = await self._stack.enter_async_context(open_delays(self._settings, self._name))
+            self._stack = AsyncExitStack()  # entering never suspends, so no other user can interleave
+            self._delays = await self._stack.enter_async_context(open_delay_queue(self._settings, self._name))
         self._users += 1
         try:
             yield self._delays

@@ -15,13 +15,13 @@ from reliamq.parts.data_loss import report_data_loss
 from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import BrokerUnavailable, ConfigurationError, GroupSpec, NotPermitted, Severity
 from reliamq_kafka.catalog.declarations import Declarations, DeclaredTopic, TableVersion, read_table_version
-from reliamq_kafka.catalog.groups import Groups
+from reliamq_kafka.catalog.groups import GroupTable
 from reliamq_kafka.catalog.own_topics import GROUPS_TOPIC
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.storage.storage import KafkaStorage
-from reliamq_kafka.wire.admin import HEARD_SECONDS, Admin, open_admin
+from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin, open_admin
 from reliamq_kafka.wire.divergence import has_lost
-from reliamq_kafka.wire.rights import Seen
+from reliamq_kafka.wire.rights import TopicAccess
 
 __all__ = ["SharedRecovery"]
 
@@ -51,10 +51,10 @@ class Recovery:
         has_changed = version is not None and (version != table or declarations.needs_refresh)
         stored = await self._read_groups() if has_changed else None
 
-        seen, _ = await self._admin.seen([GROUPS_TOPIC, *declared])
+        access, _ = await self._admin.describe_access([GROUPS_TOPIC, *declared])
         table_is_lost, *topics_are_lost = await asyncio.gather(
-            self._is_table_lost(table, seen[GROUPS_TOPIC]),
-            *(self._is_replaced(name, topic.topic_id, seen[name]) for name, topic in declared.items()),
+            self._is_table_lost(table, access[GROUPS_TOPIC]),
+            *(self._is_replaced(name, topic.topic_id, access[name]) for name, topic in declared.items()),
         )
         for name, is_lost in zip(declared, topics_are_lost, strict=True):
             if is_lost and declarations.topics[name] is declared[name]:
@@ -71,18 +71,18 @@ class Recovery:
         for name in sorted(declarations.lost & declared.keys()):
             await self._recover(declared[name])
 
-    async def _is_replaced(self, topic: str, topic_id: str, seen: Seen) -> bool:
-        if "Describe" not in seen.may:  # Kafka does not say whether it exists
+    async def _is_replaced(self, topic: str, topic_id: str, access: TopicAccess) -> bool:
+        if "Describe" not in access.allowed:  # Kafka does not say whether it exists
             return False
-        if seen.exists:
+        if access.exists:
             # Brokers before Kafka 2.8 report no id, and an upgrade assigns one.
-            return seen.id != topic_id and all(known.strip("0") for known in (seen.id, topic_id))
-        return await self._admin.partitions(topic, patience=HEARD_SECONDS) is None
+            return access.id != topic_id and all(known.strip("0") for known in (access.id, topic_id))
+        return await self._admin.partitions(topic, timeout=METADATA_DELAY_SECONDS) is None
 
-    async def _is_table_lost(self, table: TableVersion | None, seen: Seen) -> bool:
+    async def _is_table_lost(self, table: TableVersion | None, access: TopicAccess) -> bool:
         if table is None:
             return False
-        if await self._is_replaced(GROUPS_TOPIC, table.topic_id, seen):
+        if await self._is_replaced(GROUPS_TOPIC, table.topic_id, access):
             return True
 
         logs = await self._admin.logs(GROUPS_TOPIC)
@@ -90,7 +90,7 @@ class Recovery:
 
     async def _read_groups(self) -> dict[str, frozenset[str]]:
         """Return the groups in the table, without those of other applications' topics that no longer exist."""
-        rows = await Groups(self._admin, self._settings).all()
+        rows = await GroupTable(self._admin, self._settings).all()
         existing = await self._admin.partition_counts(list(rows))
         return {
             topic: frozenset(row.group for row in groups)

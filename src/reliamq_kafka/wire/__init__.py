@@ -1,1 +1,1 @@
-"""Everything that talks to a Kafka cluster through its client (aiokafka), and the form in which records are written."""
+"""The layer over aiokafka: clients, requests, and the formats of records and offset commits."""

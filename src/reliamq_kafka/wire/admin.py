@@ -1,7 +1,7 @@
-"""Asks a Kafka cluster about its topics, settings, rights and groups, and changes its topics.
+"""An admin client for topics, logs, configs, ACLs and consumer groups.
 
-The admin client of aiokafka raises nothing for an error inside an answer, and asks a broker chosen by chance, which may
-be dead.  Here every error code is checked, and a question without an answer is asked again for half a minute.
+aiokafka's admin client ignores the error codes inside a response, and sends each request to a random broker, which may
+be down. This one checks every error code, and retries a failed request for 30 seconds.
 """
 
 from __future__ import annotations
@@ -35,32 +35,40 @@ from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.concurrency import map_concurrently
 from reliamq_kafka.wire.connecting import UNREACHABLE, unreachable
 from reliamq_kafka.wire.failover import Failover
-from reliamq_kafka.wire.peeking import END, FIRST, Page, ask_for_offsets, ask_for_records, members_in, page_in
-from reliamq_kafka.wire.private import ask, client_of, close_whole
-from reliamq_kafka.wire.rights import EVERYTHING, AskGroup, AskTopics, Operations, Seen, operations_in, topics_in
+from reliamq_kafka.wire.peeking import EARLIEST, LATEST, Page, fetch_request, offsets_request, parse_members, parse_page
+from reliamq_kafka.wire.private import client_of, close_with_connections, send_request
+from reliamq_kafka.wire.rights import (
+    ALL_OPERATIONS,
+    GroupAccessRequest,
+    Operations,
+    TopicAccess,
+    TopicAccessRequest,
+    parse_operations,
+    parse_topic_access,
+)
 
-__all__ = ["HEARD_SECONDS", "Admin", "Broker", "Log", "Partition", "group_id", "open_admin"]
+__all__ = ["METADATA_DELAY_SECONDS", "Admin", "Broker", "Log", "Partition", "group_id", "open_admin"]
 
 P = ParamSpec("P")
 T = TypeVar("T")
-PAUSE_SECONDS = 0.2
-HEARD_SECONDS = 5.0
-"""How many seconds it may take until a broker hears of a topic that exists."""
-ATTEMPTS_SECONDS = 30.0
+RETRY_BACKOFF_SECONDS = 0.2
+METADATA_DELAY_SECONDS = 5.0
+"""How long the metadata of an existing topic may take to reach a broker."""
+RETRY_TIMEOUT_SECONDS = 30.0
 SET_ON_TOPIC = 1
-"""Kafka's ConfigSource of a value that was set on the topic itself."""
+"""Kafka's ConfigSource for a topic-level override."""
 
 
 def group_id(topic: str, group: str) -> str:
-    """Return Kafka's name for one group on one topic: `group@topic`."""
-    # On each topic a group is a Kafka group of its own.  So a rebalance on one topic does not stop the others, and the
-    # group's first offsets on a new topic can be stored while it works on others.  No topic's name can contain `@`
+    """Return the id of the Kafka consumer group for one group on one topic: `group@topic`."""
+    # With a consumer group for each topic, a rebalance on one topic does not stop the others, and a group's initial
+    # offsets on a new topic can be committed while it consumes others. Topic names cannot contain `@`.
     return f"{group}@{topic}"
 
 
 @dataclass(frozen=True, slots=True)
 class Partition:
-    """One partition of a topic, and the numbers of the brokers that have it."""
+    """A partition with the broker ids of its leader, its replicas and its in-sync replicas (ISR)."""
 
     number: int
     leader: int  # -1 if there is none
@@ -70,7 +78,7 @@ class Partition:
 
 @dataclass(frozen=True, slots=True)
 class Log:
-    """The log of one partition, on the broker that leads it.  It has the offsets from `first` to before `end`."""
+    """A partition's log on its leader, from the log start offset (`first`) to the high watermark (`end`)."""
 
     topic: str
     partition: int
@@ -82,40 +90,41 @@ class Log:
 @dataclass(frozen=True, slots=True)
 class Broker:
     number: int
-    rack: str | None  # where it stands, for example a zone; None if that is not configured
+    rack: str | None  # None if `broker.rack` is not configured
 
 
-def _patiently(
-    question: Callable[Concatenate[Admin, P], Awaitable[T]],
+def _with_retries(
+    method: Callable[Concatenate[Admin, P], Awaitable[T]],
 ) -> Callable[Concatenate[Admin, P], Awaitable[T]]:
-    """Make a method of `Admin` ask again until the cluster answers, for up to half a minute."""
+    """Make a method of `Admin` retry network errors and retriable Kafka errors for up to 30 seconds."""
 
-    @wraps(question)
-    async def answer(self: Admin, /, *about: P.args, **options: P.kwargs) -> T:
-        deadline = time.monotonic() + ATTEMPTS_SECONDS
+    @wraps(method)
+    async def retrying(self: Admin, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        deadline = time.monotonic() + RETRY_TIMEOUT_SECONDS
         while True:
             # A fenced broker would answer with old leaders, log ends and committed offsets.
             await self._failover.refresh()
             try:
-                return await question(self, *about, **options)
+                return await method(self, *args, **kwargs)
             except (KafkaError, OSError) as error:  # a TimeoutError is an OSError
-                if isinstance(error, KafkaError) and not error.retriable:  # a final refusal
+                if isinstance(error, KafkaError) and not error.retriable:
                     raise
                 if time.monotonic() > deadline:
-                    raise self.unavailable(f"no answer: {error!r}") from error
-            await asyncio.sleep(PAUSE_SECONDS)
+                    raise self.unavailable(f"no response: {error!r}") from error
+            await asyncio.sleep(RETRY_BACKOFF_SECONDS)
 
-    return answer
+    return retrying
 
 
 class Admin:
-    """Asks a Kafka cluster, and changes its topics.
+    """Inspects a Kafka cluster and manages its topics.
 
-    Each method raises BrokerUnavailable if nobody answers in time, and KafkaError if the cluster refuses.
+    Methods raise `BrokerUnavailable` if the cluster does not respond in time, and `KafkaError` if it refuses a request.
     """
 
     def __init__(self, client: AIOKafkaAdminClient, settings: KafkaSettings) -> None:
-        self._client, self._settings = client, settings
+        self._client = client
+        self._settings = settings
         self._failover = Failover(client_of(client), needs_topics=False)
 
     def unavailable(self, detail: str) -> BrokerUnavailable:
@@ -123,64 +132,70 @@ class Admin:
 
     # --- topics ----------------------------------------------------------------------------------------------------
 
-    async def partitions(self, topic: str, *, patience: float = 0.0) -> Sequence[Partition] | None:
-        """Return a topic's partitions, sorted by number; None if it is still missing after `patience` seconds."""
-        # A broker hears late of a new topic, and one that has just started with ZooKeeper knows none for a moment
-        deadline = time.monotonic() + patience
+    async def partitions(self, topic: str, *, timeout: float = 0.0) -> Sequence[Partition] | None:
+        """Return a topic's partitions, sorted by number, or None if it is still missing after `timeout` seconds."""
+        # A new topic reaches the brokers with a delay, and a ZooKeeper-mode broker knows no topics right after startup.
+        deadline = time.monotonic() + timeout
         while True:
             found = await self._partitions(topic)
             if found is not None or time.monotonic() >= deadline:
                 return found
-            await asyncio.sleep(PAUSE_SECONDS)
+            await asyncio.sleep(RETRY_BACKOFF_SECONDS)
 
-    @_patiently
+    @_with_retries
     async def _partitions(self, topic: str) -> Sequence[Partition] | None:
-        (found,) = await self._described([topic])
+        (found,) = await self._describe_topics([topic])
         if for_code(found["error_code"]) is UnknownTopicOrPartitionError:
             return None
         _check(found["error_code"])
+
         parts = [
-            Partition(each["partition"], each["leader"], tuple(each["replicas"]), tuple(each["isr"]))
-            for each in found["partitions"]
+            Partition(
+                partition["partition"], partition["leader"], tuple(partition["replicas"]), tuple(partition["isr"])
+            )
+            for partition in found["partitions"]
         ]
         return sorted(parts, key=lambda part: part.number)
 
-    async def led(self, topic: str) -> set[int]:
+    async def online_partitions(self, topic: str) -> set[int]:
         """Return the numbers of the partitions that have a leader."""
-        # If the client is asked about one without a leader, it cannot tell where any partition begins or ends
+        # If one of the requested partitions has no leader, aiokafka cannot list the offsets of any of them.
         return {part.number for part in await self.partitions(topic) or () if part.leader >= 0}
 
-    async def led_partitions(self, topic: str) -> Sequence[Partition]:
-        """Wait until every partition of a topic has a leader, and return the partitions.  Raises BrokerUnavailable."""
-        deadline = time.monotonic() + ATTEMPTS_SECONDS
+    async def wait_for_leaders(self, topic: str) -> Sequence[Partition]:
+        """Wait until every partition of a topic has a leader, and return the partitions."""
+        deadline = time.monotonic() + RETRY_TIMEOUT_SECONDS
         while True:
             parts = await self.partitions(topic)
             if parts and all(part.leader >= 0 for part in parts):  # a new topic may be missing at first
                 return parts
             if time.monotonic() > deadline:
                 raise self.unavailable(f"a partition of topic {topic} has no leader: {parts}")
-            await asyncio.sleep(PAUSE_SECONDS)
+            await asyncio.sleep(RETRY_BACKOFF_SECONDS)
 
-    @_patiently
+    @_with_retries
     async def partition_counts(self, topics: Sequence[str]) -> dict[str, int]:
-        """Return how many partitions each topic has, without topics that do not exist or that this user may not see."""
-        found = await self._described(topics) if topics else ()
-        return {each["topic"]: len(each["partitions"]) for each in found if not each["error_code"]}
+        """Return the number of partitions of each topic, omitting topics that are missing or hidden by ACLs."""
+        found = await self._describe_topics(topics) if topics else ()
+        return {topic["topic"]: len(topic["partitions"]) for topic in found if not topic["error_code"]}
 
-    async def _described(self, topics: Sequence[str]) -> Sequence[dict[str, Any]]:
-        # With the client's own question a broker with auto.create.topics.enable would create the topics
-        question = MetadataRequest(list(topics), allow_auto_topic_creation=False)
-        return (await ask(self._client, question)).to_object()["topics"]  # type: ignore[no-any-return]
+    async def _describe_topics(self, topics: Sequence[str]) -> Sequence[dict[str, Any]]:
+        # aiokafka's own request would create the topics on a broker with `auto.create.topics.enable`.
+        request = MetadataRequest(list(topics), allow_auto_topic_creation=False)
+        return (await send_request(self._client, request)).to_object()["topics"]  # type: ignore[no-any-return]
 
-    @_patiently
+    @_with_retries
     async def create(self, topic: NewTopic) -> bool:
         """Create a topic unless it exists, and return whether this call created it.
 
-        If an answer of the cluster is lost, this returns False although it may have created the topic.
-        Raises ConfigurationError if Kafka does not allow the name, and KafkaError if the cluster refuses anything else.
+        If a response is lost, the result may be False although this call created the topic.
+
+        Raises:
+            ConfigurationError: The topic name is invalid.
+            KafkaError: The cluster refused the topic for another reason.
         """
-        answer = await self._client.create_topics([topic])
-        _, code, reason, *_ = answer.topic_errors[0]
+        response = await self._client.create_topics([topic])
+        _, code, reason, *_ = response.topic_errors[0]
         if for_code(code) is InvalidTopicError:
             raise ConfigurationError(f"topic '{topic.name}': Kafka refuses the name: {reason}")
         if for_code(code) is TopicAlreadyExistsError:
@@ -188,24 +203,25 @@ class Admin:
         _check(code)
         return True
 
-    @_patiently
+    @_with_retries
     async def delete_before(self, topic: str, offsets: Mapping[int, int]) -> dict[int, int]:
-        """Remove the records below these offsets, and return the first offset that each partition still has.
+        """Delete the records below these offsets, and return the new log start offset of each partition.
 
-        Raises KafkaError if the cluster refuses that; some records may be removed then.
+        Raises:
+            KafkaError: The cluster refused the request. Some records may have been deleted.
         """
         wanted = {TopicPartition(topic, number): RecordsToDelete(offset) for number, offset in offsets.items()}
         return {part.partition: low for part, low in (await self._client.delete_records(wanted)).items()}
 
     # --- logs ------------------------------------------------------------------------------------------------------
 
-    @_patiently
+    @_with_retries
     async def logs(self, topic: str, only: Collection[int] | None = None) -> Sequence[Log]:
-        """Return the logs of those partitions of a topic that have a leader; none if there is no such topic.
+        """Return the logs of a topic's partitions that have a leader. A missing topic has none.
 
         Args:
             topic: The topic.
-            only: The partitions of interest; by default all.
+            only: The partitions to include. The default is all of them.
         """
         parts = [part for part in await self.partitions(topic) or () if only is None or part.number in only]
 
@@ -217,111 +233,120 @@ class Admin:
 
     async def logs_on(self, leader: int, topic: str, numbers: Sequence[int]) -> Sequence[Log]:
         """Return the logs of partitions that one broker leads. The request is not retried."""
-        first, end = [await self._offsets(leader, ask_for_offsets(topic, numbers, one)) for one in (FIRST, END)]
+        first, end = [
+            await self._offsets(leader, offsets_request(topic, numbers, which)) for which in (EARLIEST, LATEST)
+        ]
         return [Log(topic, number, leader, first[number], end[number]) for number in numbers]
 
-    async def _offsets(self, leader: int, question: Any) -> dict[int, int]:
-        ((_, partitions),) = (await ask(self._client, question, leader)).topics
+    async def _offsets(self, leader: int, request: Any) -> dict[int, int]:
+        ((_, partitions),) = (await send_request(self._client, request, leader)).topics
         for _, code, *_ in partitions:
             _check(code)
         return {number: offset for number, *_, offset in partitions}
 
-    async def peek(self, log: Log, offset: int, most_bytes: int) -> Page:
-        """Return the records of a log from an offset on: whole batches of about `most_bytes`, and at least one.
+    async def peek(self, log: Log, offset: int, max_bytes: int) -> Page:
+        """Fetch records from `offset` on, in whole batches: about `max_bytes` of them, and at least one batch.
 
-        This asks only once, because another broker may lead the partition by now.
+        The request is not retried, because the partition's leader may have changed.
         """
-        return page_in(await self.read_batches(log, offset, most_bytes), offset)
+        return parse_page(await self.read_batches(log, offset, max_bytes), offset)
 
-    async def read_batches(self, log: Log, offset: int, most_bytes: int) -> bytes:
+    async def read_batches(self, log: Log, offset: int, max_bytes: int) -> bytes:
         """Return the undecoded batches that `peek` decodes."""
-        question = ask_for_records(log.topic, log.partition, offset, most_bytes)
-        ((_, ((_, code, *_, data),)),) = (await ask(self._client, question, log.leader)).topics
+        request = fetch_request(log.topic, log.partition, offset, max_bytes)
+        ((_, ((_, code, *_, data),)),) = (await send_request(self._client, request, log.leader)).topics
         _check(code)
         return bytes(data or b"")
 
     # --- settings and brokers --------------------------------------------------------------------------------------
 
-    async def topic_settings(self, topic: str, *, its_own: bool = False) -> dict[str, str]:
-        """Return the settings that a topic has in effect.  its_own: only those that were set on the topic itself."""
+    async def topic_settings(self, topic: str, *, overrides_only: bool = False) -> dict[str, str]:
+        """Return a topic's effective configs, or with `overrides_only` just its topic-level overrides."""
         entries = await self._settings_of(ConfigResource(ConfigResourceType.TOPIC, topic))
-        return {entry[0]: entry[1] for entry in entries if not its_own or entry[3] == SET_ON_TOPIC}
+        return {entry[0]: entry[1] for entry in entries if not overrides_only or entry[3] == SET_ON_TOPIC}
 
     async def broker_settings(self, number: int) -> dict[str, str | None]:
-        """Return the settings that a broker has in effect; None for a value that is secret or not set."""
+        """Return a broker's effective configs. A sensitive or unset value is None."""
         entries = await self._settings_of(ConfigResource(ConfigResourceType.BROKER, str(number)))
         return {entry[0]: entry[1] for entry in entries}
 
-    @_patiently
+    @_with_retries
     async def _settings_of(self, resource: ConfigResource) -> Sequence[Sequence[Any]]:
-        (answer,) = await self._client.describe_configs([resource])
-        code, _, _, _, entries = answer.resources[0]
+        (response,) = await self._client.describe_configs([resource])
+        code, _, _, _, entries = response.resources[0]
         _check(code)
         return entries  # type: ignore[no-any-return]  # the client has no types
 
-    @_patiently
+    @_with_retries
     async def brokers(self) -> Sequence[Broker]:
-        """Return the brokers of the cluster that are running, sorted by number."""
-        found = (await ask(self._client, MetadataRequest([]))).to_object()["brokers"]
-        brokers = [Broker(one["node_id"], one["rack"] or None) for one in found]
+        """Return the live brokers, sorted by id."""
+        found = (await send_request(self._client, MetadataRequest([]))).to_object()["brokers"]
+        brokers = [Broker(broker["node_id"], broker["rack"] or None) for broker in found]
         return sorted(brokers, key=lambda broker: broker.number)
 
-    # --- rights ----------------------------------------------------------------------------------------------------
+    # --- ACLs ------------------------------------------------------------------------------------------------------
 
-    async def seen(self, topics: Sequence[str]) -> tuple[Mapping[str, Seen], Operations]:
-        """Return what this user can see of these topics and may do with them, and what it may do with the cluster."""
+    async def describe_access(self, topics: Sequence[str]) -> tuple[Mapping[str, TopicAccess], Operations]:
+        """Return this user's access to each of these topics, and its authorized operations on the cluster."""
         try:
-            return await self._seen(topics)
-        except NotImplementedError:  # the broker is too old for the question
+            return await self._describe_access(topics)
+        except NotImplementedError:  # the broker does not support this version of the request
             counts = await self.partition_counts(topics)
-            return {name: Seen(name in counts, "", EVERYTHING) for name in topics}, EVERYTHING
+            return {name: TopicAccess(name in counts, "", ALL_OPERATIONS) for name in topics}, ALL_OPERATIONS
 
-    @_patiently
-    async def _seen(self, topics: Sequence[str]) -> tuple[Mapping[str, Seen], Operations]:
-        return topics_in(await ask(self._client, AskTopics(topics)))
+    @_with_retries
+    async def _describe_access(self, topics: Sequence[str]) -> tuple[Mapping[str, TopicAccess], Operations]:
+        return parse_topic_access(await send_request(self._client, TopicAccessRequest(topics)))
 
-    @_patiently
-    async def may_with_group(self, group: str) -> Operations:
-        """Return what this user may do with a consumer group.  group: its name on Kafka, from `group_id`."""
+    @_with_retries
+    async def group_operations(self, group: str) -> Operations:
+        """Return this user's authorized operations on a consumer group, given by its `group_id`."""
         try:
             coordinator = await self._client.find_coordinator(group)
-            answer = await ask(self._client, AskGroup(group), coordinator)
-            _check(answer.groups[0][0])
+            response = await send_request(self._client, GroupAccessRequest(group), coordinator)
+            _check(response.groups[0][0])
         except GroupAuthorizationFailedError:
             return Operations()
         except NotImplementedError:
-            return EVERYTHING
-        return operations_in(answer.groups[0][-1])
+            return ALL_OPERATIONS
+        return parse_operations(response.groups[0][-1])
 
     # --- groups ----------------------------------------------------------------------------------------------------
 
-    @_patiently
+    @_with_retries
     async def groups(self) -> set[str]:
-        """Return Kafka's names of the groups that have offsets or members and that this user may see."""
+        """Return the ids of the consumer groups that have offsets or members and are visible to this user."""
         return {group[0] for group in await self._client.list_consumer_groups()}
 
-    @_patiently
+    @_with_retries
     async def members(self, group: str, topic: str) -> Sequence[MemberStatus]:
-        """Return the members of a group (its `group_id`), each with its partitions of the topic."""
-        answer = await ask(self._client, AskGroup(group), await self._client.find_coordinator(group))
-        code, *_, members, _ = answer.groups[0]
+        """Return the members of a consumer group, each with its assigned partitions of the topic."""
+        response = await send_request(
+            self._client, GroupAccessRequest(group), await self._client.find_coordinator(group)
+        )
+        code, *_, members, _ = response.groups[0]
         _check(code)
-        return sorted(members_in(members, topic), key=lambda member: member.name)
+        return sorted(parse_members(members, topic), key=lambda member: member.name)
 
-    @_patiently
+    @_with_retries
     async def commits(self, group: str, topic: str, partitions: Sequence[int]) -> dict[int, tuple[int, str]]:
-        """Return the offset and metadata that a group (its `group_id`) committed for each partition, if any."""
+        """Return a consumer group's committed offset and metadata for each partition that has a commit."""
         coordinator = await self._client.find_coordinator(group)
-        # The client's own method overlooks an error of the whole answer, which then looks like "no offsets"
-        answer = await ask(self._client, OffsetFetchRequest(group, [(topic, list(partitions))]), coordinator)
-        _check(answer.error_code)
-        found = [each for of_topic, each in answer.topics if of_topic == topic]
+        # aiokafka's own method ignores the top-level error code, so an error would look like "no offsets".
+        response = await send_request(self._client, OffsetFetchRequest(group, [(topic, list(partitions))]), coordinator)
+        _check(response.error_code)
+
+        found = [offsets for name, offsets in response.topics if name == topic]
         for _, _, _, code in chain.from_iterable(found):
             _check(code)
-        return {number: (at, note or "") for number, at, note, _ in chain.from_iterable(found) if at >= 0}
+        return {
+            number: (offset, metadata or "")
+            for number, offset, metadata, _ in chain.from_iterable(found)
+            if offset >= 0
+        }
 
     async def committed(self, group: str, topic: str, partitions: Sequence[int]) -> dict[int, int]:
-        """Return the offset that a group (its `group_id`) committed for each partition, if any."""
+        """Return a consumer group's committed offset for each partition that has a commit."""
         commits = await self.commits(group, topic, partitions)
         return {partition: offset for partition, (offset, _) in commits.items()}
 
@@ -333,7 +358,12 @@ def _check(code: int) -> None:
 
 @asynccontextmanager
 async def open_admin(settings: KafkaSettings) -> AsyncIterator[Admin]:
-    """Open an admin client for the block, and close it at its end.  Raises BrokerUnavailable, NotPermitted."""
+    """Open an admin client for the duration of the block.
+
+    Raises:
+        BrokerUnavailable: The cluster is unreachable.
+        NotPermitted: The user is not authorized.
+    """
     client = AIOKafkaAdminClient(**settings.connection())
     admin = Admin(client, settings)
     try:
@@ -347,5 +377,5 @@ async def open_admin(settings: KafkaSettings) -> AsyncIterator[Admin]:
 
 
 async def _close(client: AIOKafkaAdminClient) -> None:
-    connections = client_of(client)  # the client's own `close` misses those that a start makes afterwards
-    await close_whole(connections.close(), connections)
+    connections = client_of(client)  # aiokafka's `close` misses connections that a concurrent start opens later
+    await close_with_connections(connections.close(), connections)

@@ -1,8 +1,8 @@
-"""Finds out why a cluster cannot be reached, so that somebody can put it right.
+"""Diagnoses why a connection to the cluster failed.
 
-When the client cannot connect, it logs the reason for each server, but raises an error without the reason.  So each
-server is asked once more, and the answer that explains most goes into the error.  No text made here contains a
-password, and the client's own log is kept from showing one.
+aiokafka logs the reason for each bootstrap server, but raises an error that omits it. This module probes each server
+again and reports the most informative failure. Its messages never contain a password, and it also redacts passwords
+from aiokafka's log.
 """
 
 from __future__ import annotations
@@ -23,36 +23,37 @@ from reliamq_kafka.settings import KafkaSettings
 __all__ = ["UNREACHABLE", "unreachable"]
 
 UNREACHABLE = (KafkaError, OSError, ValueError)
-"""What connecting raises.  The client raises ValueError for a server that cannot prove that it knows the password."""
-PROBE_SECONDS, CLOSE_SECONDS = 3.0, 1.0
+"""The errors of a failed connection attempt. aiokafka raises ValueError if the server's SCRAM signature is wrong."""
+PROBE_SECONDS = 3.0
+CLOSE_SECONDS = 1.0
 REFUSED = (
-    "it refuses user '{settings.username}' by {settings.mechanism}: wrong user name or password, or the user has "
-    "another mechanism; correct the URL (percent-encode '/', '?', '#' and '@') or the setting 'mechanism'"
+    "authentication failed for user '{settings.username}' with {settings.mechanism}: wrong user name or password, or "
+    "the user has another mechanism; correct the URL (percent-encode '/', '?', '#' and '@') or the setting 'mechanism'"
 )
-NO_MECHANISM = "it does not offer {settings.mechanism}; set 'mechanism' to one that its listener has"
+NO_MECHANISM = "the broker does not offer {settings.mechanism}; set 'mechanism' to one that its listener enables"
 UNKNOWN_CERTIFICATE = (
-    "its certificate is not accepted by {authorities}: {error.verify_message}; set 'ca_file' to the PEM file of who "
-    "signed it, and name the server as the certificate does"
+    "the broker's certificate is not accepted by {authorities}: {error.verify_message}; set 'ca_file' to the PEM file "
+    "of the issuing CA, and use a host name that the certificate lists"
 )
-CLOSED = "it closes the connection; where its listener wants TLS, write kafkas://, and a user where it wants SASL"
+CLOSED = "the broker closed the connection; write kafkas:// for a TLS listener, and add a user for a SASL listener"
 NO_TLS = (
-    "no TLS could be agreed ({broken_by}); use the port of its TLS listener, or kafka:// where it has none, and "
-    "'cert_file' and 'key_file' where it asks for the client's certificate"
+    "the TLS handshake failed ({broken_by}); use the port of a TLS listener, or kafka:// if there is none, and set "
+    "'cert_file' and 'key_file' if the listener requires a client certificate"
 )
 
 
-REASONS: tuple[tuple[type[Exception], str], ...] = (  # the first that fits counts; the most telling stand first
+REASONS: tuple[tuple[type[Exception], str], ...] = (  # the first match wins; the most informative come first
     (errors.SaslAuthenticationFailed, REFUSED),
     (errors.UnsupportedSaslMechanismError, NO_MECHANISM),
-    (errors.IllegalSaslStateError, "it asks for no user here; use its SASL listener's port, or leave the user out"),
+    (errors.IllegalSaslStateError, "the listener does not use SASL; use the port of a SASL listener, or omit the user"),
     (ssl.SSLCertVerificationError, UNKNOWN_CERTIFICATE),
     (ssl.SSLError, NO_TLS),
-    (socket.gaierror, "there is no host of that name ({error}); correct the URL"),
-    (ConnectionRefusedError, "nobody listens there; start it, or correct host and port"),
+    (socket.gaierror, "cannot resolve the host name ({error}); correct the URL"),
+    (ConnectionRefusedError, "connection refused; start the broker, or correct the host and port"),
     (ConnectionError, CLOSED),
-    (TimeoutError, "it does not answer; it hangs, or a firewall is in between"),
+    (TimeoutError, "connection timed out; the broker is unresponsive, or a firewall drops the traffic"),
     (errors.KafkaConnectionError, CLOSED),
-    (ValueError, "it did not prove that it knows the user's password: something else may answer in its place"),
+    (ValueError, "the server did not prove that it knows the user's password; it may be impersonating the broker"),
     (Exception, "{error!r}"),
 )
 
@@ -68,45 +69,48 @@ def _reason(settings: KafkaSettings, error: Exception) -> str:
 
 
 async def unreachable(settings: KafkaSettings, error: Exception) -> BrokerUnavailable | NotPermitted:
-    """Return the exception that tells why the client could not connect, and what to do."""
-    if isinstance(error, errors.ClusterAuthorizationFailedError):  # a user that may write nowhere gets no producer
+    """Return an exception that explains why the client could not connect, and how to fix it."""
+    if isinstance(error, errors.ClusterAuthorizationFailedError):  # a producer id requires Write on some topic
         where = "the topics that it publishes to; for a worker that publishes nothing, topic 'reliamq.dead-letters'"
         return NotPermitted(settings.url, "Write on any topic", f"grant it on {where}")
-    answers = await asyncio.gather(*(_failure(settings, server) for server in settings.servers))
-    failures = [(server, answer) for server, answer in zip(settings.servers, answers, strict=True) if answer]
+
+    results = await asyncio.gather(*(_failure(settings, server) for server in settings.servers))
+    failures = [(server, result) for server, result in zip(settings.servers, results, strict=True) if result]
     if not failures:
         return BrokerUnavailable(settings.url, f"cannot be reached: {error}")
-    server, failure = min(failures, key=lambda each: _rank(each[1]))
+
+    server, failure = min(failures, key=lambda pair: _rank(pair[1]))
     return BrokerUnavailable(settings.url, f"cannot be reached: {server}: {_reason(settings, failure)}")
 
 
 def _rank(error: Exception) -> int:
-    return next(place for place, (kind, _) in enumerate(REASONS) if isinstance(error, kind))
+    return next(rank for rank, (kind, _) in enumerate(REASONS) if isinstance(error, kind))
 
 
 async def _failure(settings: KafkaSettings, server: str) -> Exception | None:
-    """Return why a server (`host:port`) cannot be used; None if it can."""
-    wanted = settings.connection()
-    del wanted["bootstrap_servers"]
+    """Connect to a server (`host:port`), and return the error, or None on success."""
+    options = settings.connection()
+    del options["bootstrap_servers"]
     host, _, port = server.rpartition(":")
-    connection = AIOKafkaConnection(host.strip("[]"), int(port), **wanted)
+    connection = AIOKafkaConnection(host.strip("[]"), int(port), **options)
     failure: Exception | None = None
     try:
         async with asyncio.timeout(PROBE_SECONDS):
             await connection.connect()
     except UNREACHABLE as error:
         failure = error
-    if failure is None or isinstance(failure, KafkaError):  # there was a connection
+
+    if failure is None or isinstance(failure, KafkaError):  # a socket was opened
         closing = connection.close()
-        if closing is not None:  # a broker that refused the connection closes it late, and the socket would stay
+        if closing is not None:  # a broker that refused the login closes late, which would leak the socket
             await asyncio.wait({closing}, timeout=CLOSE_SECONDS)
     return failure
 
 
 class _WithoutPasswords(logging.Filter):
-    """Keeps passwords out of the client's log."""
+    """Redacts SASL requests, which aiokafka logs at DEBUG level. With SASL PLAIN they contain the password."""
 
-    def filter(self, record: logging.LogRecord) -> bool:  # at DEBUG it would show the request of SASL PLAIN
+    def filter(self, record: logging.LogRecord) -> bool:
         if isinstance(record.args, tuple):
             record.args = tuple("a SASL request" if isinstance(arg, _SASL_REQUESTS) else arg for arg in record.args)
         return True

@@ -1,7 +1,7 @@
-"""Consumers that are in no group: they look at a log, or write the first offsets of a group.
+"""Standalone consumers, which inspect a log or commit a group's initial offsets.
 
-Their partitions are assigned by hand, so they cause no rebalance.  Connecting and closing have a time limit here.  Use
-`bounded` to limit the calls in between.
+Their partitions are assigned manually, so they never cause a rebalance. Connecting and closing have timeouts; wrap
+other calls in `bounded`.
 """
 
 from __future__ import annotations
@@ -20,77 +20,89 @@ from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.connecting import UNREACHABLE, unreachable
 from reliamq_kafka.wire.failover import Failover
 from reliamq_kafka.wire.private import (
+    allow_invalid_header_names,
     client_of,
-    close_whole,
-    commit_for_years,
+    close_with_connections,
+    extend_offset_retention,
     log_abandoned_commits,
-    read_every_record,
-    reopen,
+    reset_closed,
 )
 
-__all__ = ["ANSWER_SECONDS", "SAFE_READING", "bounded", "log_bounds", "open_consumer", "start", "stop"]
+__all__ = ["CONSUMER_OPTIONS", "TIMEOUT_SECONDS", "bounded", "log_bounds", "open_consumer", "start", "stop"]
 
-ANSWER_SECONDS = 30.0
-SAFE_READING: Mapping[str, object] = {
+TIMEOUT_SECONDS = 30.0
+CONSUMER_OPTIONS: Mapping[str, object] = {
     "enable_auto_commit": False,
     "auto_offset_reset": "earliest",
     "isolation_level": "read_committed",
 }
-"""Nothing is committed that was not handled, nothing is skipped, and messages of aborted transactions are not read."""
-WHOLE_LOG: Mapping[str, object] = {"isolation_level": "read_uncommitted"}
-"""A consumer that handles nothing sees the whole log, and not only the part before the first open transaction."""
+"""Never commit an unhandled record, never skip a record, and never read records of aborted transactions."""
+INSPECTION_OPTIONS: Mapping[str, object] = {"isolation_level": "read_uncommitted"}
+"""A consumer that only inspects a log reads up to the high watermark, not just to the last stable offset."""
 
 
 @asynccontextmanager
-async def bounded(settings: KafkaSettings, what: str, seconds: float = ANSWER_SECONDS) -> AsyncIterator[None]:
-    """Raise BrokerUnavailable if the block takes longer than `seconds`, or if the client raises an error in it.
+async def bounded(settings: KafkaSettings, operation: str, seconds: float = TIMEOUT_SECONDS) -> AsyncIterator[None]:
+    """Raise `BrokerUnavailable` if the block times out or aiokafka raises an error in it.
 
-    what: what the block does, for the text of the error.
+    Args:
+        settings: The cluster's settings.
+        operation: What the block does, for the error message.
+        seconds: The timeout.
     """
     try:
         async with asyncio.timeout(seconds):
             yield
     except (KafkaError, OSError) as error:  # a TimeoutError is an OSError
-        raise BrokerUnavailable(settings.url, f"{what}: {error!r}") from error
+        raise BrokerUnavailable(settings.url, f"{operation}: {error!r}") from error
 
 
 async def log_bounds(consumer: AIOKafkaConsumer, topic: str, partitions: Iterable[int]) -> dict[int, tuple[int, int]]:
-    """Return each partition's first offset, and the one after the last record that this consumer can read now.
+    """Return each partition's log start offset, and its end offset at this consumer's isolation level.
 
     Every partition must have a leader.
     """
-    places = [TopicPartition(topic, number) for number in partitions]
-    first, end = await consumer.beginning_offsets(places), await consumer.end_offsets(places)
-    return {place.partition: (first[place], end[place]) for place in places}
+    parts = [TopicPartition(topic, number) for number in partitions]
+    first = await consumer.beginning_offsets(parts)
+    end = await consumer.end_offsets(parts)
+    return {part.partition: (first[part], end[part]) for part in parts}
 
 
-async def start(consumer: AIOKafkaConsumer, what: str) -> None:
-    """Start a consumer.  After an error, the caller must stop it.  what: its name for the log, such as `a member`."""
-    await start_whole(consumer.start(), partial(_stop_started, consumer), what)
-    read_every_record(consumer)
-    commit_for_years(consumer)
+async def start(consumer: AIOKafkaConsumer, label: str) -> None:
+    """Start a consumer, which `label` names in the log. After an error, the caller must stop the consumer."""
+    await start_whole(consumer.start(), partial(_stop_started, consumer), label)
+    allow_invalid_header_names(consumer)
+    extend_offset_retention(consumer)
     log_abandoned_commits(consumer)
 
 
 async def _stop_started(consumer: AIOKafkaConsumer) -> None:
-    reopen(consumer)
+    reset_closed(consumer)
     await stop(consumer)
 
 
 async def stop(consumer: AIOKafkaConsumer) -> None:
-    """Stop a consumer, with all its connections."""
-    await close_whole(consumer.stop(), client_of(consumer))
+    """Stop a consumer and close all its connections."""
+    await close_with_connections(consumer.stop(), client_of(consumer))
 
 
 @asynccontextmanager
 async def open_consumer(
     settings: KafkaSettings, group_id: str | None = None, **options: object
 ) -> AsyncIterator[AIOKafkaConsumer]:
-    """Open a consumer that is in no group, and close it at the end of the block.  Raises BrokerUnavailable.
+    """Open a standalone consumer for the duration of the block.
 
-    group_id: the group whose offsets the consumer may write, if any.  options: for aiokafka's consumer.
+    Args:
+        settings: The cluster's settings.
+        group_id: The consumer group whose offsets it may commit. It does not join the group.
+        **options: Further arguments for `AIOKafkaConsumer`.
+
+    Raises:
+        BrokerUnavailable: The cluster is unreachable.
     """
-    consumer = AIOKafkaConsumer(**settings.connection(), group_id=group_id, **{**SAFE_READING, **WHOLE_LOG, **options})
+    consumer = AIOKafkaConsumer(
+        **settings.connection(), group_id=group_id, **{**CONSUMER_OPTIONS, **INSPECTION_OPTIONS, **options}
+    )
     Failover(client_of(consumer))
     try:
         async with bounded(settings, "connecting"):

@@ -1,7 +1,7 @@
-"""What the client's exceptions mean for a batch that was sent.
+"""Classifies the errors of a produce request.
 
-There are three meanings: the broker refused the batch and stored none of it; nothing is stored, but another attempt may
-succeed; or nobody knows.  If a batch is refused, the partition's queue finds out which of its messages are to blame.
+A failed batch is rejected (none of it is stored), retriable (not stored, but a retry may succeed) or in doubt. For a
+rejected batch, the partition's queue finds out which records caused the rejection.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from aiokafka.errors import BrokerResponseError
 
 from reliamq.spi import RejectionReason
 
-__all__ = ["Fate", "InvalidRecordError", "fate_of"]
+__all__ = ["BatchState", "InvalidRecordError", "classify_error"]
 
 
 class InvalidRecordError(BrokerResponseError):
@@ -24,20 +24,20 @@ class InvalidRecordError(BrokerResponseError):
     description = "the broker refused the record as invalid"
 
 
-# Without this the client would raise its unknown error, which leaves open whether a batch was stored
+# Otherwise aiokafka would raise UnknownError, which leaves the batch in doubt.
 errors.kafka_errors.setdefault(InvalidRecordError.errno, InvalidRecordError)
 
 
-class Fate(Enum):
-    """What became of a batch that the broker neither confirmed nor refused."""
+class BatchState(Enum):
+    """The state of a batch that the broker neither acknowledged nor rejected."""
 
-    AGAIN = auto()
-    """The batch is not stored, for a reason outside it: a new producer must send it again."""
-    UNKNOWN = auto()
+    RETRIABLE = auto()
+    """The batch is not stored, for a reason unrelated to its records. A new producer must send it again."""
+    IN_DOUBT = auto()
     """The batch may be stored."""
 
 
-_FATES: tuple[tuple[type[BaseException], RejectionReason | Fate], ...] = (
+_CLASSIFICATION: tuple[tuple[type[BaseException], RejectionReason | BatchState], ...] = (
     (errors.MessageSizeTooLargeError, RejectionReason.TOO_LARGE),
     (errors.RecordListTooLargeError, RejectionReason.TOO_LARGE),
     (InvalidRecordError, RejectionReason.INVALID),
@@ -47,21 +47,21 @@ _FATES: tuple[tuple[type[BaseException], RejectionReason | Fate], ...] = (
     (errors.ClusterAuthorizationFailedError, RejectionReason.REFUSED),
     (errors.PolicyViolationError, RejectionReason.REFUSED),
     (errors.UnsupportedForMessageFormatError, RejectionReason.REFUSED),
-    # An earlier failure has broken the producer's numbering, so the broker did not look at this batch (aiokafka#1017)
-    (errors.OutOfOrderSequenceNumber, Fate.AGAIN),
-    (errors.UnknownProducerId, Fate.AGAIN),
-    (errors.InvalidProducerEpoch, Fate.AGAIN),
-    (errors.ProducerFenced, Fate.AGAIN),
-    (errors.InvalidProducerIdMapping, Fate.AGAIN),
-    (errors.ProducerClosed, Fate.AGAIN),
-    (errors.KafkaTimeoutError, Fate.AGAIN),  # no room in the client's buffer
-    (errors.CorruptRecordException, Fate.AGAIN),  # damaged on its way: the broker checked and did not store
+    # An earlier failure broke the producer's sequence numbers, so the broker ignored this batch (aiokafka#1017).
+    (errors.OutOfOrderSequenceNumber, BatchState.RETRIABLE),
+    (errors.UnknownProducerId, BatchState.RETRIABLE),
+    (errors.InvalidProducerEpoch, BatchState.RETRIABLE),
+    (errors.ProducerFenced, BatchState.RETRIABLE),
+    (errors.InvalidProducerIdMapping, BatchState.RETRIABLE),
+    (errors.ProducerClosed, BatchState.RETRIABLE),
+    (errors.KafkaTimeoutError, BatchState.RETRIABLE),  # the producer's buffer is full
+    (errors.CorruptRecordException, BatchState.RETRIABLE),  # damaged in transit: the broker's CRC check failed
 )
 
 
-def fate_of(error: BaseException) -> RejectionReason | Fate:
-    """Return why the broker refused a batch and stored none of it, or else what became of the batch."""
-    for kind, fate in _FATES:
-        if isinstance(error, kind):
-            return fate
-    return Fate.UNKNOWN
+def classify_error(error: BaseException) -> RejectionReason | BatchState:
+    """Return the reason if the broker rejected the batch, and otherwise the batch's state."""
+    for error_type, result in _CLASSIFICATION:
+        if isinstance(error, error_type):
+            return result
+    return BatchState.IN_DOUBT

@@ -31,10 +31,10 @@ __all__ = ["Failover"]
 
 logger = logging.getLogger("reliamq.kafka")
 
-ANSWERS = 2
-"""How many brokers are asked for metadata. The second answer reveals whether the first broker is fenced."""
+RESPONSES = 2
+"""How many brokers are asked for metadata. The second response reveals whether the first broker is fenced."""
 HEDGE_SECONDS = 0.6
-"""After this time without an answer, another broker is asked too. An answer may queue behind a fetch of 0.5 s."""
+"""After this time without a response, another broker is asked too. A response may queue behind a fetch of 0.5 s."""
 SLOW_SECONDS = 2.0
 """While a request or a connection attempt is outstanding, the metadata is refreshed at this interval."""
 FRESH_SECONDS = 0.5
@@ -126,61 +126,61 @@ class Failover:
 
     async def _update_metadata(self, cluster: ClusterMetadata, topics: Collection[str] | None) -> bool:
         names = (list(topics or ()) or None) if self._needs_topics else []  # None stands for all topics
-        answers = await self._collect_answers(MetadataRequest(names, allow_auto_topic_creation=False))
-        if not answers:
+        responses = await self._collect_responses(MetadataRequest(names, allow_auto_topic_creation=False))
+        if not responses:
             cluster.failed_update(None)
             return False
 
         # A fenced broker still lists itself, but the others do not list it.
-        listed_by_all = set.intersection(*map(_brokers_in, answers.values()))
-        self._responsive = [broker for broker in answers if broker in listed_by_all] or list(answers)
-        cluster.update_metadata(answers[self._responsive[0]])
+        listed_by_all = set.intersection(*map(_brokers_in, responses.values()))
+        self._responsive = [broker for broker in responses if broker in listed_by_all] or list(responses)
+        cluster.update_metadata(responses[self._responsive[0]])
         self._refreshed_at = time.monotonic()
 
         self._abandon_unlisted()
         return True
 
-    async def _collect_answers(self, request: MetadataRequest) -> dict[int, Any]:
-        """Return up to `ANSWERS` metadata responses, by broker."""
+    async def _collect_responses(self, request: MetadataRequest) -> dict[int, Any]:
+        """Return up to `RESPONSES` metadata responses, by broker."""
         # One broker that answered last time goes first. The others vary, because several may be cut off together.
         first = self._choose_broker()
         unasked = list(self._listed())
         random.shuffle(unasked)
         unasked.sort(key=lambda broker: broker == first)
 
-        answers: dict[int, Any] = {}
+        responses: dict[int, Any] = {}
         pending: dict[asyncio.Task[Any], int] = {}
         overdue: set[asyncio.Task[Any]] = set()
         try:
-            while len(answers) < ANSWERS and (unasked or pending):
-                while unasked and len(answers) + len(pending.keys() - overdue) < ANSWERS:
+            while len(responses) < RESPONSES and (unasked or pending):
+                while unasked and len(responses) + len(pending.keys() - overdue) < RESPONSES:
                     broker = unasked.pop()
                     pending[asyncio.create_task(self._ask(broker, request), name="Kafka metadata")] = broker
 
                 done, _ = await asyncio.wait(pending, timeout=HEDGE_SECONDS, return_when=asyncio.FIRST_COMPLETED)
                 for task in done:
                     broker = pending.pop(task)
-                    if (answer := task.result()) is not None:
-                        answers[broker] = answer
+                    if (response := task.result()) is not None:
+                        responses[broker] = response
 
                 if not done:
                     overdue = set(pending)
-                    if answers and not unasked:
+                    if responses and not unasked:
                         break
         finally:
             for task in pending:
                 task.cancel()
             if pending:
                 await asyncio.wait(pending)
-        return answers
+        return responses
 
     async def _ask(self, broker: int, request: MetadataRequest) -> Any:
         try:
-            answer = await self._send_and_watch(broker, request)
+            response = await self._send_and_watch(broker, request)
         except KafkaError as error:
             logger.debug("broker %s did not answer a metadata request: %r", broker, error)
             return None
-        return answer if answer.brokers else None  # a broker that is starting lists none
+        return response if response.brokers else None  # a broker that is starting lists none
 
     def _abandon_unlisted(self) -> None:
         """Fail the requests and connection attempts that wait for a broker which is no longer in the cluster."""
@@ -224,5 +224,5 @@ def _close_unused(attempt: asyncio.Task[AIOKafkaConnection]) -> None:
         logger.debug("cannot connect to a bootstrap server: %r", attempt.exception())
 
 
-def _brokers_in(answer: Any) -> set[int]:
-    return {broker[0] for broker in answer.brokers}
+def _brokers_in(response: Any) -> set[int]:
+    return {broker[0] for broker in response.brokers}

@@ -25,7 +25,7 @@ __all__ = ["FetchGuard"]
 
 logger = logging.getLogger("reliamq.kafka")
 
-LONGEST_GAP_SECONDS = 2.0
+MAX_GAP_SECONDS = 2.0
 """A longer time between two fetch responses is an interruption: leadership may have moved away and back."""
 BACKOFF_SECONDS = 0.1
 
@@ -34,7 +34,7 @@ BACKOFF_SECONDS = 0.1
 class _Partition:
     anchor: Anchor | None
     verified_connection: object = None
-    answered_at: float = 0.0
+    responded_at: float = 0.0
     has_diverged: bool = False
     has_warned: bool = False
 
@@ -76,7 +76,7 @@ class FetchGuard:
         now = time.monotonic()
         for reply in fetched:
             partition = self._partitions.get(reply.number)
-            if partition is not None and (reply.error_code or now - partition.answered_at > LONGEST_GAP_SECONDS):
+            if partition is not None and (reply.error_code or now - partition.responded_at > MAX_GAP_SECONDS):
                 partition.verified_connection = None
 
         # An out-of-range error moves the consumer to the start of the log. Other errors do not move it.
@@ -121,7 +121,7 @@ class FetchGuard:
         if partition is None:
             return
 
-        partition.answered_at = time.monotonic()
+        partition.responded_at = time.monotonic()
         anchor = last_anchor(fetched.data)
         if anchor is not None and (partition.anchor is None or anchor.offset > partition.anchor.offset):
             partition.anchor = anchor

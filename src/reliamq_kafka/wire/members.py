@@ -1,4 +1,4 @@
-"""Makes the consumers that are members of a group, and limits the time of their calls."""
+"""Creates consumers that join a consumer group, and puts timeouts on their calls."""
 
 from __future__ import annotations
 
@@ -13,57 +13,63 @@ from aiokafka.errors import IllegalStateError, KafkaError
 
 from reliamq.spi import BrokerUnavailable
 from reliamq_kafka.settings import KafkaSettings
-from reliamq_kafka.wire.consumers import SAFE_READING, start, stop
+from reliamq_kafka.wire.consumers import CONSUMER_OPTIONS, start, stop
 from reliamq_kafka.wire.failover import Failover
 from reliamq_kafka.wire.private import check_fetching, client_of, leave_group, subscribe
 
-__all__ = ["answered_in_time", "fetch", "fetch_only", "join_group", "leave", "new_member"]
+__all__ = ["call_with_timeout", "create_group_consumer", "fetch", "join_group", "leave", "pause_and_resume"]
 
 T = TypeVar("T")
 HEARTBEATS_PER_SESSION = 20
-USUAL_SECONDS, LEAVE_SECONDS = 0.5, 2.0
-NEWS_SECONDS = 10
-"""How often a member asks whether partitions were added, or a missing topic is back."""
+STOP_SECONDS = 0.5
+"""How long a consumer may take to stop before an explicit LeaveGroup request is sent."""
+LEAVE_SECONDS = 2.0
+METADATA_MAX_AGE_SECONDS = 10
+"""How often a consumer refreshes its metadata, to notice added partitions and recreated topics."""
 
 
-def new_member(settings: KafkaSettings, group: str, assignor: type, **options: object) -> AIOKafkaConsumer:
-    """Return a consumer that `join_group` makes a member of its group.
+def create_group_consumer(settings: KafkaSettings, group: str, assignor: type, **options: object) -> AIOKafkaConsumer:
+    """Create a consumer to pass to `join_group`.
 
-    group: its name on Kafka.  assignor: the client's class that distributes the partitions.
-    options: for the client's consumer.
+    Args:
+        settings: The cluster's settings.
+        group: The id of the consumer group.
+        assignor: The partition assignment strategy.
+        **options: Further arguments for `AIOKafkaConsumer`.
     """
-    session = int(settings.session_timeout_seconds * 1000)
+    session_ms = int(settings.session_timeout_seconds * 1000)
     consumer = AIOKafkaConsumer(
         **settings.connection(),
-        **SAFE_READING,
+        **CONSUMER_OPTIONS,
         **options,
         group_id=group,
         partition_assignment_strategy=(assignor,),
-        session_timeout_ms=session,
-        heartbeat_interval_ms=session // HEARTBEATS_PER_SESSION,
+        session_timeout_ms=session_ms,
+        heartbeat_interval_ms=session_ms // HEARTBEATS_PER_SESSION,
         rebalance_timeout_ms=int(settings.rebalance_timeout_seconds * 1000),
         max_poll_interval_ms=int(settings.poll_interval_seconds * 1000),
-        metadata_max_age_ms=NEWS_SECONDS * 1000,
+        metadata_max_age_ms=METADATA_MAX_AGE_SECONDS * 1000,
     )
     Failover(client_of(consumer))
     return consumer
 
 
 async def join_group(consumer: AIOKafkaConsumer, topic: str, listener: aiokafka.ConsumerRebalanceListener) -> None:
-    """Start a consumer as a member of its group, and wait until the group has distributed its partitions.
+    """Start a consumer, join its group, and wait for its first assignment.
 
-    The caller must limit the time, and stop the consumer after an error or a cancellation.  Raises the client's errors.
+    The caller must apply a timeout, and stop the consumer after an error or a cancellation. aiokafka's errors are
+    not translated.
     """
-    # It starts without a topic first, because that is short, and a cancelled start is waited for
-    await start(consumer, "a member")
+    # A cancelled start is awaited to its end, so keep it short by subscribing only afterwards.
+    await start(consumer, "a group consumer")
     await subscribe(consumer, topic, listener)
 
 
 async def leave(consumer: AIOKafkaConsumer) -> None:
-    """Stop a member's consumer, and tell the group that it leaves, also if the group waits for another member."""
+    """Stop a consumer and leave its group, even while a rebalance is waiting for another member."""
     stopping = asyncio.ensure_future(stop(consumer))
     try:
-        await asyncio.wait({stopping}, timeout=USUAL_SECONDS)
+        await asyncio.wait({stopping}, timeout=STOP_SECONDS)
         if not stopping.done():
             with suppress(KafkaError, TimeoutError):
                 async with asyncio.timeout(LEAVE_SECONDS):
@@ -75,26 +81,32 @@ async def leave(consumer: AIOKafkaConsumer) -> None:
 async def fetch(
     consumer: AIOKafkaConsumer, settings: KafkaSettings, group: str, seconds: float, limit: int | None = None
 ) -> Mapping[TopicPartition, Sequence[Any]]:
-    """Wait up to `seconds` for records, and return up to `limit` of them.  Raises KafkaError, BrokerUnavailable.
+    """Wait up to `seconds` for records, or longer during a rebalance, and return up to `limit` of them.
 
-    Each is a `ConsumerRecord`, unless the consumer was made with `WholeRecords`.
-    While the group distributes its partitions, this waits longer.
+    The records are `ConsumerRecord` objects, unless the consumer has a `RecordDeserializer`.
+
+    Raises:
+        KafkaError: Fetching failed.
+        BrokerUnavailable: A rebalance did not finish in time.
     """
     check_fetching(consumer)
-    reading = consumer.getmany(timeout_ms=int(seconds * 1000) + 1, max_records=limit)
-    found: Mapping[TopicPartition, Sequence[Any]] = await answered_in_time(settings, group, reading)
-    return found
+    poll = consumer.getmany(timeout_ms=int(seconds * 1000) + 1, max_records=limit)
+    records: Mapping[TopicPartition, Sequence[Any]] = await call_with_timeout(settings, group, poll)
+    return records
 
 
-def fetch_only(consumer: AIOKafkaConsumer, topic: str, wanted: Mapping[int, bool]) -> bool:
-    """Pause and resume partitions of a topic, and return whether one was paused that was not before.
+def pause_and_resume(consumer: AIOKafkaConsumer, topic: str, should_fetch: Mapping[int, bool]) -> bool:
+    """Pause and resume partitions, and return whether any partition was newly paused.
 
-    wanted: whether to fetch from a partition, by its number.
+    Args:
+        consumer: The consumer.
+        topic: The topic of the partitions.
+        should_fetch: Whether to fetch from each partition, by its number.
     """
     paused = consumer.paused()
-    for number, is_wanted in wanted.items():
+    for number, is_wanted in should_fetch.items():
         part = TopicPartition(topic, number)
-        with suppress(IllegalStateError):  # the partition is changing hands
+        with suppress(IllegalStateError):  # the partition is being reassigned
             if is_wanted and part in paused:
                 consumer.resume(part)
             elif not is_wanted and part not in paused:
@@ -102,18 +114,19 @@ def fetch_only(consumer: AIOKafkaConsumer, topic: str, wanted: Mapping[int, bool
     return not consumer.paused() <= paused
 
 
-async def answered_in_time(settings: KafkaSettings, group: str, call: Coroutine[Any, Any, T]) -> T:
-    """Return the result of `call`, a call of a member's consumer.  Raises BrokerUnavailable if it takes too long.
+async def call_with_timeout(settings: KafkaSettings, group: str, call: Coroutine[Any, Any, T]) -> T:
+    """Await a call of a consumer in `group`, and raise `BrokerUnavailable` if it outlasts any normal rebalance.
 
-    After that error or a cancellation, the consumer must not be used any more.  group: for the text of the error.
+    After that error or a cancellation, the consumer must not be used again.
     """
-    # The client waits without end for a rebalance.  If that does not end, another client must take its place
-    patience = 2 * settings.rebalance_timeout_seconds + settings.session_timeout_seconds
-    calling = asyncio.ensure_future(call)
+    # aiokafka waits for a rebalance indefinitely. If the rebalance never ends, the consumer must be replaced.
+    timeout = 2 * settings.rebalance_timeout_seconds + settings.session_timeout_seconds
+    task = asyncio.ensure_future(call)
     try:
-        finished, _ = await asyncio.wait({calling}, timeout=patience)
+        finished, _ = await asyncio.wait({task}, timeout=timeout)
     finally:
-        calling.cancel()  # the client counts a broken call as work for ever, so nobody would notice that it hangs
+        task.cancel()  # aiokafka counts an interrupted call as polling forever, which would hide a hung consumer
+
     if not finished:
-        raise BrokerUnavailable(settings.url, f"group {group} has settled on nothing for {patience} s")
-    return calling.result()
+        raise BrokerUnavailable(settings.url, f"group {group} has not finished rebalancing after {timeout} s")
+    return task.result()

@@ -14,16 +14,27 @@ from reliamq.spi import MemberStatus
 from reliamq_kafka.wire.private import batches_in
 from reliamq_kafka.wire.records import Headers
 
-__all__ = ["END", "FIRST", "Page", "Peeked", "ask_for_offsets", "ask_for_records", "members_in", "page_in"]
+__all__ = [
+    "EARLIEST",
+    "LATEST",
+    "Page",
+    "RecordSummary",
+    "fetch_request",
+    "offsets_request",
+    "parse_members",
+    "parse_page",
+]
 
-FIRST, END = -2, -1
+EARLIEST = -2
+LATEST = -1
 """In a ListOffsets request, these timestamps ask for a log's first offset and the offset after its last record."""
-NO_REPLICA, WHOLE_LOG = -1, 0
+NO_REPLICA = -1
+READ_UNCOMMITTED = 0
 
 
 @dataclass(frozen=True, slots=True)
-class Peeked:
-    """Holds a record without its value.  timestamp: the Unix time in milliseconds; None if the record has no time."""
+class RecordSummary:
+    """A record without its value. `timestamp` is in Unix milliseconds, or None if the record has none."""
 
     offset: int
     timestamp: int | None
@@ -32,35 +43,38 @@ class Peeked:
     headers: Headers
 
 
-Page = tuple[Sequence[Peeked], int]
-"""Holds some records and the next offset to read.  There may be no records, because compaction leaves empty batches."""
+Page = tuple[Sequence[RecordSummary], int]
+"""Some records and the next offset to read. There may be no records, because compaction leaves empty batches."""
 
 
-def ask_for_offsets(topic: str, partitions: Sequence[int], which: int) -> OffsetRequest:
-    """Return a request for the offsets at which partitions begin or end.  `which` is `FIRST` or `END`."""
-    return OffsetRequest(NO_REPLICA, WHOLE_LOG, [(topic, [(number, which) for number in partitions])])
+def offsets_request(topic: str, partitions: Sequence[int], which: int) -> OffsetRequest:
+    """Build a ListOffsets request. `which` is `EARLIEST` or `LATEST`."""
+    return OffsetRequest(NO_REPLICA, READ_UNCOMMITTED, [(topic, [(number, which) for number in partitions])])
 
 
-def ask_for_records(topic: str, partition: int, offset: int, most_bytes: int) -> FetchRequest:
-    """Return a request for records starting at `offset`.  The broker answers at once, with at least one batch."""
-    return FetchRequest(0, 0, most_bytes, WHOLE_LOG, [(topic, [(partition, offset, most_bytes)])])
+def fetch_request(topic: str, partition: int, offset: int, max_bytes: int) -> FetchRequest:
+    """Build a Fetch request from `offset`. The broker responds immediately, with at least one batch."""
+    return FetchRequest(0, 0, max_bytes, READ_UNCOMMITTED, [(topic, [(partition, offset, max_bytes)])])
 
 
-def page_in(data: bytes, offset: int) -> Page:
+def parse_page(data: bytes, offset: int) -> Page:
     """Return the fetched records at or after `offset`, without transaction markers, and the next offset to read."""
-    records, following = list[Peeked](), offset + 1
+    records = list[RecordSummary]()
+    next_offset = offset + 1
     for batch in batches_in(data):
-        following = max(following, batch.next_offset)
-        for one in () if batch.is_control_batch else batch:
-            if one.offset >= offset:
-                timestamp = one.timestamp if (one.timestamp or 0) > 0 else None
-                records.append(Peeked(one.offset, timestamp, one.key, one.value is not None, list(one.headers)))
-    return records, following
+        next_offset = max(next_offset, batch.next_offset)
+        for record in () if batch.is_control_batch else batch:
+            if record.offset >= offset:
+                timestamp = record.timestamp if (record.timestamp or 0) > 0 else None
+                records.append(
+                    RecordSummary(record.offset, timestamp, record.key, record.value is not None, list(record.headers))
+                )
+    return records, next_offset
 
 
-def members_in(members: Sequence[Sequence[Any]], topic: str) -> Iterator[MemberStatus]:
-    """Yield the members in the description of a group, each with its partitions of a topic."""
+def parse_members(members: Sequence[Sequence[Any]], topic: str) -> Iterator[MemberStatus]:
+    """Yield the members in a DescribeGroups response, each with its partitions of a topic."""
     for name, _, host, _, assignment in members:
-        # The assignment is empty while the group distributes its partitions
-        given = dict(ConsumerProtocolMemberAssignment.decode(assignment).assignment) if assignment else {}
-        yield MemberStatus(f"{host.lstrip('/')}-{name[-8:]}", tuple(sorted(given.get(topic, ()))))
+        # The assignment is empty during a rebalance.
+        assigned = dict(ConsumerProtocolMemberAssignment.decode(assignment).assignment) if assignment else {}
+        yield MemberStatus(f"{host.lstrip('/')}-{name[-8:]}", tuple(sorted(assigned.get(topic, ()))))

@@ -1,6 +1,6 @@
-"""Everything that uses private parts of aiokafka, so that an upgrade of the client is checked in one place.
+"""All uses of aiokafka's private API, so that an upgrade of aiokafka can be checked in one place.
 
-`tests/backends/kafka/test_private.py` names each of these parts, and fails if the client does not have it any more.
+`tests/backends/kafka/test_private.py` lists each private name, and fails if aiokafka no longer has it.
 """
 
 from __future__ import annotations
@@ -39,18 +39,18 @@ __all__ = [
     "Batch",
     "CoordinatorReconnected",
     "FetchedPartition",
-    "WholeRecords",
-    "ask",
+    "RecordDeserializer",
+    "allow_invalid_header_names",
     "batches_in",
     "check_fetching",
     "client_of",
-    "close_at_once",
     "close_connections",
-    "close_whole",
-    "commit_for_years",
+    "close_with_connections",
     "commit_only_on",
     "connect_to_coordinator",
     "coordinator_connection",
+    "extend_offset_retention",
+    "force_close",
     "generation_of",
     "intercept_bootstrap",
     "intercept_connecting",
@@ -58,16 +58,16 @@ __all__ = [
     "is_closed",
     "known_positions",
     "leave_group",
-    "let_fetches_wait",
     "log_abandoned_commits",
-    "note_heartbeats",
-    "note_resets",
-    "number_as_brokers_do",
-    "read_every_record",
-    "reopen",
+    "observe_heartbeats",
+    "observe_offset_resets",
+    "reset_closed",
     "screen_fetches",
+    "send_request",
+    "set_fetch_max_wait",
     "subscribe",
     "use_random_epoch",
+    "wrap_sequence_numbers",
 ]
 
 logger = logging.getLogger("reliamq.kafka")
@@ -75,32 +75,32 @@ logger = logging.getLogger("reliamq.kafka")
 # --- connections ------------------------------------------------------------------------------------------------------
 
 
-def client_of(user: AIOKafkaConsumer | AIOKafkaAdminClient) -> AIOKafkaClient:
+def client_of(owner: AIOKafkaConsumer | AIOKafkaAdminClient) -> AIOKafkaClient:
     """Return the client that holds the connections of a consumer or an admin client."""
-    return user._client
+    return owner._client
 
 
-async def ask(admin: AIOKafkaAdminClient, request: Any, broker: int | None = None) -> Any:
-    """Send a request for which the admin client has no method.  Return the answer.  broker: its number; None: any."""
+async def send_request(admin: AIOKafkaAdminClient, request: Any, broker: int | None = None) -> Any:
+    """Send a request for which the admin client has no method, to the given broker or to any."""
     return await admin._send_request(request, broker)
 
 
-async def close_whole(closing: Awaitable[None], client: AIOKafkaClient) -> None:
-    """Await `closing`, which closes a consumer or an admin client, and then close the connections that are left."""
+async def close_with_connections(closing: Awaitable[None], client: AIOKafkaClient) -> None:
+    """Await `closing`, which closes a consumer or an admin client, and then close any remaining connections."""
     try:
         await closing
-    finally:  # some were made meanwhile, or the event loop ends and cancels this
+    finally:  # some were opened meanwhile, or the event loop is shutting down and cancelled the close
         if client._sync_task is not None:
             client._sync_task.cancel()
         for connection in client._conns.values():
             connection.close()
 
 
-_ASK_FOR_NO_TOPIC = FunctionType(
+_UPDATE_WITHOUT_CREATING = FunctionType(
     AIOKafkaClient._metadata_update.__code__,
     {**vars(aiokafka.client), "MetadataRequest": partial(MetadataRequest, allow_auto_topic_creation=False)},
 )
-"""The client's own question about topics, with one argument added."""
+"""aiokafka's own metadata update, with automatic topic creation disabled."""
 
 
 def intercept_metadata_updates(
@@ -111,9 +111,9 @@ def intercept_metadata_updates(
     `update` gets the metadata to update and the topics of interest, and returns whether it succeeded. It must not
     allow automatic topic creation.
     """
-    # A broker with `auto.create.topics.enable` would create a deleted topic anew, by default with one replica.
-    # Messages would then be confirmed although there is a single copy
-    ask_bootstrap_server = MethodType(_ASK_FOR_NO_TOPIC, client)
+    # A broker with `auto.create.topics.enable` would recreate a deleted topic, by default with one replica. Messages
+    # would then be acknowledged although they are not replicated.
+    ask_bootstrap_server = MethodType(_UPDATE_WITHOUT_CREATING, client)
 
     async def update_metadata(cluster: ClusterMetadata, topics: Collection[str] | None) -> bool:
         return await (update if client.cluster.brokers() else ask_bootstrap_server)(cluster, topics)
@@ -163,17 +163,17 @@ def close_connections(client: AIOKafkaClient, *, keep: Collection[int]) -> None:
 
 
 class Batch(BatchBuilder):  # type: ignore[misc]  # the client has no types
-    """A batch of records for the client's producer."""
+    """A record batch for aiokafka's producer."""
 
     _relative_offset: int
 
     def put(self, timestamp: int, key: bytes | None, value: bytes | None, headers: Headers) -> bool:
-        """Add a record to the batch, and return whether it fits.  timestamp: milliseconds since 1970; -1: none."""
-        # This is twice as fast as the client's `append`, which looks for serializers
-        place = self._relative_offset
-        if self._builder.append(place, timestamp, key, value, headers) is None:
+        """Append a record, and return whether it fits. `timestamp` is in Unix milliseconds, or -1 for none."""
+        # Twice as fast as aiokafka's `append`, which checks for serializers.
+        relative_offset = self._relative_offset
+        if self._builder.append(relative_offset, timestamp, key, value, headers) is None:
             return False
-        self._relative_offset = place + 1
+        self._relative_offset = relative_offset + 1
         return True
 
 
@@ -182,9 +182,9 @@ class _SequenceNumbers(defaultdict[TopicPartition, int]):
         super().__setitem__(part, number % 2**31)
 
 
-def number_as_brokers_do(producer: AIOKafkaProducer) -> None:
-    """Make a producer's sequence numbers begin again at 0 after 2**31 - 1, as Kafka's DefaultRecordBatch does."""
-    # The client would go on with negative numbers, which brokers refuse as invalid
+def wrap_sequence_numbers(producer: AIOKafkaProducer) -> None:
+    """Make a producer's sequence numbers wrap to 0 after 2**31 - 1, as in Kafka's DefaultRecordBatch."""
+    # aiokafka would continue with negative numbers, which brokers reject as invalid.
     producer._txn_manager._sequence_numbers = _SequenceNumbers(int)
 
 
@@ -204,14 +204,14 @@ def use_random_epoch(producer: AIOKafkaProducer) -> None:
 
 
 def is_closed(producer: AIOKafkaProducer) -> bool:
-    """Return whether a producer was told to stop."""
+    """Return whether a producer is stopping or has stopped."""
     return bool(producer._closed)
 
 
-async def close_at_once(producer: AIOKafkaProducer) -> None:
-    """Close a producer without waiting for its batches, which may be stored all the same."""
-    # The producer's own `stop` waits until all batches are stored.  If it were cancelled, its connections would stay
-    # open, and write the batches when the replicas are back
+async def force_close(producer: AIOKafkaProducer) -> None:
+    """Close a producer without flushing it. Its batches may still be stored."""
+    # The producer's own `stop` waits until all batches are stored. Cancelling it would leave the connections open, and
+    # the batches would be written once the replicas are back.
     producer._closed = True
     try:
         await producer._sender.close()
@@ -225,51 +225,53 @@ async def close_at_once(producer: AIOKafkaProducer) -> None:
 RECONNECT_SECONDS = 0.1
 
 
-def reopen(consumer: AIOKafkaConsumer) -> None:
-    """Make it possible to stop a consumer once more, after a `stop` that came while it was starting."""
-    consumer._closed = False  # else it ignores that
+def reset_closed(consumer: AIOKafkaConsumer) -> None:
+    """Allow a consumer to be stopped again, after a `stop` that arrived while it was starting."""
+    consumer._closed = False
 
 
 async def subscribe(consumer: AIOKafkaConsumer, topic: str, listener: aiokafka.ConsumerRebalanceListener) -> None:
-    """Subscribe a started consumer to a topic, and wait for its partitions there.  Raises the client's exceptions."""
-    await consumer._client._wait_on_metadata(topic)  # it raises what is not allowed
-    # Nothing is awaited in between: the client tells failures only to who waits for the assignment already
+    """Subscribe a started consumer to a topic, and wait for its assignment. Raises aiokafka's exceptions."""
+    await consumer._client._wait_on_metadata(topic)  # raises authorization errors
+
+    # Await nothing between these two calls: aiokafka reports errors only to tasks already waiting for the assignment.
     consumer.subscribe([topic], listener=listener)
     await consumer._subscription.wait_for_assignment()
-    _commit_to_no_other_topic(consumer)
+    _fail_commits_to_deleted_topic(consumer)
 
 
 async def leave_group(consumer: AIOKafkaConsumer) -> None:
-    """Tell the group that a member leaves it, unless its place is kept for its return.  Raises KafkaError."""
-    # The consumer's own `stop` says it only when the group has distributed its partitions, which may take too long
+    """Send a LeaveGroup request, unless the consumer is a static member. Raises `KafkaError`."""
+    # The consumer's own `stop` sends it only after a running rebalance has finished, which may take too long.
     coordinator = consumer._coordinator
     if coordinator is None or coordinator.coordinator_id is None or coordinator._group_instance_id is not None:
         return
     if coordinator.member_id:
-        leaving = LeaveGroupRequest(coordinator.group_id, coordinator.member_id)
-        await consumer._client.send(coordinator.coordinator_id, leaving)
-        coordinator.generation = -1  # so that `stop` does not say it again
+        request = LeaveGroupRequest(coordinator.group_id, coordinator.member_id)
+        await consumer._client.send(coordinator.coordinator_id, request)
+        coordinator.generation = -1  # so that `stop` does not send it again
 
 
 def generation_of(consumer: AIOKafkaConsumer) -> int:
-    """Return Kafka's number for the consumer's group, which grows each time that partitions are distributed."""
+    """Return the generation of the consumer's group, which each rebalance increments."""
     return int(consumer._coordinator.generation)
 
 
-class _LastingCommit(OffsetCommitRequest):  # type: ignore[misc]  # the client has no types
+class _LongRetentionCommit(OffsetCommitRequest):  # type: ignore[misc]  # the client has no types
     DEFAULT_RETENTION_TIME = 10 * 365 * 86_400_000  # milliseconds
 
 
 _COMMIT = FunctionType(
-    GroupCoordinator._do_commit_offsets.__code__, {**vars(group_coordinator), "OffsetCommitRequest": _LastingCommit}
+    GroupCoordinator._do_commit_offsets.__code__,
+    {**vars(group_coordinator), "OffsetCommitRequest": _LongRetentionCommit},
 )
-"""The client's own way to commit, with one class changed."""
+"""aiokafka's own offset commit, with the request class replaced."""
 
 
-def commit_for_years(consumer: AIOKafkaConsumer) -> None:
-    """Let the broker keep what a started consumer commits for ten years."""
-    # By default it forgets the position of a group that has had no members for a week.  The group would begin again,
-    # and repeat effects whose processed ids are gone by then
+def extend_offset_retention(consumer: AIOKafkaConsumer) -> None:
+    """Make the broker retain a started consumer's committed offsets for ten years."""
+    # By default, the offsets of a group expire after it has been empty for a week. The group would then start over, and
+    # repeat effects whose processed ids have been cleaned up by then.
     if isinstance(consumer._coordinator, GroupCoordinator):
         consumer._coordinator._do_commit_offsets = MethodType(_COMMIT, consumer._coordinator)
 
@@ -312,10 +314,10 @@ def log_abandoned_commits(consumer: AIOKafkaConsumer) -> None:
         consumer._coordinator.commit_offsets = MethodType(_COMMIT_WITH_RETRIES, consumer._coordinator)
 
 
-def _commit_to_no_other_topic(consumer: AIOKafkaConsumer) -> None:
-    """Make the commits of a member fail if its topic was deleted."""
-    # The client would repeat the commit until somebody creates a new topic of that name.  The group would then skip the
-    # first messages of the new topic
+def _fail_commits_to_deleted_topic(consumer: AIOKafkaConsumer) -> None:
+    """Make a consumer's commits fail if its topic was deleted."""
+    # aiokafka would retry the commit until a topic of that name is created again. The group would then skip the first
+    # messages of the new topic.
     coordinator = consumer._coordinator
     commit = coordinator._do_commit_offsets
 
@@ -324,7 +326,7 @@ def _commit_to_no_other_topic(consumer: AIOKafkaConsumer) -> None:
             await commit(*arguments)
         except UnknownTopicOrPartitionError as error:
             coordinator.request_rejoin()
-            raise CommitFailedError(f"the topic is gone: {error!r}") from error
+            raise CommitFailedError(f"the topic no longer exists: {error!r}") from error
 
     coordinator._do_commit_offsets = commit_once
 
@@ -334,14 +336,14 @@ class CoordinatorReconnected(Exception):
 
 
 def coordinator_connection(consumer: AIOKafkaConsumer) -> object | None:
-    """Return a member's open connection to its group coordinator, for comparison by identity."""
+    """Return a consumer's open connection to its group coordinator, for comparison by identity."""
     key = consumer._coordinator.coordinator_id, ConnectionGroup.COORDINATION
     connection = consumer._client._conns.get(key)
     return connection if connection is not None and connection.connected() else None
 
 
 async def connect_to_coordinator(consumer: AIOKafkaConsumer) -> None:
-    """Return when a member is connected to its group coordinator. The caller must limit the time."""
+    """Return when a consumer is connected to its group coordinator. The caller must limit the time."""
     coordinator = consumer._coordinator
     while coordinator_connection(consumer) is None:
         await coordinator.ensure_coordinator_known()
@@ -351,7 +353,7 @@ async def connect_to_coordinator(consumer: AIOKafkaConsumer) -> None:
 
 
 def commit_only_on(consumer: AIOKafkaConsumer, expected: Callable[[], object]) -> None:
-    """Make a member's commits raise CoordinatorReconnected unless they go out on the `expected()` connection."""
+    """Make a consumer's commits raise CoordinatorReconnected unless they go out on the `expected()` connection."""
     # The client would reconnect and repeat the commit, and so overwrite the offsets of a restored cluster.
     coordinator = consumer._coordinator
     commit = coordinator._do_commit_offsets
@@ -397,54 +399,54 @@ def screen_fetches(
     client.send = send_and_screen
 
 
-def note_heartbeats(consumer: AIOKafkaConsumer, heard: Callable[[float], None]) -> None:
-    """Call `heard` for each heartbeat that the group answers, with the monotonic time at which it was sent."""
-    # The client itself tells nobody when its heartbeats are not answered
+def observe_heartbeats(consumer: AIOKafkaConsumer, on_heartbeat: Callable[[float], None]) -> None:
+    """Call `on_heartbeat` after each successful heartbeat, with the monotonic time at which it was sent."""
+    # aiokafka does not report unanswered heartbeats.
     coordinator = consumer._coordinator
-    beat = coordinator._do_heartbeat
+    send_heartbeat = coordinator._do_heartbeat
 
-    async def beat_and_tell() -> bool:
-        began = time.monotonic()
-        answered = bool(await beat())
-        if answered:
-            heard(began)
-        return answered
+    async def send_and_report() -> bool:
+        sent_at = time.monotonic()
+        succeeded = bool(await send_heartbeat())
+        if succeeded:
+            on_heartbeat(sent_at)
+        return succeeded
 
-    coordinator._do_heartbeat = beat_and_tell
+    coordinator._do_heartbeat = send_and_report
 
 
-def note_resets(consumer: AIOKafkaConsumer, moved: Callable[[int, int], None]) -> None:
-    """Call `moved` with partition and offset when a started consumer goes on at the start of a log by itself."""
-    # It does so if its position is no longer in the log.  The gap in the offsets does not tell that, because
-    # transactions and compaction leave gaps too
-    find_positions = consumer._fetcher._update_fetch_positions
+def observe_offset_resets(consumer: AIOKafkaConsumer, on_reset: Callable[[int, int], None]) -> None:
+    """Call `on_reset` with the partition and the new offset when a started consumer resets to the log start offset."""
+    # A consumer does so when its position is out of range. A gap in the offsets does not reveal a reset, because
+    # transactions and compaction also leave gaps.
+    update_positions = consumer._fetcher._update_fetch_positions
 
-    async def find_and_tell(assignment: Any, broker: int, parts: list[TopicPartition]) -> bool:
-        lost = [part for part in parts if assignment.state_value(part).awaiting_reset]
-        has_news = bool(await find_positions(assignment, broker, parts))
-        for part in lost:
+    async def update_and_report(assignment: Any, broker: int, parts: list[TopicPartition]) -> bool:
+        resetting = [part for part in parts if assignment.state_value(part).awaiting_reset]
+        needs_wakeup = bool(await update_positions(assignment, broker, parts))
+        for part in resetting:
             if (state := assignment.state_value(part)).has_valid_position:
-                moved(part.partition, state.position)
-        return has_news
+                on_reset(part.partition, state.position)
+        return needs_wakeup
 
-    consumer._fetcher._update_fetch_positions = find_and_tell
+    consumer._fetcher._update_fetch_positions = update_and_report
 
 
 def check_fetching(consumer: AIOKafkaConsumer) -> None:
-    """Raise the unexpected exception that has ended the client's fetching, if there is one."""
-    # The client tells nobody of it: the consumer would stay a member, and never get a new record
+    """Raise the unexpected exception that ended the consumer's fetch task, if there is one."""
+    # aiokafka does not report it: the consumer would stay in its group and never receive another record.
     fetching = consumer._fetcher.error_future
     if fetching.done() and not fetching.cancelled():
         fetching.result()
 
 
-def let_fetches_wait(consumer: AIOKafkaConsumer, seconds: float) -> None:
-    """Set how long a broker may wait for records before it answers the next fetches of a started consumer."""
+def set_fetch_max_wait(consumer: AIOKafkaConsumer, seconds: float) -> None:
+    """Set `fetch.max.wait.ms` for the next fetches of a started consumer."""
     consumer._fetcher._fetch_max_wait_ms = int(seconds * 1000)
 
 
 def known_positions(consumer: AIOKafkaConsumer, parts: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
-    """Return the offset that a consumer reads next in each partition, if it is known yet."""
+    """Return the consumer's position in each of these partitions where it already has one."""
     subscription = consumer._subscription.subscription
     if subscription is None or subscription.assignment is None:
         return {}
@@ -452,23 +454,23 @@ def known_positions(consumer: AIOKafkaConsumer, parts: Iterable[TopicPartition])
     return {part: known[part].offset for part in parts if part in known}
 
 
-# --- records whose headers are no text --------------------------------------------------------------------------------
+# --- records whose header names are not UTF-8 -------------------------------------------------------------------------
 
 FIRST_FORMAT_WITH_HEADERS = 2
-FORMAT = 16
-"""Where a batch says its format (Kafka protocol guide, record batch)."""
+MAGIC_POSITION = 16
+"""The position of the magic byte, which holds the format version, in a record batch."""
 
 
-def read_every_record(consumer: AIOKafkaConsumer) -> None:
-    """Make a started consumer able to read records with a header whose name is no UTF-8."""
-    # Kafka's protocol has text there, but no broker checks it, and clients in C or Go write any bytes.  aiokafka raises
-    # an error each time it comes to such a record.  So the rest of the batch is read by aiokafka's slower classes in
-    # Python, which can be told how to decode a name
+def allow_invalid_header_names(consumer: AIOKafkaConsumer) -> None:
+    """Let a started consumer read records with header names that are not valid UTF-8."""
+    # The protocol requires UTF-8, but brokers do not check it, and clients in C or Go can write any bytes. aiokafka
+    # raises an error each time it reaches such a record. The rest of the batch is therefore read with aiokafka's slower
+    # pure-Python classes, whose decoding can be overridden.
     consumer._fetcher._proc_fetch_request = MethodType(_FETCH, consumer._fetcher)
 
 
 def batches_in(data: bytes) -> Iterator[Any]:
-    """Yield the batches of records in the answer to a fetch.  Their headers can be read, whatever their names are."""
+    """Yield the record batches in fetched data. They tolerate header names that are not valid UTF-8."""
     batches = _Batches(data)
     while batches.has_next():
         yield batches.next_batch()
@@ -478,14 +480,15 @@ class _Batches(_MemoryRecordsPy):  # type: ignore[misc]  # the client has no typ
     def next_batch(self) -> Any:
         raw = self._next_slice
         batch = super().next_batch()
-        return batch if raw is None or raw[FORMAT] < FIRST_FORMAT_WITH_HEADERS else _ReadableBatch(batch, raw)
+        return batch if raw is None or raw[MAGIC_POSITION] < FIRST_FORMAT_WITH_HEADERS else _ReadableBatch(batch, raw)
 
 
 class _ReadableBatch:
-    """Reads the records of a batch, also if the name of a header is no UTF-8."""
+    """Wraps a record batch, and falls back to lenient decoding at a header name that is not valid UTF-8."""
 
     def __init__(self, batch: Any, raw: memoryview) -> None:
-        self._batch, self._raw = batch, raw
+        self._batch = batch
+        self._raw = raw
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._batch, name)
@@ -510,7 +513,9 @@ class _LenientBatch(_DefaultRecordBatchPy):  # type: ignore[misc]  # the client 
 
     def after(self, count: int) -> Self:
         """Skip the first `count` records, and return this batch."""
-        self._maybe_uncompress()  # and go by the lengths, because reading the records would take seconds
+        self._maybe_uncompress()
+
+        # Skip by the length prefixes, because decoding the records could take seconds.
         for _ in range(count):
             length, start = decode_varint(self._buffer, self._pos)
             self._pos = start + length
@@ -523,7 +528,7 @@ class _LenientBatch(_DefaultRecordBatchPy):  # type: ignore[misc]  # the client 
 
 
 class _LenientBytes(bytearray):
-    """Bytes that can always be decoded: those that are no text become backslashes and digits."""
+    """Bytes that always decode: invalid sequences become backslash escapes."""
 
     def __getitem__(self, index: SupportsIndex | slice) -> Any:
         found = super().__getitem__(index)
@@ -533,15 +538,15 @@ class _LenientBytes(bytearray):
         return super().decode(encoding, "backslashreplace")
 
 
-# --- records in the form that the caller needs ------------------------------------------------------------------------
+# --- deserializing whole records --------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
-class WholeRecords:
-    """A `value_deserializer` with which a consumer returns what `read` makes of each record, and nothing else.
+class RecordDeserializer:
+    """A `value_deserializer` that makes a consumer return the result of `read` instead of a `ConsumerRecord`.
 
-    The client's `ConsumerRecord` would cost as much as reading the record.  It would also keep the headers until all
-    records of a fetch are read, which makes much work for Python's garbage collector.
+    Building a `ConsumerRecord` costs as much as reading the record. It also keeps the headers alive until the whole
+    fetch is unpacked, which burdens the garbage collector.
     """
 
     read: Callable[[TopicPartition, Record], object]
@@ -550,7 +555,7 @@ class WholeRecords:
 class _Records(fetcher.PartitionRecords):  # type: ignore[misc]  # the client has no types
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
-        if isinstance(self._value_deserializer, WholeRecords):
+        if isinstance(self._value_deserializer, RecordDeserializer):
             self._consumer_record = self._value_deserializer.read
 
 
@@ -558,4 +563,4 @@ _FETCH = FunctionType(
     fetcher.Fetcher._proc_fetch_request.__code__,
     {**vars(fetcher), "MemoryRecords": _Batches, "PartitionRecords": _Records},
 )
-"""The client's own way to take in the answer of a broker, with two classes changed."""
+"""aiokafka's own handling of a fetch response, with two classes replaced."""

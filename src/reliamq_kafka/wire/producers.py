@@ -1,7 +1,6 @@
-"""Sends batches with the client's producer, and replaces the producer when it can no longer be used.
+"""Sends batches with an idempotent producer and `acks=all`, and replaces the producer when it becomes unusable.
 
-Batches are written idempotently and with `acks=all`.  A refused batch does not stop the others.  The queue of its
-partition finds out which messages made the broker refuse it.
+A rejected batch does not affect other batches. The partition's queue finds out which records caused the rejection.
 """
 
 from __future__ import annotations
@@ -23,73 +22,83 @@ from reliamq.spi import BrokerUnavailable, NotPermitted
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.connecting import UNREACHABLE, unreachable
 from reliamq_kafka.wire.failover import Failover
-from reliamq_kafka.wire.private import close_at_once, is_closed, number_as_brokers_do, use_random_epoch
+from reliamq_kafka.wire.private import force_close, is_closed, use_random_epoch, wrap_sequence_numbers
 
-__all__ = ["Producers", "open_producers"]
+__all__ = ["ProducerManager", "open_producers"]
 
 logger = logging.getLogger("reliamq.kafka")
-HANDING_SECONDS = 20.0
-"""How long the client may take to learn which broker leads a partition, and to have room for the batch."""
-AT_ONCE_BYTES = 32 * 1024 * 1024
-"""How much may be on the way to one broker.
+ENQUEUE_SECONDS = 20.0
+"""How long the producer may take to find a partition's leader and buffer space for a batch."""
+MAX_IN_FLIGHT_BYTES = 32 * 1024 * 1024
+"""The maximum number of bytes in flight to one broker.
 
-The client puts all of it into one request, and a broker hangs up on a request of more than 100 MiB
-(`socket.request.max.bytes`), however often it is repeated.  So there is room for three times as much: for batches of
-brokers that have died, whose partitions this one leads now, and for batches that are stuck.
+aiokafka puts them all into one request, and a broker closes the connection on a request over 100 MiB
+(`socket.request.max.bytes`), however often it is retried. This limit leaves room for three times as much: for stalled
+batches, and for batches to partitions that the broker has taken over from failed leaders.
 """
-SAFE_SENDING: Mapping[str, object] = {"acks": "all", "enable_idempotence": True}
+PRODUCER_OPTIONS: Mapping[str, object] = {"acks": "all", "enable_idempotence": True}
 
 
-class Room:
-    """Limits how many bytes are on the way to one broker."""
+class InFlightLimit:
+    """Limits the number of bytes in flight to one broker."""
 
     def __init__(self) -> None:
-        self._taken = self._stuck = 0
-        self._turn, self._freed = asyncio.Lock(), asyncio.Event()
+        self._in_flight = 0
+        self._stalled = 0
+        self._lock = asyncio.Lock()
+        self._freed = asyncio.Event()
 
     @asynccontextmanager
-    async def taken(self, size: int) -> AsyncIterator[None]:
-        """Wait until `size` more bytes may be on the way to the broker, and count them while the block runs."""
-        async with self._turn:  # small batches do not overtake a large one for ever
+    async def reserve(self, size: int) -> AsyncIterator[None]:
+        """Wait until `size` more bytes fit within the limit, and reserve them for the duration of the block."""
+        async with self._lock:  # keeps small batches from starving a large one
             while self._is_full(size):
                 self._freed.clear()
                 await self._freed.wait()
-            self._taken += size
+            self._in_flight += size
         try:
             yield
         finally:
-            self._taken -= size
+            self._in_flight -= size
             self._freed.set()
 
     def _is_full(self, size: int) -> bool:
-        taken, together = self._taken, self._taken + self._stuck  # if both are 0, a batch above the limit may go alone
-        return (taken > 0 and taken + size > AT_ONCE_BYTES) or (together > 0 and together + size > 3 * AT_ONCE_BYTES)
+        in_flight = self._in_flight
+        total = self._in_flight + self._stalled
+
+        # A batch that exceeds the limit by itself may be sent when nothing else is in flight.
+        return (in_flight > 0 and in_flight + size > MAX_IN_FLIGHT_BYTES) or (
+            total > 0 and total + size > 3 * MAX_IN_FLIGHT_BYTES
+        )
 
     @contextmanager
-    def stuck(self, size: int) -> Iterator[None]:
-        """Let other batches pass a stuck one of `size` bytes while the block runs."""
-        self._taken, self._stuck = self._taken - size, self._stuck + size
+    def stalled(self, size: int) -> Iterator[None]:
+        """Let other batches pass a stalled batch of `size` bytes for the duration of the block."""
+        self._in_flight = self._in_flight - size
+        self._stalled = self._stalled + size
         self._freed.set()
         try:
             yield
         finally:
-            self._taken, self._stuck = self._taken + size, self._stuck - size
+            self._in_flight = self._in_flight + size
+            self._stalled = self._stalled - size
 
 
-class Producers:  # fulfils partition_queue.Wire
-    """Sends batches, and replaces the client's producer when it no longer works."""
+class ProducerManager:
+    """A `BatchSender` that owns the current producer, and the retired ones that are still flushing."""
 
     def __init__(self, settings: KafkaSettings) -> None:
         self._settings = settings
         self._lock = asyncio.Lock()
         self._retired: dict[asyncio.Task[None], AIOKafkaProducer] = {}
-        self._rooms = defaultdict[int | None, Room](Room)  # by the leader
-        self.generation, self.are_connected = 0, False
+        self._limits = defaultdict[int | None, InFlightLimit](InFlightLimit)  # by leader
+        self.generation = 0
+        self.is_connected = False
 
     async def start(self) -> None:
-        """Connect a new producer.  Raises BrokerUnavailable, NotPermitted."""
-        producer = AIOKafkaProducer(**self._settings.connection(), **SAFE_SENDING)
-        number_as_brokers_do(producer)
+        """Connect a new producer. Raises `BrokerUnavailable` or `NotPermitted`."""
+        producer = AIOKafkaProducer(**self._settings.connection(), **PRODUCER_OPTIONS)
+        wrap_sequence_numbers(producer)
         use_random_epoch(producer)
         Failover(producer.client)
         try:
@@ -97,32 +106,36 @@ class Producers:  # fulfils partition_queue.Wire
         except UNREACHABLE as error:
             await producer.stop()
             raise await unreachable(self._settings, error) from error
-        self._producer, self.are_connected = producer, True
+        self._producer = producer
+        self.is_connected = True
 
     async def deliver(self, batch: BatchBuilder, topic: str, partition: int) -> int:
-        """Store a batch, and return its first offset; -1 if that is not known.  Raises the client's exceptions."""
+        """Send a batch, and return its base offset, or -1 if that is unknown. Raises aiokafka's exceptions."""
         producer = self._producer
         leader = producer.client.cluster.leader_for_partition(TopicPartition(topic, partition))
-        room, size = self._rooms[leader], batch.size()
-        async with room.taken(size):
-            on_its_way = await _hand_over(producer, batch, topic, partition)
-            done, _ = await asyncio.wait({on_its_way}, timeout=self._settings.request_timeout_seconds)
-            with nullcontext() if done else room.stuck(size):  # for example, replicas are away
-                stored = await on_its_way
+        limit = self._limits[leader]
+        size = batch.size()
+        async with limit.reserve(size):
+            pending = await _enqueue(producer, batch, topic, partition)
+            done, _ = await asyncio.wait({pending}, timeout=self._settings.request_timeout_seconds)
+            with nullcontext() if done else limit.stalled(size):  # for example, there are too few in-sync replicas
+                stored = await pending
         return -1 if stored is None or stored.offset is None else int(stored.offset)
 
     async def replace(self, generation: int) -> None:
-        """Replace producer number `generation`, unless another caller has done so or no new one can connect."""
-        # After one refused batch, aiokafka's idempotent producer never recovers its numbering of that partition
-        # (aio-libs/aiokafka#1017).  The old producer finishes the batches that it has
+        """Replace the producer of this generation, unless it was already replaced or a new one cannot connect."""
+        # After a rejected batch, aiokafka's idempotent producer never recovers its sequence numbers for that partition
+        # (aio-libs/aiokafka#1017). The old producer still finishes the batches that it has.
         async with self._lock:
             if generation != self.generation:  # another caller has replaced it
                 return
+
             old = self._producer
             with suppress(BrokerUnavailable, NotPermitted):
                 await self.start()
-            if self._producer is old:  # other partitions go on with it, and this one will ask again
+            if self._producer is old:  # other partitions keep using it, and this one will ask again
                 return
+
             self.generation += 1
             retired = asyncio.create_task(_retire(old), name="retired producer")
             keep_until_it_ends(retired)
@@ -130,63 +143,67 @@ class Producers:  # fulfils partition_queue.Wire
             retired.add_done_callback(self._retired.pop)
 
     async def stop(self) -> None:
-        """Close all producers within a limited time.  Batches that are on their way may be stored."""
-        # The client would wait for replicas for ever
+        """Close all producers, with a timeout. Batches in flight may still be stored."""
+        # aiokafka would wait for the replicas forever.
         await run_shielded(self._stop_all())
 
     async def _stop_all(self) -> None:
         retiring = dict(self._retired)
         for task, producer in retiring.items():
-            if not is_closed(producer):  # it waits for batches that may never be stored
+            if not is_closed(producer):  # it is waiting for batches that may never be stored
                 task.cancel()
-        open_ones = [one for one in {self._producer, *retiring.values()} if not is_closed(one)]
-        stopping = [asyncio.create_task(_stop(one, self._settings.url), name="closing producer") for one in open_ones]
+
+        still_open = [producer for producer in {self._producer, *retiring.values()} if not is_closed(producer)]
+        stopping = [
+            asyncio.create_task(_stop(producer, self._settings.url), name="closing producer") for producer in still_open
+        ]
         for task in stopping:
             keep_until_it_ends(task)
-        ending = {*stopping, *(task for task, producer in retiring.items() if producer not in open_ones)}
-        if ending:  # a late one waits for the answer to a single request, which has a limit
+
+        ending = {*stopping, *(task for task, producer in retiring.items() if producer not in still_open)}
+        if ending:  # a task that outlasts this waits for a single response, which has its own timeout
             await asyncio.wait(ending, timeout=2 * CLOSE_SECONDS)
 
 
-async def _hand_over(
-    producer: AIOKafkaProducer, batch: BatchBuilder, topic: str, partition: int
-) -> asyncio.Future[Any]:
-    """Give a batch to the client, and return a future for its result."""
-    if is_closed(producer):  # it would wait for news of the topic that a closed client never gets
+async def _enqueue(producer: AIOKafkaProducer, batch: BatchBuilder, topic: str, partition: int) -> asyncio.Future[Any]:
+    """Pass a batch to the producer, and return a future for its result."""
+    if is_closed(producer):  # it would wait for metadata that a closed client never receives
         raise ProducerClosed
+
     try:
-        async with asyncio.timeout(HANDING_SECONDS):
-            # If this is cancelled, the client does not have the batch
-            on_its_way: asyncio.Future[Any] = await producer.send_batch(batch, topic, partition=partition)
+        async with asyncio.timeout(ENQUEUE_SECONDS):
+            # If this is cancelled, the producer does not have the batch.
+            pending: asyncio.Future[Any] = await producer.send_batch(batch, topic, partition=partition)
     except TimeoutError:
-        raise KafkaTimeoutError("the client has not taken the batch") from None
-    # If nobody waits for it any more, asyncio would report a failure that nobody looked at
-    on_its_way.add_done_callback(lambda stored: stored.cancelled() or stored.exception())
-    return on_its_way
+        raise KafkaTimeoutError("the producer did not accept the batch in time") from None
+
+    # Retrieve the exception, or asyncio would log it if the caller has stopped waiting.
+    pending.add_done_callback(lambda stored: stored.cancelled() or stored.exception())
+    return pending
 
 
 async def _retire(producer: AIOKafkaProducer) -> None:
-    """Close a producer when all its batches are stored, however long that takes."""
+    """Flush a producer, however long that takes, and close it."""
     await producer.flush()
     await producer.stop()
 
 
 async def _stop(producer: AIOKafkaProducer, url: str) -> None:
-    """Close a producer when its batches are stored, but wait for them only for a limited time."""
+    """Flush a producer, with a timeout, and close it."""
     try:
         async with asyncio.timeout(CLOSE_SECONDS):
             await producer.flush()
     except TimeoutError:
-        logger.warning("%s: closed while batches were on their way; they may be stored", url)
-        await close_at_once(producer)
+        logger.warning("%s: the producer was closed with batches in flight; they may still be stored", url)
+        await force_close(producer)
     else:
         await producer.stop()
 
 
 @asynccontextmanager
-async def open_producers(settings: KafkaSettings) -> AsyncIterator[Producers]:
-    """Connect a producer for the block, and close it at the end.  Raises BrokerUnavailable, NotPermitted."""
-    producers = Producers(settings)
+async def open_producers(settings: KafkaSettings) -> AsyncIterator[ProducerManager]:
+    """Connect a producer for the duration of the block. Raises `BrokerUnavailable` or `NotPermitted`."""
+    producers = ProducerManager(settings)
     await producers.start()
     try:
         yield producers

@@ -1,10 +1,10 @@
-"""How far a group is on one partition, as it is committed: an offset, and a text with what an offset cannot say.
+"""Encodes a group's progress on a partition as a committed offset and its metadata string.
 
-Kafka keeps a text (metadata) with each committed offset.  Handlers finish out of order, so the text says which later
-records are finished already, how many attempts the unfinished ones had (C4), and until when they wait (C6).  It also
-says up to which offset records may have been delivered.  If the member crashes, one of these may be the cause.  So the
-next member commits each start of their handlers, and can count how many crashes each record causes.  The text is sent
-with the offset, so it costs no request of its own and needs no database.
+Handlers finish out of order, so the metadata lists which records after the offset are already finished, how many
+attempts the unfinished ones have had (C4), and when their retries are due (C6). It also holds the offset up to which
+records may have been delivered. If the consumer crashes, any of those may be the cause, so the next owner commits
+before it starts each of their handlers, and can count the crashes that each record causes. The metadata is part of the
+offset commit, so it needs no extra request and no database.
 """
 
 from __future__ import annotations
@@ -19,57 +19,70 @@ from dataclasses import dataclass, field, replace
 from reliamq.parts.attempts import Attempts
 from reliamq_kafka.wire.anchors import Anchor
 
-__all__ = ["MAX_CHARACTERS", "MAX_MARKS", "Progress", "anchor_of", "decode", "encode", "reach"]
+__all__ = ["MAX_CHARACTERS", "MAX_TRACKED_RECORDS", "Progress", "anchor_of", "decode", "encode", "finished_end"]
 
 MAX_CHARACTERS = 4_000
 """A broker refuses metadata over `offset.metadata.max.bytes`, which is 4096 by default."""
-MAX_MARKS = 400
-"""The attempts at so many records always fit into the metadata."""
+MAX_TRACKED_RECORDS = 400
+"""The attempts of this many records always fit into the metadata."""
 COMPRESSED = "z"
-BEGUN, GAVE_WAY = 1, 2
+BEGUN = 1
+NON_BLOCKING = 2
 VERSION = 2
-MARK = 5  # numbers for each record with attempts
+NUMBERS_PER_RECORD = 5  # for each record with attempts
 ANCHOR_NUMBERS = 8  # four fields, each followed by a zero
-TENTHS = 10  # moments are stored in tenths of a second
+TENTHS = 10  # times are stored in tenths of a second
 
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """How far one group is on one partition."""
+    """A group's progress on one partition.
 
-    offset: int  # all records below it are finished
-    known: int  # below it only the `unfinished` records are not finished; from it on, no record is finished
-    limit: int  # records at and above this offset were certainly never delivered
-    unfinished: Sequence[int] = ()  # the offsets of the unfinished records below `known`, in order
-    attempts: Mapping[int, Attempts] = field(default_factory=dict)  # by the offset of their record
-    at: float = 0.0  # Unix time at which this was written; 0 if no record waits for its retry
-    anchor: Anchor | None = None  # a batch that was read, and ends at or after the last record below `known`
+    Attributes:
+        offset: The offset to commit. All records below it are finished.
+        known: Below this offset, all records except `unfinished` are finished. At and above it, none is.
+        limit: Records at and above this offset have certainly never been delivered.
+        unfinished: The offsets of the unfinished records below `known`, in order.
+        attempts: The attempts of each record, by offset.
+        at: The Unix time at which this was written, or 0 if no record is waiting for a retry.
+        anchor: A fetched batch that ends at or after the last record below `known`.
+    """
+
+    offset: int
+    known: int
+    limit: int
+    unfinished: Sequence[int] = ()
+    attempts: Mapping[int, Attempts] = field(default_factory=dict)
+    at: float = 0.0
+    anchor: Anchor | None = None
 
 
-def encode(progress: Progress, longest: int = MAX_CHARACTERS) -> str:
-    """Return the progress as text for a commit, with at most `longest` characters.  If not all of it fits, the next
-    member gets some finished records again, and perhaps waiting records before their delay is over.
+def encode(progress: Progress, max_length: int = MAX_CHARACTERS) -> str:
+    """Encode progress as commit metadata of at most `max_length` characters.
+
+    If it does not all fit, the partition's next owner gets some finished records again, and may retry records early.
     """
     runs = _runs(progress.unfinished)
     text = _text(progress, progress.known, runs)
-    # If not all fit, some finished records count as unfinished: after a crash they are delivered again, and their
-    # processed ids say that they are done
-    while len(text) > longest and runs:
+
+    # First count some finished records as unfinished. They are redelivered after a crash, and the inbox drops them.
+    while len(text) > max_length and runs:
         runs = runs[: len(runs) * 3 // 4]
         text = _text(progress, sum(runs[-1]) if runs else progress.offset, runs)
-    # If that is still too long, waiting records are delivered sooner after a crash.  Attempts at the last records are
-    # left out only if more than MAX_MARKS records have some
-    attempts = [(offset, replace(one, due=0.0)) for offset, one in sorted(progress.attempts.items())]
-    while len(text) > longest:
+
+    # Then drop the due times, so that retries run early after a crash. The attempts of the last records are dropped
+    # only if more than MAX_TRACKED_RECORDS records have attempts.
+    attempts = [(offset, replace(state, due=0.0)) for offset, state in sorted(progress.attempts.items())]
+    while len(text) > max_length:
         text = _text(replace(progress, attempts=dict(attempts)), progress.offset, ())
         if not attempts:
-            return text if len(text) <= longest else ""
+            return text if len(text) <= max_length else ""
         attempts = attempts[: len(attempts) * 3 // 4]
     return text
 
 
 def _text(progress: Progress, known: int, runs: Sequence[tuple[int, int]]) -> str:
-    base = min((_tenths(one.due) for one in progress.attempts.values() if one.due), default=1) - 1
+    base = min((_tenths(state.due) for state in progress.attempts.values() if state.due), default=1) - 1
     numbers = [
         VERSION,
         progress.offset,
@@ -77,12 +90,12 @@ def _text(progress: Progress, known: int, runs: Sequence[tuple[int, int]]) -> st
         progress.limit - progress.offset,
         base,
         _flat_runs(progress.offset, runs) + _flat_anchor(progress.anchor),
-        _flat_marks(progress.offset, progress.attempts, base),
+        _flat_attempts(progress.offset, progress.attempts, base),
         *([int(progress.at * TENTHS)] if progress.at else ()),
     ]
     plain = json.dumps(numbers, separators=(",", ":"))
     if len(plain) <= MAX_CHARACTERS // 4:
-        return plain  # most are short, and then a person can read them
+        return plain  # the usual case, which stays readable for operators
     return COMPRESSED + base64.b85encode(zlib.compress(plain.encode())).decode()
 
 
@@ -114,25 +127,33 @@ def _anchor(flat_runs: Sequence[int]) -> Anchor | None:
     return Anchor(offset, leader_epoch, timestamp, checksum)
 
 
-def _flat_marks(offset: int, attempts: Mapping[int, Attempts], base: int) -> list[int]:
+def _flat_attempts(offset: int, attempts: Mapping[int, Attempts], base: int) -> list[int]:
     flat: list[int] = []
-    for place, one in sorted(attempts.items()):
-        flags = BEGUN * one.begun | GAVE_WAY * one.gave_way
-        flat += (place - offset, one.failures, one.crashes, flags, _tenths(one.due) - base if one.due else 0)
-        offset = place
+    for record_offset, state in sorted(attempts.items()):
+        flags = BEGUN * state.begun | NON_BLOCKING * state.gave_way
+        flat += (
+            record_offset - offset,
+            state.failures,
+            state.crashes,
+            flags,
+            _tenths(state.due) - base if state.due else 0,
+        )
+        offset = record_offset
     return flat
 
 
 def decode(offset: int, metadata: str) -> Progress | None:
-    """Return the progress that `encode` wrote for this offset; None for any other text."""
+    """Decode the metadata that `encode` wrote for this offset. Return None for any other metadata."""
     try:
         if metadata.startswith(COMPRESSED):
             metadata = zlib.decompress(base64.b85decode(metadata[1:])).decode()
-        version, written_for, known, limit, base, runs, marks, *at = json.loads(metadata)
-        # An administrator who moves a group, or a mirror of the cluster, may keep the text of the old offset
+        version, written_for, known, limit, base, runs, flat_attempts, *at = json.loads(metadata)
+        # An offset reset by an administrator, or a mirror of the cluster, may keep the metadata of the old offset.
         if (version, written_for) != (VERSION, offset):
             return None
-        unfinished, attempts = _unfinished(offset, runs), _attempts(offset, marks, base)
+
+        unfinished = _unfinished(offset, runs)
+        attempts = _attempts(offset, flat_attempts, base)
         (written_at,) = [int(tenths) / TENTHS for tenths in at] or [0.0]
         return Progress(offset, offset + known, offset + limit, unfinished, attempts, written_at, _anchor(runs))
     except (ValueError, TypeError, zlib.error):
@@ -145,8 +166,8 @@ def anchor_of(offset: int, metadata: str) -> Anchor | None:
     return None if progress is None else progress.anchor
 
 
-def reach(offset: int, metadata: str) -> int:
-    """Return the offset from which on the commit names no finished record."""
+def finished_end(offset: int, metadata: str) -> int:
+    """Return the offset at and above which a commit lists no finished record."""
     progress = decode(offset, metadata)
     return offset if progress is None else max(offset, progress.known)
 
@@ -159,13 +180,13 @@ def _unfinished(offset: int, flat: Sequence[int]) -> list[int]:
     return unfinished
 
 
-def _attempts(offset: int, marks: Sequence[int], base: int) -> dict[int, Attempts]:
+def _attempts(offset: int, flat_attempts: Sequence[int], base: int) -> dict[int, Attempts]:
     found: dict[int, Attempts] = {}
-    for start in range(0, len(marks), MARK):
-        gap, failures, crashes, flags, wait = marks[start : start + MARK]
+    for start in range(0, len(flat_attempts), NUMBERS_PER_RECORD):
+        gap, failures, crashes, flags, wait = flat_attempts[start : start + NUMBERS_PER_RECORD]
         offset += gap
         due = (wait + base) / TENTHS if wait else 0.0
-        found[offset] = Attempts(failures, crashes, bool(flags & BEGUN), bool(flags & GAVE_WAY), due)
+        found[offset] = Attempts(failures, crashes, bool(flags & BEGUN), bool(flags & NON_BLOCKING), due)
     return found
 
 

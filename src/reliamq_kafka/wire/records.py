@@ -1,8 +1,8 @@
-"""Turns messages into Kafka records and back, as CloudEvents 1.0 defines it (Kafka binding, binary mode).
+"""Converts between messages and Kafka records, following CloudEvents 1.0 (Kafka binding, binary mode).
 
-Attributes are headers with the prefix `ce_`, and the media type is `content-type`.  The message's key is the key of
-the record, and no attribute repeats it.  reliamq's own notes have the prefix `reliamq_`.  A user's header with such a
-name is stored under an escaped name.  An attribute that reliamq does not know is a header like any other.
+Attributes are headers with the prefix `ce_`, and the media type is `content-type`. The message key is the record key,
+and is not repeated in an attribute. reliamq's internal headers have the prefix `reliamq_`. A user header with a
+reserved name is stored under an escaped name. An attribute that reliamq does not know is treated as a user header.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from reliamq.spi.messages import NO_HEADERS, format_sequence
 __all__ = [
     "Headers",
     "Record",
+    "decode_standard_record",
     "hash_of",
     "headers_of",
     "message_of",
@@ -29,29 +30,31 @@ __all__ = [
     "readable",
     "record_of",
     "time_of",
-    "usual_message",
 ]
 
 Headers = list[tuple[str, bytes]]
-ATTRIBUTE, OURS, ESCAPED = "ce_", "reliamq_", "reliamq_header_"
+ATTRIBUTE_PREFIX = "ce_"
+INTERNAL_PREFIX = "reliamq_"
+ESCAPE_PREFIX = "reliamq_header_"
 CONTENT_TYPE = "content-type"
 ATTRIBUTE_OF = {
     CONTENT_TYPE: "datacontenttype",
-    **{ATTRIBUTE + name: name for name in ("id", "type", "source", "time", "sequence", "onlygroup")},
+    **{ATTRIBUTE_PREFIX + name: name for name in ("id", "type", "source", "time", "sequence", "onlygroup")},
 }
-"""The attributes that are read, by the names of their headers."""
-ALSO_WRITTEN = "ce_specversion"
-ALWAYS_WRITTEN = (ALSO_WRITTEN, "ce_type", "ce_source", CONTENT_TYPE, "ce_id", "ce_time")
-"""The names of the headers with which `headers_of` begins, in its order."""
-MIX, WORD = 0x5BD1E995, 0xFFFFFFFF
+"""The attributes that reliamq reads, by header name."""
+SPEC_VERSION = "ce_specversion"
+STANDARD_HEADERS = (SPEC_VERSION, "ce_type", "ce_source", CONTENT_TYPE, "ce_id", "ce_time")
+"""The names of the first headers that `headers_of` returns, in order."""
+MIX = 0x5BD1E995
+WORD = 0xFFFFFFFF
 LATEST = datetime(9999, 12, 31, tzinfo=UTC)
 
 
 class Record(Protocol):
-    """A Kafka record, with the parts that reliamq uses."""
+    """The fields of a Kafka record that reliamq uses."""
 
     @property
-    def offset(self) -> int: ...  # the client's
+    def offset(self) -> int: ...
     @property
     def key(self) -> bytes | None: ...
     @property
@@ -64,13 +67,13 @@ class Record(Protocol):
 
 @lru_cache(maxsize=10_000)
 def partition_of(key: bytes, count: int, partitioner: str) -> int:
-    """Return a key's partition, one of `count`.  partitioner: `murmur2` (as Java) or `crc32` (librdkafka)."""
+    """Return a key's partition, one of `count`. `partitioner` is `murmur2` (as in Java) or `crc32` (librdkafka)."""
     return (hash_of(key) if partitioner == "murmur2" else crc32(key)) % count
 
 
 def hash_of(key: bytes) -> int:
-    """Return the hash by which Java's client and most others choose the partition: MurmurHash2 with Kafka's seed."""
-    # aiokafka's own function goes byte by byte, and would take a tenth of the time of publishing
+    """Return the hash that the Java client and most others partition by: MurmurHash2 with Kafka's seed."""
+    # aiokafka's own function works byte by byte, and would account for a tenth of the publishing time.
     hashed = 0x9747B28C ^ len(key)
     for word in unpack_from(f"<{len(key) // 4}I", key):
         word = word * MIX & WORD
@@ -82,10 +85,10 @@ def hash_of(key: bytes) -> int:
 
 
 def headers_of(message: Message) -> Headers:
-    """Return the headers of the record that contains the message."""
-    # Written out instead of made from cloudevent_attributes, because every message pays for it
+    """Return the record headers for a message."""
+    # Spelled out instead of built from `cloudevent_attributes`, because this runs for every message.
     headers = [
-        *_headers_of_kind(message.type, message.source, message.content_type),
+        *_common_headers(message.type, message.source, message.content_type),
         ("ce_id", message.id.encode()),
         ("ce_time", rfc3339(message.time).encode()),
     ]
@@ -99,12 +102,12 @@ def headers_of(message: Message) -> Headers:
 
 
 def record_of(message: Message) -> Record:
-    """Return the record that contains the message.  Its offset and timestamp are -1, which means unknown."""
-    return _Written(message.key, message.body, headers_of(message))
+    """Convert a message to a record. Its offset and timestamp are -1, which means unknown."""
+    return _OutgoingRecord(message.key, message.body, headers_of(message))
 
 
 @dataclass(frozen=True, slots=True)
-class _Written:
+class _OutgoingRecord:
     key: bytes | None
     value: bytes
     headers: Headers
@@ -113,12 +116,12 @@ class _Written:
 
 
 def plain_headers_of(message: Message) -> Headers:
-    """Return the headers of a record that has no attributes: those of the message, under their own names."""
+    """Return only the message's user headers, unescaped and without CloudEvents attributes."""
     return [(name, text.encode()) for name, text in message.headers.items()]
 
 
 @lru_cache(maxsize=1000)
-def _headers_of_kind(message_type: str, source: str, content_type: str) -> Headers:
+def _common_headers(message_type: str, source: str, content_type: str) -> Headers:
     return [
         ("ce_specversion", b"1.0"),
         ("ce_type", message_type.encode()),
@@ -129,70 +132,93 @@ def _headers_of_kind(message_type: str, source: str, content_type: str) -> Heade
 
 @lru_cache(maxsize=1000)
 def _escaped(name: str) -> str:
-    return ESCAPED + name if name in ATTRIBUTE_OF or name == ALSO_WRITTEN or name.startswith(OURS) else name
+    return (
+        ESCAPE_PREFIX + name
+        if name in ATTRIBUTE_OF or name == SPEC_VERSION or name.startswith(INTERNAL_PREFIX)
+        else name
+    )
 
 
-def usual_message(topic: str, record: Record) -> Message | None:
-    """Return what `message_of` returns, in half of the time, if reliamq wrote the record in the usual way.
+def decode_standard_record(topic: str, record: Record) -> Message | None:
+    """Decode a record that has exactly reliamq's standard headers, twice as fast as `message_of`.
 
-    Such a message says all that the record says, so that `record_of` can make the record again.
-    Returns None for any other record, such as one with headers of the user, or for a single group.
+    No information is lost, so `record_of` can rebuild the record from the message.
+
+    Returns:
+        The message, or None for any other record, such as one with user headers or for a single group.
     """
-    headers, sequence = record.headers, None
+    headers = record.headers
+    sequence = None
     if len(headers) == 7 and headers[6][0] == "ce_sequence":
         *headers, (_, sequence) = headers
     if len(headers) != 6 or (body := record.value) is None:
         return None
-    (a, version), (b, kind), (c, source), (d, media), (e, name), (f, time) = headers
-    is_whole = version == b"1.0" and kind and source and media and name and time  # a header may have no value
-    if (a, b, c, d, e, f) != ALWAYS_WRITTEN or not is_whole or not time.endswith(b"+00:00"):
+
+    (
+        (name0, version),
+        (name1, message_type),
+        (name2, source),
+        (name3, content_type),
+        (name4, message_id),
+        (name5, time),
+    ) = headers
+    # A header's value may be null.
+    is_complete = version == b"1.0" and message_type and source and content_type and message_id and time
+    if (
+        (name0, name1, name2, name3, name4, name5) != STANDARD_HEADERS
+        or not is_complete
+        or not time.endswith(b"+00:00")
+    ):
         return None
+
     try:
         return Message(
             topic,
             body,
-            name.decode(),
-            kind.decode(),
+            message_id.decode(),
+            message_type.decode(),
             source.decode(),
             datetime.fromisoformat(time.decode("ascii")),
             record.key,
-            media.decode(),
+            content_type.decode(),
             None if sequence is None else int(sequence.decode()),
             None,
             NO_HEADERS,
         )
-    except ValueError:  # message_of decides what becomes of it
+    except ValueError:  # left to `message_of`
         return None
 
 
 def message_of(
     topic: str, key: bytes | None, value: bytes | None, headers: Sequence[tuple[str, bytes | None]]
 ) -> Message:
-    """Return the message that a record contains.  Raises KeyError, ValueError if it contains none."""
+    """Decode a record. Raises `KeyError` or `ValueError` if it is not a valid binary CloudEvent."""
     attributes: dict[str, str] = {}
-    own: dict[str, str] = {}
+    user_headers: dict[str, str] = {}
     for name, data in headers:
         attribute = ATTRIBUTE_OF.get(name)
         if attribute is not None:
             if data is not None:
                 attributes[attribute] = data.decode()
-        elif name != ALSO_WRITTEN and (not name.startswith(OURS) or name.startswith(ESCAPED)):
-            own[name.removeprefix(ESCAPED)] = _shown(data)  # other programs may add any bytes, or none
-    return message_from_attributes(topic, value or b"", key, attributes, own)
+        elif name != SPEC_VERSION and (not name.startswith(INTERNAL_PREFIX) or name.startswith(ESCAPE_PREFIX)):
+            user_headers[name.removeprefix(ESCAPE_PREFIX)] = _decode_leniently(
+                data
+            )  # external producers may send any bytes, or null
+    return message_from_attributes(topic, value or b"", key, attributes, user_headers)
 
 
 def readable(headers: Sequence[tuple[str, bytes | None]]) -> dict[str, str]:
-    """Return all headers of a record as text that can be shown, whatever their bytes are."""
-    return {name: _shown(data) for name, data in headers}
+    """Decode all headers of a record as text, escaping invalid bytes."""
+    return {name: _decode_leniently(data) for name, data in headers}
 
 
-def _shown(data: bytes | None) -> str:
+def _decode_leniently(data: bytes | None) -> str:
     return (data or b"").decode(errors="backslashreplace")
 
 
 def time_of(milliseconds: int) -> datetime:
-    """Return a record's timestamp as a time; one before 1970 or after 9999 becomes the nearest possible."""
-    try:  # other programs may write any number there
+    """Convert a record's timestamp to a datetime, clamped to the years 1970 to 9999."""
+    try:  # external producers may send any number
         return datetime.fromtimestamp(max(0, milliseconds) / 1000, UTC)
     except (ValueError, OverflowError, OSError):
         return LATEST

@@ -1,8 +1,8 @@
-"""Two questions that the client cannot ask: what may this user do, and what is the id of a topic?
+"""Two requests that aiokafka lacks, for a user's authorized operations (KIP-430) and for topic ids (KIP-516).
 
-Rights are asked for when something is opened, so that all missing ones are known at once (KIP-430).  The id tells
-whether a topic was deleted and made anew (KIP-516).  A broker that is too old, for topics before Kafka 2.8, does not
-answer.  The user then counts as permitted to do everything.
+ACLs are checked up front, so that all missing ones can be reported together. The id reveals whether a topic was
+deleted and recreated. If a broker is too old for a request (for topics, before Kafka 2.8), the user is assumed to be
+authorized for everything.
 """
 
 from __future__ import annotations
@@ -16,29 +16,41 @@ from aiokafka.protocol.admin import DescribeGroupsRequest_v3, DescribeGroupsResp
 from aiokafka.protocol.api import Request, RequestStruct, Response
 from aiokafka.protocol.types import Boolean, CompactArray, CompactString, Int16, Int32, Int64, Schema, TaggedFields
 
-__all__ = ["EVERYTHING", "AskGroup", "AskTopics", "Operations", "Seen", "operations_in", "topics_in"]
+__all__ = [
+    "ALL_OPERATIONS",
+    "GroupAccessRequest",
+    "Operations",
+    "TopicAccess",
+    "TopicAccessRequest",
+    "parse_operations",
+    "parse_topic_access",
+]
 
 Operations = frozenset[str]
 BITS = {"Read": 3, "Write": 4, "Create": 5, "Delete": 6, "Describe": 8, "DescribeConfigs": 10}
 """The operations that reliamq needs, with their numbers in Kafka's protocol."""
-EVERYTHING = frozenset(BITS)
-NOT_TOLD = -(2**31)
+ALL_OPERATIONS = frozenset(BITS)
+OPERATIONS_OMITTED = -(2**31)
 MISSING = (UnknownTopicOrPartitionError.errno, InvalidTopicError.errno, TopicAuthorizationFailedError.errno)
 TEXT = CompactString("utf-8")
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
-    """What this user can see of a topic, and may do with it."""
+class TopicAccess:
+    """Whether a topic is visible to this user, and which operations the user is authorized for."""
 
     exists: bool
-    id: str  # changes if the topic is deleted and made anew; empty if the broker has no ids
-    may: Operations
+    id: str  # changes if the topic is deleted and recreated; empty if the broker has no topic ids
+    allowed: Operations
 
 
-def operations_in(bits: int) -> Operations:
-    """Return the operations that a broker permits by these bits; all of them if it does not say."""
-    return EVERYTHING if bits == NOT_TOLD else frozenset(name for name, bit in BITS.items() if bits >> bit & 1)
+def parse_operations(bits: int) -> Operations:
+    """Decode a bit field of authorized operations. If the broker omitted it, return all operations."""
+    return (
+        ALL_OPERATIONS
+        if bits == OPERATIONS_OMITTED
+        else frozenset(name for name, bit in BITS.items() if bits >> bit & 1)
+    )
 
 
 def _fields(**fields: Any) -> list[tuple[str, Any]]:
@@ -55,16 +67,19 @@ _TOPICS = CompactArray(
 )
 
 
-class _Topics(Response):  # type: ignore[misc]  # the client has no types
-    API_KEY, API_VERSION = 3, 10
+class _MetadataResponseV10(Response):  # type: ignore[misc]  # the client has no types
+    API_KEY = 3
+    API_VERSION = 10
     SCHEMA = Schema(
         *_fields(throttle=Int32, brokers=_BROKERS, cluster=TEXT, controller=Int32, topics=_TOPICS, operations=Int32)
     )
 
 
-class _AskTopics(RequestStruct):  # type: ignore[misc]  # as above
+class _MetadataRequestV10(RequestStruct):  # type: ignore[misc]  # as above
     FLEXIBLE_VERSION = True
-    API_KEY, API_VERSION, RESPONSE_TYPE = 3, 10, _Topics
+    API_KEY = 3
+    API_VERSION = 10
+    RESPONSE_TYPE = _MetadataResponseV10
     SCHEMA = Schema(
         *_fields(
             topics=CompactArray(*_fields(id=Int64, id_low=Int64, name=TEXT)),
@@ -75,43 +90,43 @@ class _AskTopics(RequestStruct):  # type: ignore[misc]  # as above
     )
 
 
-class AskTopics(Request[_AskTopics]):  # type: ignore[misc]  # as above
-    """Asks which topics exist, and what the user may do with them and with the cluster."""
+class TopicAccessRequest(Request[_MetadataRequestV10]):  # type: ignore[misc]  # as above
+    """A Metadata request for topic ids, and for the authorized operations on the topics and the cluster."""
 
     API_KEY = 3
 
     def __init__(self, names: Sequence[str]) -> None:
         self._names = names
 
-    def build(self, request_struct_class: type[_AskTopics]) -> _AskTopics:
+    def build(self, request_struct_class: type[_MetadataRequestV10]) -> _MetadataRequestV10:
         """Build the request in the version that the client has chosen."""
         return request_struct_class([(0, 0, name, {}) for name in self._names], False, True, True, {})
 
 
-def topics_in(answer: _Topics) -> tuple[Mapping[str, Seen], Operations]:
-    """Return the topics in an answer, by name, and what the user may do with the cluster."""
-    told = answer.to_object()
-    topics: dict[str, Seen] = {}
-    for one in told["topics"]:
-        hidden = one["error"] == TopicAuthorizationFailedError.errno
-        may = Operations() if hidden else operations_in(one["operations"])
-        number = f"{one['id'] % 2**64:016x}{one['id_low'] % 2**64:016x}"
-        topics[one["name"]] = Seen(one["error"] not in MISSING, number, may)
-    return topics, operations_in(told["operations"])
+def parse_topic_access(response: _MetadataResponseV10) -> tuple[Mapping[str, TopicAccess], Operations]:
+    """Return the access to each topic in a response, by name, and the authorized operations on the cluster."""
+    fields = response.to_object()
+    topics: dict[str, TopicAccess] = {}
+    for topic in fields["topics"]:
+        hidden = topic["error"] == TopicAuthorizationFailedError.errno
+        allowed = Operations() if hidden else parse_operations(topic["operations"])
+        topic_id = f"{topic['id'] % 2**64:016x}{topic['id_low'] % 2**64:016x}"
+        topics[topic["name"]] = TopicAccess(topic["error"] not in MISSING, topic_id, allowed)
+    return topics, parse_operations(fields["operations"])
 
 
-class _AskGroup(DescribeGroupsRequest_v3):  # type: ignore[misc]  # as above
-    RESPONSE_TYPE = DescribeGroupsResponse_v3  # the client's own expects the answer to an older version
+class _DescribeGroupsRequestV3(DescribeGroupsRequest_v3):  # type: ignore[misc]  # as above
+    RESPONSE_TYPE = DescribeGroupsResponse_v3  # aiokafka's class expects the response of an older version
 
 
-class AskGroup(Request[_AskGroup]):  # type: ignore[misc]  # as above
-    """Asks what the user may do with a consumer group."""
+class GroupAccessRequest(Request[_DescribeGroupsRequestV3]):  # type: ignore[misc]  # as above
+    """A DescribeGroups request that includes the authorized operations."""
 
     API_KEY = 15
 
     def __init__(self, group: str) -> None:
         self._group = group
 
-    def build(self, request_struct_class: type[_AskGroup]) -> _AskGroup:
+    def build(self, request_struct_class: type[_DescribeGroupsRequestV3]) -> _DescribeGroupsRequestV3:
         """Build the request in the version that the client has chosen."""
         return request_struct_class([self._group], True)

@@ -57,7 +57,7 @@ def test_a_usual_message_comes_back_from_redis_as_it_was(message: Message) -> No
 @given(usual)
 def test_a_usual_message_comes_back_from_kafka_as_it_was(message: Message) -> None:
     """P4"""
-    assert kafka.usual_message("t", kafka.record_of(message)) == message
+    assert kafka.decode_standard_record("t", kafka.record_of(message)) == message
 
 
 def test_an_odd_entry_of_redis_is_read_in_the_general_way_or_with_the_same_result() -> None:
@@ -76,10 +76,10 @@ def test_an_odd_record_of_kafka_is_read_in_the_general_way_or_with_the_same_resu
     """C11"""
     for headers in (kafka.headers_of(MESSAGE), kafka.headers_of(replace(MESSAGE, sequence=3))):
         for odd in variants(headers, [*(f"ce_{name}" for name in ODD_NAMES), "reliamq_group"], [*ODD_VALUES, None]):
-            if (message := kafka.usual_message("t", Stored(0, b"key", b"{}", odd))) is not None:
+            if (message := kafka.decode_standard_record("t", Stored(0, b"key", b"{}", odd))) is not None:
                 assert message == kafka.message_of("t", b"key", b"{}", odd)
-                assert not any(name.startswith(kafka.OURS) for name, _ in odd)
+                assert not any(name.startswith(kafka.INTERNAL_PREFIX) for name, _ in odd)
 
 
 def test_a_record_without_a_value_is_not_usual_because_its_message_could_not_make_it_again() -> None:
-    assert kafka.usual_message("t", Stored(0, b"key", None, kafka.headers_of(MESSAGE))) is None
+    assert kafka.decode_standard_record("t", Stored(0, b"key", None, kafka.headers_of(MESSAGE))) is None

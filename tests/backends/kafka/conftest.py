@@ -11,7 +11,7 @@ from aiokafka import AIOKafkaConsumer, TopicPartition
 from aiokafka.admin import NewTopic
 
 from reliamq.spi import Message
-from reliamq_kafka.catalog.groups import DeclaredGroup, Groups
+from reliamq_kafka.catalog.groups import DeclaredGroup, GroupTable
 from reliamq_kafka.settings import KafkaSettings, read_settings
 from reliamq_kafka.wire.admin import group_id, open_admin
 from reliamq_kafka.wire.consumers import open_consumer
@@ -38,9 +38,9 @@ async def create_topic(
         new = NewTopic(topic, -1, -1, {number: [number + 1] for number in range(PARTITIONS)}, configs)
     async with open_admin(settings) as admin:
         await admin.create(new)
-        await admin.led_partitions(topic)
+        await admin.wait_for_leaders(topic)
         if group is not None:
-            groups = Groups(admin, settings)
+            groups = GroupTable(admin, settings)
             await groups.create()
             await groups.add([DeclaredGroup(topic, group, (0,) * PARTITIONS, timedelta(days=7))])
     if group is not None:

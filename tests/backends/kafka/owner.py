@@ -89,7 +89,7 @@ def _decoded(record: Any) -> Record:
 
 async def wait_for_leaders(servers: KafkaCluster, topic: str) -> None:
     async with open_admin(read_settings(servers.url, {})) as admin:
-        await admin.led_partitions(topic)
+        await admin.wait_for_leaders(topic)
 
 
 @asynccontextmanager

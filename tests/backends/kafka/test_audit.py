@@ -20,8 +20,8 @@ from aiokafka.protocol.metadata import MetadataRequest
 
 from reliamq.spi import BrokerUnavailable, Durability, Finding, GroupSpec, Severity, TopicSpec
 from reliamq_kafka.audit.audit import audit
-from reliamq_kafka.catalog.groups import DeclaredGroup, Groups
-from reliamq_kafka.catalog.own_topics import DELAYS_TOPIC, GROUPS_TOPIC, create_delays
+from reliamq_kafka.catalog.groups import DeclaredGroup, GroupTable
+from reliamq_kafka.catalog.own_topics import DELAYS_TOPIC, GROUPS_TOPIC, create_delay_topic
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin, Broker, Partition, group_id, open_admin
 from reliamq_kafka.wire.consumers import open_consumer
@@ -45,7 +45,7 @@ OF_TOPICS = [
 @pytest.fixture
 async def admin(settings: KafkaSettings) -> AsyncIterator[Admin]:
     async with open_admin(settings) as admin:
-        await Groups(admin, settings).create()
+        await GroupTable(admin, settings).create()
         yield admin
 
 
@@ -72,7 +72,7 @@ class Planted:
 async def topic_with(admin: Admin, *, replicas: int = 3, **configs: str) -> str:
     topic = f"audit-{uuid.uuid4()}"
     await admin.create(NewTopic(topic, 3, replicas, topic_configs={**SOUND, **configs}))
-    await admin.led_partitions(topic)
+    await admin.wait_for_leaders(topic)
     return topic
 
 
@@ -129,7 +129,7 @@ async def test_an_unsafe_setting_of_a_topic_is_its_finding_and_the_command_mends
 
 
 async def test_an_unsafe_setting_of_a_topic_of_reliamqs_own_is_a_finding(admin: Admin, settings: KafkaSettings) -> None:
-    await create_delays(admin, settings)
+    await create_delay_topic(admin, settings)
     unsafe = {
         GROUPS_TOPIC: {"min.insync.replicas": "1", "cleanup.policy": "compact,delete"},
         DELAYS_TOPIC: {"unclean.leader.election.enable": "true", "cleanup.policy": "compact", "retention.ms": "1000"},
@@ -159,7 +159,7 @@ async def test_few_replicas_lose_whatever_min_insync_says_and_are_accepted_for_d
 async def test_a_missing_topic_is_named_and_not_made_by_asking(
     admin: Admin, settings: KafkaSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("reliamq_kafka.audit.audit.HEARD_SECONDS", 0.5)
+    monkeypatch.setattr("reliamq_kafka.audit.audit.METADATA_DELAY_SECONDS", 0.5)
     topic, asked = f"audit-{uuid.uuid4()}", list[MetadataRequest]()
     send = admin._client._send_request
 
@@ -182,8 +182,8 @@ async def test_a_missing_topic_is_named_and_not_made_by_asking(
 
 async def test_a_group_without_a_position_is_named(admin: Admin, settings: KafkaSettings) -> None:
     """Nobody declared one of them.  The other was declared, and a partition was added: no worker may fail to start."""
-    topic, groups = await topic_with(admin), Groups(admin, settings)
-    await groups.add([DeclaredGroup(topic, "declared", (0, 0), timedelta(days=7))], own_topic=topic)
+    topic, groups = await topic_with(admin), GroupTable(admin, settings)
+    await groups.add([DeclaredGroup(topic, "declared", (0, 0), timedelta(days=7))], managed_topic=topic)
     await commit(settings, topic, "declared", 0, [0, 1])
     asked = TopicSpec(topic, (GroupSpec("declared"), GroupSpec("undeclared")))
     assert in_short(await findings_on(admin, settings, asked)) == [
@@ -197,8 +197,8 @@ async def test_a_group_whose_offsets_kafka_forgot_is_named_and_the_command_takes
     admin: Admin, settings: KafkaSettings
 ) -> None:
     """S2: Kafka does not list it any more."""
-    topic, groups = await topic_with(admin), Groups(admin, settings)
-    await groups.add([DeclaredGroup(topic, "forgotten", (0, 0, 0), timedelta(days=7))], own_topic=topic)
+    topic, groups = await topic_with(admin), GroupTable(admin, settings)
+    await groups.add([DeclaredGroup(topic, "forgotten", (0, 0, 0), timedelta(days=7))], managed_topic=topic)
     (finding,) = await findings_on(admin, settings, TopicSpec(topic))
     assert (finding.severity, finding.subject) == (RISKS, f"group forgotten@{topic}")
 

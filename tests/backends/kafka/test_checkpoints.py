@@ -7,7 +7,7 @@ import uuid
 import pytest
 
 from reliamq_kafka.backend import KafkaBackend
-from reliamq_kafka.catalog.own_topics import CHECKPOINTS_TOPIC, LARGEST_CHECKPOINTS
+from reliamq_kafka.catalog.own_topics import CHECKPOINTS_TOPIC, MAX_CHECKPOINT_BYTES
 from reliamq_kafka.catalog.tables import Table
 from reliamq_kafka.wire.admin import group_id, open_admin
 from tests.support.servers.kafka import KafkaCluster
@@ -28,7 +28,7 @@ async def test_a_late_lower_value_is_not_the_record_that_compaction_keeps(kafka:
         assert await second.read(groups) == [2000, 0]
 
     async with open_admin(backend.settings) as admin:
-        table = Table(admin, backend.settings, CHECKPOINTS_TOPIC, LARGEST_CHECKPOINTS)
+        table = Table(admin, backend.settings, CHECKPOINTS_TOPIC, MAX_CHECKPOINT_BYTES)
         rows = await table.rows(lambda key: key == group_id(topic, "g").encode())
         settings = await admin.topic_settings(CHECKPOINTS_TOPIC)
 

@@ -15,7 +15,7 @@ from reliamq import Delivery, Reliamq, RetryAfter
 from reliamq.settings import WorkerSettings
 from reliamq_kafka.settings import read_settings
 from reliamq_kafka.wire.admin import group_id, open_admin
-from reliamq_kafka.wire.progress import MAX_MARKS
+from reliamq_kafka.wire.progress import MAX_TRACKED_RECORDS
 from tests.backends.all.test_consuming import handle_slowly
 from tests.support.broker_app import Broker, Order, Service, eventually, make_app, publish, wait_until, working
 from tests.support.brokers import on_kafka
@@ -75,7 +75,7 @@ async def test_a_slow_key_with_a_backlog_beyond_what_a_partition_hands_out_holds
 ) -> None:
     """C3: also while another partition has always something new, and where ``prefetch`` is never reached."""
     settings = make_app(broker, tmp_path, shares=2).settings
-    app = Reliamq(settings.model_copy(update={"worker": WorkerSettings(prefetch=2 * MAX_MARKS)}))
+    app = Reliamq(settings.model_copy(update={"worker": WorkerSettings(prefetch=2 * MAX_TRACKED_RECORDS)}))
     orders = app.topic(topic, Order, key=lambda order: order.account)
     handled: list[int] = []
     enough = anyio.Event()
@@ -98,7 +98,7 @@ async def test_a_slow_key_with_a_backlog_beyond_what_a_partition_hands_out_holds
     accounts = [f"account {number}" for number in range(100)]
     busy = next(account for account in accounts if not is_beside_slow(account))
     others = [Order(number=-1, account=account) for account in accounts if is_beside_slow(account)]
-    slow = [Order(number=number, account="slow") for number in range(MAX_MARKS + 100)]
+    slow = [Order(number=number, account="slow") for number in range(MAX_TRACKED_RECORDS + 100)]
     async with app:
         for some in (slow, others):
             async with anyio.create_task_group() as tasks:

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from reliamq.spi import BrokerUnavailable, Confirmation, DeadLetterRecord, Message, Rejection, RejectionReason
-from reliamq_kafka.catalog.dead_letters import LONGEST_TEXT, KafkaDeadLetters, open_dead_letters
+from reliamq_kafka.catalog.dead_letters import MAX_TEXT_LENGTH, KafkaDeadLetters, open_dead_letters
 from reliamq_kafka.catalog.own_topics import DEAD_LETTERS_TOPIC
 from reliamq_kafka.catalog.tables import Row
 from reliamq_kafka.settings import KafkaSettings, read_settings
@@ -72,7 +72,7 @@ async def test_as_large_as_a_message_can_be_it_is_stored_with_why_it_died(settin
 
         first, second = found = await dead_letters.find(topic=topic)
         assert (first.message.body, second.message.body) == (large.body, small.body)
-        assert len(first.reason) == len(first.traceback) == LONGEST_TEXT
+        assert len(first.reason) == len(first.traceback) == MAX_TEXT_LENGTH
         assert first.traceback.endswith("the end")
         assert await dead_letters.remove(found) == 2
 
@@ -146,7 +146,7 @@ async def test_what_somebody_else_wrote_there_is_said_and_keeps_no_dead_letter_o
         await add(dead_letters, record)
 
         assert await dead_letters.find(topic=topic) == [record]
-        assert caplog.text.count("reliamq did not write what is at offset") == len(foreign)
+        assert caplog.text.count("which reliamq did not write") == len(foreign)
         assert await dead_letters.find(topic=topic, limit=1) == [record]
         assert await dead_letters.remove([record]) == 1
         await dead_letters._writer.remove([row.key for row in foreign])

@@ -9,14 +9,14 @@ from hypothesis import given, strategies as st
 
 from reliamq.parts.attempts import Attempts
 from reliamq_kafka.delays.delayed import (
-    PARTITIONS,
-    Delayed,
+    DELAY_TIERS,
+    DelayState,
     attempts_of,
     due_at,
-    first_wait,
     group_of,
-    original,
-    returning,
+    initial_state,
+    original_headers,
+    return_headers,
 )
 
 DAY = 24 * 3600
@@ -31,13 +31,13 @@ headers = st.lists(st.tuples(st.sampled_from(["a", "ce_id", "reliamq_header_x", 
 @given(delay=delays, late=st.lists(lateness, min_size=30, max_size=30), partitions=st.integers(14, 24))
 def test_every_delay_ends_after_few_waits_and_never_early(delay: timedelta, late: list[float], partitions: int) -> None:
     """C6"""
-    delayed = first_wait("t", "g", Attempts(), delay)
-    longest = 1 << (min(partitions, PARTITIONS) - 1)
-    most = math.ceil(delay.total_seconds() / longest) + PARTITIONS
+    delayed = initial_state("t", "g", Attempts(), delay)
+    longest = 1 << (min(partitions, DELAY_TIERS) - 1)
+    most = math.ceil(delay.total_seconds() / longest) + DELAY_TIERS
     elapsed, waits, unpunctual = 0.0, 0, 0.0
     while delayed.left or not waits:
         number, delayed = delayed.into(partitions)
-        assert number < min(partitions, PARTITIONS)
+        assert number < min(partitions, DELAY_TIERS)
         behind = late[waits] if waits < len(late) else 0.0
         delayed = delayed.late(behind)
         elapsed += (1 << number) + behind
@@ -52,21 +52,21 @@ def test_every_delay_ends_after_few_waits_and_never_early(delay: timedelta, late
 @given(delay=delays)
 def test_a_punctual_delay_takes_the_longest_waits_first_and_is_late_by_less_than_a_second(delay: timedelta) -> None:
     """C6"""
-    delayed, waits = first_wait("t", "g", Attempts(), delay), list[int]()
+    delayed, waits = initial_state("t", "g", Attempts(), delay), list[int]()
     while delayed.left:
-        number, delayed = delayed.into(PARTITIONS)
+        number, delayed = delayed.into(DELAY_TIERS)
         waits.append(number)
 
     assert waits == sorted(waits, reverse=True)
-    assert len(set(waits[:-1])) >= len([one for one in waits[:-1] if one < PARTITIONS - 1])
+    assert len(set(waits[:-1])) >= len([one for one in waits[:-1] if one < DELAY_TIERS - 1])
     total = sum(1 << number for number in waits)
     assert 0 <= total - delay.total_seconds() < 1
-    assert len(waits) <= 5 + PARTITIONS
+    assert len(waits) <= 5 + DELAY_TIERS
 
 
 @given(seconds=st.integers(1, 30 * DAY), late=st.floats(0, 100 * DAY))
 def test_what_is_very_late_is_taken_off_but_never_more(seconds: int, late: float) -> None:
-    left = Delayed("t", "g", 0, 0, seconds).late(late).left
+    left = DelayState("t", "g", 0, 0, seconds).late(late).left
 
     assert left == (seconds if late < 60 else max(0, seconds - math.floor(late)))
 
@@ -81,18 +81,18 @@ def test_headers_come_back_as_they_were_with_the_attempts(
     own: list[tuple[str, bytes]], topic: str, group: str, failures: int, crashes: int, delay: timedelta
 ) -> None:
     """C4 C6"""
-    delayed = first_wait(topic, group, Attempts(failures, crashes), delay)
-    stored = [*original(own), *delayed.headers()]
+    delayed = initial_state(topic, group, Attempts(failures, crashes), delay)
+    stored = [*original_headers(own), *delayed.headers()]
 
-    assert Delayed.read(stored) == delayed
-    back = returning(stored, delayed)
+    assert DelayState.read(stored) == delayed
+    back = return_headers(stored, delayed)
     mine = [(name, data) for name, data in own if name != "reliamq_left"]
     assert back[: len(mine)] == mine
     assert ("ce_onlygroup", group.encode()) in back
     assert attempts_of(back, group) == Attempts(failures, crashes)
     assert attempts_of(back, group + "x") == Attempts()
     assert group_of(back) == group
-    assert original(back) == [*mine, ("ce_onlygroup", group.encode())]
+    assert original_headers(back) == [*mine, ("ce_onlygroup", group.encode())]
 
 
 def test_a_record_that_never_waited_brings_nothing() -> None:

@@ -22,16 +22,16 @@ from aiokafka.partitioner import murmur2
 
 from reliamq.parts.attempts import Attempts
 from reliamq.spi import BrokerUnavailable, Confirmation, Rejection, RejectionReason
-from reliamq_kafka.catalog.own_topics import PARTITIONS as WAITS, create_delays
+from reliamq_kafka.catalog.own_topics import DELAY_TIERS as WAITS, create_delay_topic
 from reliamq_kafka.delays import mover
-from reliamq_kafka.delays.carrier import Carrier
+from reliamq_kafka.delays.carrier import Forwarder
 from reliamq_kafka.delays.delayed import attempts_of
-from reliamq_kafka.delays.delays import Delays, Postponement, SharedDelays, open_delays
-from reliamq_kafka.delays.mover import Levels, levels
+from reliamq_kafka.delays.delays import DelayedRetry, DelayQueue, SharedDelayQueue, open_delay_queue
+from reliamq_kafka.delays.mover import DelayOffsets, read_delay_offsets
 from reliamq_kafka.settings import KafkaSettings, read_settings
 from reliamq_kafka.wire.admin import Admin, open_admin
 from reliamq_kafka.wire.consumers import open_consumer
-from reliamq_kafka.wire.partition_queue import Addressed
+from reliamq_kafka.wire.partition_queue import AddressedRecord
 from reliamq_kafka.wire.records import headers_of, message_of
 from tests.backends.kafka.conftest import PARTITIONS, create_topic, log_of, message
 from tests.support.servers.kafka import KafkaCluster
@@ -70,14 +70,14 @@ async def name(settings: KafkaSettings) -> AsyncIterator[str]:
     await client.close()
 
 
-def postponement(topic: str, text: str, seconds: float, key: str | None = "k", **fields: Any) -> Postponement:
+def postponement(topic: str, text: str, seconds: float, key: str | None = "k", **fields: Any) -> DelayedRetry:
     one = message(topic, text, key)
     record = Stored(one.body, one.key, headers_of(one))
     values: dict[str, Any] = {"group": "g", "attempts": Attempts(failures=3)}
-    return Postponement(topic, record=record, delay=timedelta(seconds=seconds), **(values | fields))
+    return DelayedRetry(topic, record=record, delay=timedelta(seconds=seconds), **(values | fields))
 
 
-async def postpone(delays: Delays, *batch: Postponement) -> float:
+async def postpone(delays: DelayQueue, *batch: DelayedRetry) -> float:
     """When it was done, by the wall clock."""
     outcomes = await delays.postpone(batch, deadline=time.monotonic() + 20)
     assert [type(outcome) for outcome in outcomes] == [Confirmation] * len(batch)
@@ -114,9 +114,9 @@ async def until_members(settings: KafkaSettings, name: str, count: int, seconds:
             await anyio.sleep(0.2)
 
 
-async def level(settings: KafkaSettings, name: str) -> Levels:
+async def level(settings: KafkaSettings, name: str) -> DelayOffsets:
     async with open_admin(settings) as admin, open_consumer(settings) as looker:
-        found = await levels(admin, settings, looker, name)
+        found = await read_delay_offsets(admin, settings, looker, name)
     assert found is not None
     return found
 
@@ -130,9 +130,9 @@ async def test_what_is_due_comes_back_as_it_was_not_early_and_not_much_late(sett
         3: Stored(None, b"", own),  # none of ours, and no value
         4: Stored(b"big" * 600_000, b"k", headers_of(message(topic, "", only_group="g"))),
     }
-    async with open_delays(settings, name) as delays:
+    async with open_delay_queue(settings, name) as delays:
         batch = [
-            Postponement(topic, "g", record, Attempts(failures=seconds, crashes=2), timedelta(seconds=seconds - 0.5))
+            DelayedRetry(topic, "g", record, Attempts(failures=seconds, crashes=2), timedelta(seconds=seconds - 0.5))
             for seconds, record in records.items()
         ]
         began = time.time()
@@ -159,10 +159,10 @@ async def test_what_is_due_comes_back_as_it_was_not_early_and_not_much_late(sett
 async def test_a_returned_message_can_be_postponed_again_and_says_only_the_newest(
     settings: KafkaSettings, topic: str, name: str
 ) -> None:
-    async with open_delays(settings, name) as delays:
+    async with open_delay_queue(settings, name) as delays:
         await postpone(delays, postponement(topic, "again", 1, attempts=Attempts(1)))
         (first,) = await until(settings, topic, lambda log: len(log) == 1, 15)
-        await postpone(delays, Postponement(topic, "g", first, Attempts(2), timedelta(seconds=1)))
+        await postpone(delays, DelayedRetry(topic, "g", first, Attempts(2), timedelta(seconds=1)))
         _, second = await until(settings, topic, lambda log: len(log) == 2, 15)
 
     assert attempts_of(second.headers, "g") == Attempts(2)
@@ -184,7 +184,7 @@ async def test_what_may_not_be_removed_holds_up_no_delay(
     monkeypatch.setattr(Admin, "delete_before", refuse)
     monkeypatch.setattr(mover, "JOIN_SECONDS", 8.0)  # instead of a day
     for number in range(2):  # the second finds that the first was moved
-        async with open_delays(settings, name) as delays:
+        async with open_delay_queue(settings, name) as delays:
             await postpone(delays, postponement(topic, str(number), 1))
             await until(settings, topic, lambda log, count=number + 1: len(log) == count, 30)  # type: ignore[misc]
             if number:
@@ -197,12 +197,12 @@ async def test_a_group_that_stands_behind_the_end_of_a_log_made_anew_moves_all(
     settings: KafkaSettings, topic: str, name: str
 ) -> None:
     async with open_admin(settings) as admin:
-        await create_delays(admin, settings, name)
+        await create_delay_topic(admin, settings, name)
     async with open_consumer(settings, name) as consumer:
         parts = [TopicPartition(name, number) for number in range(WAITS)]
         consumer.assign(parts)
         await consumer.commit(dict.fromkeys(parts, 500))
-    async with open_delays(settings, name) as delays:
+    async with open_delay_queue(settings, name) as delays:
         await postpone(delays, postponement(topic, "due", 1))
         await until(settings, topic, lambda log: len(log) == 1, 30)
 
@@ -212,16 +212,16 @@ async def test_what_is_behind_one_that_cannot_be_stored_is_moved_once(
     settings: KafkaSettings, topic: str, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """C6: a partition of the topic of delays takes nothing for a while."""
-    send, turns = Carrier._send, 0
+    send, turns = Forwarder._send, 0
 
-    async def refuse_the_first(self: Carrier, ways: Mapping[int, Addressed]) -> set[int]:
+    async def refuse_the_first(self: Forwarder, ways: Mapping[int, AddressedRecord]) -> set[int]:
         nonlocal turns
-        turns += any(way.sending.value == b"first" for way in ways.values())
-        taken = {place: way for place, way in ways.items() if way.sending.value != b"first" or turns > 6}
+        turns += any(way.record.value == b"first" for way in ways.values())
+        taken = {place: way for place, way in ways.items() if way.record.value != b"first" or turns > 6}
         return await send(self, taken)
 
-    monkeypatch.setattr(Carrier, "_send", refuse_the_first)
-    async with open_delays(settings, name) as delays:
+    monkeypatch.setattr(Forwarder, "_send", refuse_the_first)
+    async with open_delay_queue(settings, name) as delays:
         await postpone(delays, *(postponement(topic, text, 1) for text in ("first", "second", "third")))
         found = await until(settings, topic, lambda log: any(one.value == b"first" for one in log), 90)
 
@@ -231,7 +231,7 @@ async def test_what_is_behind_one_that_cannot_be_stored_is_moved_once(
 async def test_a_batch_that_fails_takes_no_partition_from_another(
     settings: KafkaSettings, topic: str, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with open_delays(settings, name) as delays:
+    async with open_delay_queue(settings, name) as delays:
 
         async def fail_meanwhile(*_: object) -> float:
             delays._partitions = 0
@@ -242,7 +242,7 @@ async def test_a_batch_that_fails_takes_no_partition_from_another(
 
 
 async def test_a_long_delay_holds_up_no_short_one_and_stays(settings: KafkaSettings, topic: str, name: str) -> None:
-    async with open_delays(settings, name) as delays:
+    async with open_delay_queue(settings, name) as delays:
         await postpone(delays, postponement(topic, "in an hour", 3600), postponement(topic, "in days", 30 * 86400))
         await postpone(delays, *(postponement(topic, str(n), 1) for n in range(3)))
         found = await until(settings, topic, lambda log: len(log) == 3, 15)
@@ -250,14 +250,16 @@ async def test_a_long_delay_holds_up_no_short_one_and_stays(settings: KafkaSetti
         assert await log(settings, topic) == found
     assert [one.value for one in found] == [b"0", b"1", b"2"]
     left = await level(settings, name)
-    assert {number: end - left.moved[number] for number, end in left.end.items() if end > left.moved[number]} == {
+    assert {
+        number: end - left.forwarded[number] for number, end in left.end.items() if end > left.forwarded[number]
+    } == {
         11: 1,  # 2048 s of the hour
         19: 1,
     }
 
 
 async def test_the_order_of_equal_delays_is_kept(settings: KafkaSettings, topic: str, name: str) -> None:
-    async with open_delays(settings, name) as delays:
+    async with open_delay_queue(settings, name) as delays:
         for start in range(0, 600, 100):
             await postpone(delays, *(postponement(topic, str(n), 3) for n in range(start, start + 100)))
         found = await until(settings, topic, lambda log: len(log) >= 600, 20)
@@ -273,7 +275,7 @@ async def test_a_mover_that_is_cancelled_anywhere_repeats_and_loses_nothing(
     lots = random.Random(seed)
     sent = 0
     for _ in range(25):
-        async with open_delays(settings, name) as delays:
+        async with open_delay_queue(settings, name) as delays:
             await postpone(
                 delays,
                 *(postponement(topic, str(n), lots.choice([1, 1, 2, 3]), f"{n}") for n in range(sent, sent + 20)),
@@ -281,7 +283,7 @@ async def test_a_mover_that_is_cancelled_anywhere_repeats_and_loses_nothing(
             sent += 20
             await anyio.sleep(lots.choice([lots.uniform(0.0, 0.3), lots.uniform(0.2, 2.0)]))
     expected = {str(n).encode() for n in range(sent)}
-    async with open_delays(settings, name):
+    async with open_delay_queue(settings, name):
         found = await until(settings, topic, lambda log: {one.value for one in log} >= expected, 30)
     assert {one.value for one in found} == expected, f"seed {seed}"
     assert all(attempts_of(one.headers, "g").failures == 3 for one in found)
@@ -303,7 +305,7 @@ async def test_a_mover_that_ends_between_storing_and_committing_repeats_and_lose
 
     async with AsyncExitStack() as stack:
         monkeypatch.setattr(AIOKafkaConsumer, "commit", stuck)
-        delays = await stack.enter_async_context(open_delays(settings, name))
+        delays = await stack.enter_async_context(open_delay_queue(settings, name))
         await postpone(delays, *(postponement(topic, str(n), 1) for n in range(5)))
         async with asyncio.timeout(15):
             await reached.wait()
@@ -311,7 +313,7 @@ async def test_a_mover_that_ends_between_storing_and_committing_repeats_and_lose
             monkeypatch.setattr(AIOKafkaConsumer, "commit", commit)
             await until(settings, topic, lambda log: len(log) >= 10, 15)
     monkeypatch.setattr(AIOKafkaConsumer, "commit", commit)
-    async with open_delays(settings, name):
+    async with open_delay_queue(settings, name):
         with anyio.fail_after(20):
             while not (await level(settings, name)).empty:
                 await anyio.sleep(0.2)
@@ -321,7 +323,7 @@ async def test_a_mover_that_ends_between_storing_and_committing_repeats_and_lose
 
 async def test_two_movers_share_the_work(settings: KafkaSettings, topic: str, name: str) -> None:
     async with AsyncExitStack() as stack:
-        first, second = [await stack.enter_async_context(open_delays(settings, name)) for _ in range(2)]
+        first, second = [await stack.enter_async_context(open_delay_queue(settings, name)) for _ in range(2)]
         await postpone(first, postponement(topic, "an hour", 3600))
         await until_members(settings, name, 2, 15)
         await anyio.sleep(1)
@@ -336,7 +338,7 @@ async def test_two_movers_share_the_work(settings: KafkaSettings, topic: str, na
 async def test_while_nothing_is_delayed_nobody_is_in_the_group_and_what_was_moved_is_removed(
     settings: KafkaSettings, topic: str, name: str
 ) -> None:
-    async with open_delays(settings, name) as delays:
+    async with open_delay_queue(settings, name) as delays:
         await anyio.sleep(1)  # without the topic
         assert await members(settings, name) == 0
         await postpone(delays, postponement(topic, "soon", 1))
@@ -355,7 +357,7 @@ async def test_a_topic_that_does_not_take_its_record_holds_up_no_other(
     settings: KafkaSettings, topic: str, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     small = await create_topic(settings)
-    async with open_delays(settings, name) as delays:
+    async with open_delay_queue(settings, name) as delays:
         await postpone(delays, postponement(small, "in an hour", 3600))  # what small takes is known from now on
         async with open_admin(settings) as admin:
             smaller = {"max.message.bytes": "1000"}
@@ -371,7 +373,7 @@ async def test_a_topic_that_does_not_take_its_record_holds_up_no_other(
         found = await until(settings, topic, lambda log: len(log) == 1, 15)
         with anyio.fail_after(10):
             left = await level(settings, name)
-            while sum(left.end[again] for again in (5, 6, 7)) < 4 or left.moved[0] < 5:
+            while sum(left.end[again] for again in (5, 6, 7)) < 4 or left.forwarded[0] < 5:
                 await anyio.sleep(0.2)
                 left = await level(settings, name)
     assert [one.value for one in found] == [b"fine"]
@@ -383,10 +385,10 @@ async def test_what_would_not_fit_into_its_topic_again_is_not_taken(
 ) -> None:
     """Other programs compress what they write, and the limit is for what is written."""
     large = Stored(b"0" * 1_100_000, b"k", headers_of(message(topic, "")))
-    async with open_delays(settings, name) as delays:
+    async with open_delay_queue(settings, name) as delays:
         refused, taken = await delays.postpone(
             [
-                Postponement(topic, "g", large, Attempts(1), timedelta(seconds=1)),
+                DelayedRetry(topic, "g", large, Attempts(1), timedelta(seconds=1)),
                 postponement(topic, "fine", 1),
             ],
             deadline=time.monotonic() + 20,
@@ -405,11 +407,11 @@ async def test_waits_without_a_leader_hold_up_no_others(
     """Each wait has a partition of its own."""
     async with open_admin(settings) as admin:
         await admin.create(NewTopic(name, -1, -1, {number: [number % 3 + 1] for number in range(WAITS)}))
-        await admin.led_partitions(name)
-    async with open_delays(settings, name) as delays:
+        await admin.wait_for_leaders(name)
+    async with open_delay_queue(settings, name) as delays:
         await postpone(delays, postponement(topic, "without a leader", 8), postponement(topic, "fine", 16))
     whole.brokers[0].kill()  # which has the wait of eight seconds, and not that of sixteen
-    async with open_delays(settings, name):
+    async with open_delay_queue(settings, name):
         (found,) = await until(settings, topic, lambda log: len(log) == 1, 60)
         assert found.value == b"fine"
 
@@ -419,10 +421,10 @@ async def test_waits_without_a_leader_hold_up_no_others(
 
 async def test_the_topic_is_made_as_safe_as_the_settings_ask(settings: KafkaSettings, name: str) -> None:
     async with open_admin(settings) as admin:
-        assert await create_delays(admin, settings, name) == WAITS
-        assert await create_delays(admin, settings, name) == WAITS
+        assert await create_delay_topic(admin, settings, name) == WAITS
+        assert await create_delay_topic(admin, settings, name) == WAITS
         live = await admin.topic_settings(name)
-        partitions = await admin.led_partitions(name)
+        partitions = await admin.wait_for_leaders(name)
     assert {len(part.replicas) for part in partitions} == {3}
     wanted = {
         "min.insync.replicas": "2",
@@ -434,7 +436,7 @@ async def test_the_topic_is_made_as_safe_as_the_settings_ask(settings: KafkaSett
 
 
 async def test_many_users_share_one_mover(settings: KafkaSettings, topic: str, name: str) -> None:
-    shared = SharedDelays(settings, name)
+    shared = SharedDelayQueue(settings, name)
     async with shared.in_use() as one, shared.in_use() as other:
         assert one is other
         await postpone(one, postponement(topic, "an hour", 3600))
@@ -447,7 +449,7 @@ async def test_many_users_share_one_mover(settings: KafkaSettings, topic: str, n
 
 async def test_without_a_broker_nothing_is_called_stored(name: str) -> None:
     settings = read_settings(f"kafka://{NOWHERE}", {"request_timeout_seconds": 1})
-    async with open_delays(settings, f"not-{name}") as delays:
+    async with open_delay_queue(settings, f"not-{name}") as delays:
         with pytest.raises(BrokerUnavailable):
             await delays.postpone([postponement("t", "x", 1)], deadline=time.monotonic() + 2)
         assert await delays.postpone([], deadline=0) == ()

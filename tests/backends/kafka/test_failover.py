@@ -67,7 +67,7 @@ async def test_a_publisher_leaves_a_frozen_broker_when_the_cluster_has_fenced_it
     async with open_publisher(read_settings(whole.url, NEVER_TIMING_OUT)) as publisher:
         await send_until_confirmed(publisher, [message(topic, "before", key) for key in keys])
         async with open_admin(settings) as admin:
-            frozen = whole.brokers[(await admin.led_partitions(topic))[0].leader - 1]
+            frozen = whole.brokers[(await admin.wait_for_leaders(topic))[0].leader - 1]
 
         frozen.pause()
         try:

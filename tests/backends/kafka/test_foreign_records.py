@@ -24,7 +24,7 @@ from aiokafka.record.util import calc_crc32c
 
 from reliamq import Delivery, Reliamq
 from reliamq_kafka.catalog.dead_letters import open_dead_letters
-from reliamq_kafka.consuming.membership import RECORDS_AT_ONCE
+from reliamq_kafka.consuming.membership import MAX_POLL_RECORDS
 from reliamq_kafka.settings import read_settings
 from reliamq_kafka.wire.admin import group_id, open_admin
 from reliamq_kafka.wire.consumers import open_consumer
@@ -291,7 +291,7 @@ async def wide(broker: Broker, topic: str) -> str:
     """A topic of six partitions, two for each leader."""
     async with open_admin(read_settings(broker.url, {})) as admin:
         await admin.create(NewTopic(topic, PARTITIONS, 3, topic_configs={"max.message.bytes": str(LARGE)}))
-        await admin.led_partitions(topic)
+        await admin.wait_for_leaders(topic)
     return topic
 
 
@@ -314,7 +314,7 @@ async def read_on(
     with anyio.fail_after(30):
         while sum(map(len, values.values())) < count:
             await anyio.lowlevel.checkpoint()  # a member lets others run between two answers
-            for place, records in (await consumer.getmany(timeout_ms=100, max_records=RECORDS_AT_ONCE)).items():
+            for place, records in (await consumer.getmany(timeout_ms=100, max_records=MAX_POLL_RECORDS)).items():
                 for record in records:
                     assert record.offset == positions[place], "left out, or twice"
                     positions[place] += 1

@@ -29,7 +29,7 @@ from reliamq.spi import (
     return_topic,
 )
 from reliamq_kafka.catalog.own_topics import DEAD_LETTERS_TOPIC
-from reliamq_kafka.consuming.window import ROOM_RECORDS
+from reliamq_kafka.consuming.window import MAX_BUFFERED_RECORDS
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import group_id, open_admin
 from tests.backends.all.test_foreign_topics import book_through_kills, invoice, letters
@@ -132,7 +132,7 @@ async def test_a_missing_foreign_topic_is_refused_and_nothing_is_created(
 ) -> None:
     collecting(app, topic)
 
-    with pytest.raises(ConfigurationError, match=f"has no topic '{topic}'.*let the other program make"):
+    with pytest.raises(ConfigurationError, match=f"has no topic '{topic}'.*have its owner create"):
         await app.declare()
 
     async with open_admin(settings) as admin:
@@ -327,7 +327,7 @@ async def test_a_running_worker_that_retention_overtakes_says_which_records_it_m
     app: Reliamq, kafka: KafkaCluster, settings: KafkaSettings, topic: str, caplog: Any
 ) -> None:
     invoices, seen, removed = app.topic(topic, Invoice, foreign=Plain()), list[int](), anyio.Event()
-    last = 6 * ROOM_RECORDS  # more than a worker and its client fetch ahead
+    last = 6 * MAX_BUFFERED_RECORDS  # more than a worker and its client fetch ahead
 
     @app.handler(invoices, group="g", effects="repeatable")
     async def book(invoice: Invoice) -> None:
@@ -343,7 +343,7 @@ async def test_a_running_worker_that_retention_overtakes_says_which_records_it_m
             await eventually(lambda: last in seen)
 
     said = [one.getMessage() for one in caplog.records if one.levelname == "ERROR" and topic in one.getMessage()]
-    missed = f"the records from {len(seen) - 1} to {last - 1} were removed before the group came to them"
+    missed = f"the records from {len(seen) - 1} to {last - 1} were removed before the group consumed them"
     assert said == [f"group g@{topic}, partition 0: {missed}"]
 
 

@@ -28,7 +28,7 @@ from reliamq.spi import (
 )
 from reliamq_kafka.backend import KafkaBackend
 from reliamq_kafka.consuming import commits as commits_module
-from reliamq_kafka.consuming.commits import Commits
+from reliamq_kafka.consuming.commits import OffsetCommitter
 from reliamq_kafka.consuming.membership import Membership
 from reliamq_kafka.publisher import open_publisher
 from reliamq_kafka.settings import KafkaSettings
@@ -45,7 +45,7 @@ LEASE = timedelta(seconds=30)
 
 @pytest.fixture
 def backend(kafka: KafkaCluster, monkeypatch: pytest.MonkeyPatch) -> KafkaBackend:
-    monkeypatch.setattr(members, "NEWS_SECONDS", 1)
+    monkeypatch.setattr(members, "METADATA_MAX_AGE_SECONDS", 1)
     return KafkaBackend(kafka.url, {"request_timeout_seconds": 5})
 
 
@@ -85,7 +85,7 @@ async def test_a_member_does_not_leave_while_its_commit_is_not_answered(
         late = await subscription.settle([Ack(delivery) for delivery in deliveries])
 
         assert late == []
-        assert not subscription._membership.recalled, "it leaves"
+        assert not subscription._membership.rebalancing, "it leaves"
 
 
 @pytest.mark.slow
@@ -210,7 +210,7 @@ async def test_a_topic_that_is_made_anew_under_an_idle_worker_is_read_from_its_b
             while await admin.partitions(topic) is not None:
                 await asyncio.sleep(0.1)
             await admin.create(NewTopic(topic, PARTITIONS, 3))
-            await admin.led_partitions(topic)
+            await admin.wait_for_leaders(topic)
             while any(window.position for window in subscription._membership.windows.values()):
                 await subscription.receive(1, max_bytes=1, wait=timedelta(seconds=0.2))
 
@@ -225,7 +225,7 @@ async def make_anew(admin: Admin, topic: str) -> None:
         await asyncio.sleep(0.1)
     await asyncio.sleep(1)
     await admin.create(NewTopic(topic, PARTITIONS, 3))
-    await admin.led_partitions(topic)
+    await admin.wait_for_leaders(topic)
 
 
 async def test_a_group_that_began_with_new_messages_gets_all_of_a_topic_that_is_made_anew(
@@ -356,7 +356,7 @@ async def test_a_member_of_hundreds_of_partitions_can_commit_them_all(
     monkeypatch.setattr(commits_module, "encode", lambda progress, longest: "x" * longest)
     async with open_admin(settings) as admin:
         await admin.create(NewTopic(topic, count, 1))
-        await admin.led_partitions(topic)
+        await admin.wait_for_leaders(topic)
         async with backend.subscription(topic, "g", lease=LEASE) as subscription, asyncio.timeout(60):
             while len(await admin.committed(group_id(topic, "g"), topic, range(count))) < count:
                 await subscription.receive(1, max_bytes=1, wait=timedelta(seconds=0.2))
@@ -396,7 +396,7 @@ async def test_a_member_that_is_stopped_just_when_it_has_handed_over_ends(
 ) -> None:
     """C8: its last commit waited for a permission that nobody gave any more."""
     staying: dict[Membership, asyncio.Task[Any]] = {}
-    write, stay = Commits._write, Membership.stay
+    write, stay = OffsetCommitter._write, Membership.stay
     stopped = False
 
     async def stay_noted(self: Membership) -> None:
@@ -405,10 +405,10 @@ async def test_a_member_that_is_stopped_just_when_it_has_handed_over_ends(
         staying[self] = task
         await stay(self)
 
-    async def stop_then(self: Commits) -> None:
+    async def stop_then(self: OffsetCommitter) -> None:
         nonlocal stopped
         await write(self)
-        if self is membership.commits and membership.recalled and not stopped:
+        if self is membership.commits and membership.rebalancing and not stopped:
             stopped = membership.stopping = True
             staying[membership].cancel()
             await asyncio.sleep(0)  # its end begins in the turn in which the hand-over hears of its commit
@@ -418,7 +418,7 @@ async def test_a_member_that_is_stopped_just_when_it_has_handed_over_ends(
         subscription: Any = await first.enter_async_context(backend.subscription(topic, "g", lease=LEASE))
         membership: Membership = subscription._membership
         await subscription.receive(1, max_bytes=1000, wait=timedelta(seconds=3))
-        monkeypatch.setattr(Commits, "_write", stop_then)
+        monkeypatch.setattr(OffsetCommitter, "_write", stop_then)
 
         async with backend.subscription(topic, "g", lease=LEASE) as other:
             asking = asyncio.create_task(other.receive(1, max_bytes=1000, wait=timedelta(seconds=30)))

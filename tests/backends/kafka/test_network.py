@@ -19,7 +19,7 @@ from aiokafka import ConsumerRecord, TopicPartition
 from reliamq.spi import Confirmation, InDoubt, Message, Outcome, Publisher, Rejection, TellsJoined
 from reliamq_kafka.backend import KafkaBackend
 from reliamq_kafka.consuming.membership import Membership
-from reliamq_kafka.delays.shift import open_shift
+from reliamq_kafka.delays.shift import open_delay_consumer
 from reliamq_kafka.publisher import open_publisher
 from reliamq_kafka.settings import KafkaSettings, read_settings
 from reliamq_kafka.wire.admin import open_admin
@@ -248,7 +248,7 @@ async def test_a_member_that_is_cancelled_anywhere_while_it_joins_leaves_no_conn
         await asyncio.wait({joining})
         committing.cancel()
         with anyio.move_on_after(milliseconds / 1000):
-            async with open_shift(admin, settings, topic, carry):
+            async with open_delay_consumer(admin, settings, topic, carry):
                 pass
     await anyio.sleep(0.2)
     gc.collect()

@@ -26,10 +26,16 @@ from aiokafka.producer.message_accumulator import BatchBuilder
 
 from reliamq.parts.chains import Chains
 from reliamq.spi import Confirmation, InDoubt, Message, Outcome, Rejection, RejectionReason
-from reliamq_kafka.catalog.topics import KnownTopics, TopicFacts
+from reliamq_kafka.catalog.topics import TopicCache, TopicMetadata
 from reliamq_kafka.publisher import KafkaPublisher
 from reliamq_kafka.settings import read_settings
-from reliamq_kafka.wire.partition_queue import ATTEMPTS, PartitionQueue, PartitionQueues, Sending, concluded
+from reliamq_kafka.wire.partition_queue import (
+    ATTEMPTS,
+    PartitionQueue,
+    PartitionQueues,
+    PendingRecord,
+    wait_for_outcomes,
+)
 from reliamq_kafka.wire.private import Batch
 from tests.backends.kafka.conftest import message
 
@@ -58,14 +64,14 @@ class Producer:
 
 async def outcomes(producer: Producer, sizes: Sequence[int], limit: int = 1_000) -> list[Outcome | None]:
     return await outcomes_of(
-        producer, *(Sending(str(n), b"k", b"x" * size, []) for n, size in enumerate(sizes)), limit=limit
+        producer, *(PendingRecord(str(n), b"k", b"x" * size, []) for n, size in enumerate(sizes)), limit=limit
     )
 
 
-async def outcomes_of(producer: Producer, *sendings: Sending, limit: int = 1_000) -> list[Outcome | None]:
+async def outcomes_of(producer: Producer, *sendings: PendingRecord, limit: int = 1_000) -> list[Outcome | None]:
     queue = PartitionQueue(producer, "t", 0, limit)
     queue.add(sendings)
-    await concluded(sendings, asyncio.get_running_loop().time() + 5)
+    await wait_for_outcomes(sendings, asyncio.get_running_loop().time() + 5)
     return [sending.outcome for sending in sendings]
 
 
@@ -88,13 +94,13 @@ async def test_while_the_guilty_are_looked_for_nothing_is_stored_behind_what_is_
     assert [type(one) for one in found] == [InDoubt, InDoubt, Rejection, Rejection]
 
 
-def chained(*keys: str) -> list[Sending]:
+def chained(*keys: str) -> list[PendingRecord]:
     """Messages named by key and place, each in its key's chain."""
     chains, sendings = Chains(), []
     for key in keys:
         place = chains.join(message("t", "", key))
-        sending = Sending(f"{key}{place.number if place else ''}", key.encode(), b"x" * 10, [])
-        sending.take(place)
+        sending = PendingRecord(f"{key}{place.number if place else ''}", key.encode(), b"x" * 10, [])
+        sending.join_chain(place)
         sendings.append(sending)
     return sendings
 
@@ -134,21 +140,21 @@ async def test_a_producer_that_cannot_be_made_again_leaves_nobody_waiting() -> N
     assert [type(one) for one in found] == [InDoubt, InDoubt]
 
 
-def a_message(headers: Mapping[Any, Any]) -> Sending:
-    return Sending("wrong", None, b"x", Message("t", b"x", "wrong", "T", "s", datetime.now(UTC), headers=headers))
+def a_message(headers: Mapping[Any, Any]) -> PendingRecord:
+    return PendingRecord("wrong", None, b"x", Message("t", b"x", "wrong", "T", "s", datetime.now(UTC), headers=headers))
 
 
 @pytest.mark.parametrize(
     "wrong",
     [
-        Sending("wrong", b"k", b"x", [("name", "text")]),  # type: ignore[list-item]  # a header must be bytes
+        PendingRecord("wrong", b"k", b"x", [("name", "text")]),  # type: ignore[list-item]  # a header must be bytes
         a_message({"name": b"bytes"}),  # and a message's must be text
         a_message({"name": "\udfff"}),
         a_message({1: "one"}),
     ],
 )
-async def test_what_cannot_be_written_is_rejected_alone(wrong: Sending) -> None:
-    found = await outcomes_of(Producer(), Sending("a", b"k", b"x", []), wrong, Sending("b", b"k", b"x", []))
+async def test_what_cannot_be_written_is_rejected_alone(wrong: PendingRecord) -> None:
+    found = await outcomes_of(Producer(), PendingRecord("a", b"k", b"x", []), wrong, PendingRecord("b", b"k", b"x", []))
 
     assert [type(one) for one in found] == [Confirmation, Rejection, Confirmation]
 
@@ -188,7 +194,7 @@ async def test_what_is_refused_for_all_that_goes_there_is_tried_once_and_not_mes
 async def test_what_never_gets_through_is_given_back_with_all_that_waits_behind_it(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("reliamq_kafka.wire.partition_queue.Pause.longer", lambda _: 0.0)
+    monkeypatch.setattr("reliamq_kafka.wire.partition_queue.RetryDelay.longer", lambda _: 0.0)
 
     found = await outcomes(Producer(*[CorruptRecordException()] * ATTEMPTS), [900, 900, 900])
 
@@ -196,12 +202,12 @@ async def test_what_never_gets_through_is_given_back_with_all_that_waits_behind_
 
 
 async def test_whoever_asks_again_and_again_for_what_hangs_leaves_nothing_behind() -> None:
-    hanging = Sending("1", b"k", b"x", [])
+    hanging = PendingRecord("1", b"k", b"x", [])
     PartitionQueue(Hanging(), "t", 0, 1_000).add([hanging])
-    assert not await concluded([hanging], time.monotonic() + 0.01)
+    assert not await wait_for_outcomes([hanging], time.monotonic() + 0.01)
     before = futures()
     for _ in range(3):
-        assert not await concluded([hanging], time.monotonic() + 0.01)
+        assert not await wait_for_outcomes([hanging], time.monotonic() + 0.01)
     assert futures() == before
 
 
@@ -214,7 +220,7 @@ def futures() -> int:
 async def test_a_closed_queue_sends_nothing_and_says_so() -> None:
     producer = Producer()
     queues = PartitionQueues(producer)
-    before, after = Sending("1", b"k", b"x", []), Sending("2", b"k", b"x", [])
+    before, after = PendingRecord("1", b"k", b"x", []), PendingRecord("2", b"k", b"x", [])
     queue = queues.to("t", 0, 1_000)
     queue.add([before])
     await queues.aclose()
@@ -229,8 +235,8 @@ async def test_a_closed_queue_sends_nothing_and_says_so() -> None:
 class Topics:
     """One topic of one partition."""
 
-    async def of(self, topic: str, **_: object) -> TopicFacts:
-        return TopicFacts(1, 1_000_000, frozenset({"g"}))
+    async def of(self, topic: str, **_: object) -> TopicMetadata:
+        return TopicMetadata(1, 1_000_000, frozenset({"g"}))
 
     async def aclose(self) -> None:
         pass
@@ -239,7 +245,7 @@ class Topics:
 async def test_what_is_repeated_after_a_doubt_is_stored_before_what_comes_with_it() -> None:
     """P5"""
     producer = Hanging()
-    publisher = KafkaPublisher(producer, cast(KnownTopics, Topics()), {"t": 1}, read_settings("kafka://host", {}))
+    publisher = KafkaPublisher(producer, cast(TopicCache, Topics()), {"t": 1}, read_settings("kafka://host", {}))
     first, second = message("t", "first"), message("t", "second")
 
     (hung,) = await publisher.send([first], deadline=time.monotonic() + 0.05)

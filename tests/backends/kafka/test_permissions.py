@@ -21,7 +21,7 @@ from reliamq.parts.attempts import Attempts
 from reliamq.settings import Settings
 from reliamq.spi import Confirmation, GroupSpec, NotPermitted, TopicSpec
 from reliamq_kafka.catalog.own_topics import DEAD_LETTERS_TOPIC, DELAYS_TOPIC, GROUPS_TOPIC
-from reliamq_kafka.delays.delays import Postponement, open_delays
+from reliamq_kafka.delays.delays import DelayedRetry, open_delay_queue
 from reliamq_kafka.settings import KafkaSettings, read_settings
 from reliamq_kafka.status import open_status
 from reliamq_kafka.storage.retention import trim_topic
@@ -160,8 +160,8 @@ async def test_each_role_needs_its_documented_rights_and_nothing_more(
 async def bring_back_a_late_retry(restricted: KafkaSettings, settings: KafkaSettings, topic: str) -> None:
     one = message(topic, "late")
     record = Stored(one.body, one.key, headers_of(one))
-    async with open_delays(restricted) as delays:
-        late = Postponement(topic, "mail", record, Attempts(failures=1), timedelta(seconds=1))
+    async with open_delay_queue(restricted) as delays:
+        late = DelayedRetry(topic, "mail", record, Attempts(failures=1), timedelta(seconds=1))
         (outcome,) = await delays.postpone([late], deadline=time.monotonic() + 20)
         assert isinstance(outcome, Confirmation)
         with anyio.fail_after(60):

@@ -22,9 +22,9 @@ from reliamq_kafka.backend import KafkaBackend
 from reliamq_kafka.publisher import open_publisher
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import open_admin
-from reliamq_kafka.wire.partition_queue import LARGEST_BATCH
+from reliamq_kafka.wire.partition_queue import MAX_BATCH_BYTES
 from reliamq_kafka.wire.private import Batch
-from reliamq_kafka.wire.producers import Producers, open_producers
+from reliamq_kafka.wire.producers import ProducerManager, open_producers
 from reliamq_kafka.wire.records import message_of
 from tests.backends.kafka.conftest import PARTITIONS, create_topic, log_of, message
 from tests.support.servers.kafka import KafkaCluster
@@ -34,7 +34,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
 
 def batch_of(count: int) -> Batch:
     """As the client takes it."""
-    batch = Batch(LARGEST_BATCH, 0)
+    batch = Batch(MAX_BATCH_BYTES, 0)
     for _ in range(count):
         assert batch.put(int(time.time() * 1000), b"k", b"body", [])
     return batch
@@ -102,14 +102,14 @@ async def test_what_a_broker_cannot_store_keeps_no_room_from_its_other_partition
     whole: KafkaCluster, settings: KafkaSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """P6"""
-    monkeypatch.setattr("reliamq_kafka.wire.producers.AT_ONCE_BYTES", 100_000)
+    monkeypatch.setattr("reliamq_kafka.wire.producers.MAX_IN_FLIGHT_BYTES", 100_000)
     topics = [f"test-{uuid.uuid4()}" for _ in range(2)]
     async with open_admin(settings) as admin, open_producers(settings) as producers:
         for topic, least in zip(topics, "32", strict=True):
             await admin.create(NewTopic(topic, -1, -1, {0: [1, 2, 3]}, {"min.insync.replicas": least}))
-            await admin.led_partitions(topic)
+            await admin.wait_for_leaders(topic)
         whole.brokers[2].kill()
-        stuck, sound = (Batch(LARGEST_BATCH, 0) for _ in topics)
+        stuck, sound = (Batch(MAX_BATCH_BYTES, 0) for _ in topics)
         assert all(batch.put(0, b"k", b"x" * 80_000, []) for batch in (stuck, sound))
         waiting = asyncio.create_task(producers.deliver(stuck, topics[0], 0))
         await asyncio.sleep(1)
@@ -129,7 +129,7 @@ async def test_batches_that_are_too_much_for_one_request_are_stored(settings: Ka
     replicas = {number: [1] for number in range(10)}
     async with open_admin(settings) as admin, open_producers(settings) as producers:
         await admin.create(NewTopic(topic, -1, -1, replicas, {"max.message.bytes": "16000000"}))
-        await admin.led_partitions(topic)
+        await admin.wait_for_leaders(topic)
         batches = {number: Batch(16_000_000, 0) for number in replicas}
         assert all(batch.put(0, b"k", body, []) for batch in batches.values())
 
@@ -225,9 +225,9 @@ async def test_what_was_confirmed_long_after_its_call_ended_is_stored_once(
     settings: KafkaSettings, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """P4: how long a cluster is away does not count."""
-    returns, stored, deliver = asyncio.Event(), asyncio.Event(), Producers.deliver
+    returns, stored, deliver = asyncio.Event(), asyncio.Event(), ProducerManager.deliver
 
-    async def deliver_late(producers: Producers, batch: BatchBuilder, topic: str, partition: int) -> int:
+    async def deliver_late(producers: ProducerManager, batch: BatchBuilder, topic: str, partition: int) -> int:
         await returns.wait()
         offset = await deliver(producers, batch, topic, partition)
         stored.set()
@@ -236,8 +236,8 @@ async def test_what_was_confirmed_long_after_its_call_ended_is_stored_once(
     one = message(topic, "x")
     async with open_publisher(settings) as publisher:
         await publisher.send([message(topic, "first")], deadline=soon())
-        monkeypatch.setattr(Producers, "deliver", deliver_late)
-        monkeypatch.setattr("reliamq_kafka.publisher.REPEATED_WITHIN_SECONDS", 4.0)
+        monkeypatch.setattr(ProducerManager, "deliver", deliver_late)
+        monkeypatch.setattr("reliamq_kafka.publisher.RESEND_WINDOW_SECONDS", 4.0)
         (in_doubt,) = await publisher.send([one], deadline=time.monotonic())
         await asyncio.sleep(4)
         returns.set()
@@ -260,7 +260,7 @@ async def test_what_was_in_doubt_once_is_stored_when_it_is_sent_again_much_later
             await asyncio.sleep(0.05)
         lost = {number: len(records) for number, records in enumerate(await log_of(settings, topic)) if records}
         await admin.delete_before(topic, lost)
-        monkeypatch.setattr("reliamq_kafka.publisher.REPEATED_WITHIN_SECONDS", 0.0)
+        monkeypatch.setattr("reliamq_kafka.publisher.RESEND_WINDOW_SECONDS", 0.0)
 
         (again,) = await publisher.send([one], deadline=soon())
 
@@ -314,7 +314,7 @@ async def test_a_producer_that_no_new_one_can_replace_goes_on(
             async def fail(_: object) -> None:
                 raise BrokerUnavailable(settings.url, "as if nobody were there")
 
-            unreachable.setattr("reliamq_kafka.wire.producers.Producers.start", fail)
+            unreachable.setattr("reliamq_kafka.wire.producers.ProducerManager.start", fail)
             refused = await publisher.send([message(known, "large", id="i" * 30_000)], deadline=soon())
             assert [type(one) for one in refused] == [Rejection]
             outcomes = await publisher.send([message(other, "x")], deadline=soon())

@@ -12,7 +12,7 @@ from aiokafka import AIOKafkaProducer, TopicPartition
 from aiokafka.partitioner import murmur2
 
 from reliamq.spi import Confirmation
-from reliamq_kafka.catalog.groups import DeclaredGroup, Groups
+from reliamq_kafka.catalog.groups import DeclaredGroup, GroupTable
 from reliamq_kafka.publisher import open_publisher
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.storage.retention import trim_topic
@@ -37,7 +37,7 @@ async def declare(settings: KafkaSettings, topic: str, *groups: str, retention: 
     """Write groups down, the one of the fixture too, and that the topic is reliamq's own."""
     async with open_admin(settings) as admin:
         entries = [DeclaredGroup(topic, group, (0,) * PARTITIONS, retention) for group in groups]
-        await Groups(admin, settings).add(entries, own_topic=topic)
+        await GroupTable(admin, settings).add(entries, managed_topic=topic)
 
 
 async def finish(settings: KafkaSettings, topic: str, group: str, offsets: Sequence[int]) -> None:
@@ -135,7 +135,7 @@ async def test_a_topic_that_nobody_wrote_down_is_trimmed_only_if_it_is_as_the_fi
 ) -> None:
     topic = await create_topic(settings, "g", each_on_one_broker=False, **RELEASED, **changed)
     async with open_admin(settings) as admin:
-        await Groups(admin, settings).add([DeclaredGroup(topic, "g", (0,) * PARTITIONS, OLD)])
+        await GroupTable(admin, settings).add([DeclaredGroup(topic, "g", (0,) * PARTITIONS, OLD)])
     await publish(settings, topic, 2)
     await finish(settings, topic, "g", [2, 2, 2])
 

@@ -30,8 +30,8 @@ from reliamq.spi import (
     TopicSpec,
 )
 from reliamq_kafka.backend import KafkaBackend
-from reliamq_kafka.delays.delays import Delays, Postponement, open_delays
-from reliamq_kafka.delays.mover import Mover
+from reliamq_kafka.delays.delays import DelayedRetry, DelayQueue, open_delay_queue
+from reliamq_kafka.delays.mover import DelayScheduler
 from reliamq_kafka.storage.retention import trim_topic
 from reliamq_kafka.wire.admin import Admin, group_id, open_admin
 from reliamq_kafka.wire.records import record_of
@@ -90,7 +90,7 @@ async def wait_for_server(server: RestorableKafka, topic: str) -> None:
         while True:
             with suppress(BrokerUnavailable):
                 async with open_admin(backend_for(server).settings) as admin:
-                    await admin.led_partitions(topic)
+                    await admin.wait_for_leaders(topic)
                     return
             await anyio.sleep(0.2)
 
@@ -244,19 +244,19 @@ async def test_long_retries_come_back_after_the_delay_topic_lost_its_tail(
     async def keep_moved_records(*arguments: object) -> None:
         """As for a user without the permission to delete records."""
 
-    async def postpone(delays: Delays, bodies: list[str]) -> None:
+    async def postpone(delays: DelayQueue, bodies: list[str]) -> None:
         records = [record_of(message(topic, body, key=None)) for body in bodies]
-        batch = [Postponement(topic, "g", record, Attempts(failures=1), timedelta(seconds=1)) for record in records]
+        batch = [DelayedRetry(topic, "g", record, Attempts(failures=1), timedelta(seconds=1)) for record in records]
         outcomes = await delays.postpone(batch, deadline=time.monotonic() + TIMEOUT_SECONDS)
         assert all(isinstance(outcome, Confirmation) for outcome in outcomes)
 
-    monkeypatch.setattr(Mover, "_trim", keep_moved_records)
+    monkeypatch.setattr(DelayScheduler, "_trim", keep_moved_records)
     backend = backend_for(server)
     topic = await declare(server, GroupSpec("g"))
     delay_topic = f"delays-{uuid.uuid4()}"
 
     async with (
-        open_delays(backend.settings, delay_topic) as delays,
+        open_delay_queue(backend.settings, delay_topic) as delays,
         backend.subscription(topic, "g", lease=LEASE) as subscription,
     ):
         await postpone(delays, ["kept"])
@@ -268,7 +268,7 @@ async def test_long_retries_come_back_after_the_delay_topic_lost_its_tail(
     server.lose_log_tails(delay_topic)
     await wait_for_server(server, delay_topic)
 
-    async with open_delays(backend.settings, delay_topic) as delays:
+    async with open_delay_queue(backend.settings, delay_topic) as delays:
         await postpone(delays, names("new", 5))
         async with backend.subscription(topic, "g", lease=LEASE) as subscription:
             assert await consume(subscription, "new 4") == names("new", 5)
@@ -280,7 +280,7 @@ async def test_the_status_does_not_report_a_group_as_undeclared_while_its_topic_
     """The first answers are those of a broker that has just started."""
     topic = await declare(server, GroupSpec("g"))
     specs = [TopicSpec(topic, (GroupSpec("g"),))]
-    describe = Admin._described
+    describe = Admin._describe_topics
     unknown_answers = [[{"topic": topic, "error_code": UnknownTopicOrPartitionError.errno}]] * 2
 
     async def describe_late(admin: Admin, topics: list[str]) -> object:
@@ -290,7 +290,7 @@ async def test_the_status_does_not_report_a_group_as_undeclared_while_its_topic_
         return {}
 
     async with backend_for(server).status() as status:
-        monkeypatch.setattr(Admin, "_described", describe_late)
+        monkeypatch.setattr(Admin, "_describe_topics", describe_late)
         assert [group.group for group in await status.read(specs)] == ["g"]
 
         monkeypatch.setattr(Admin, "commits", nothing)

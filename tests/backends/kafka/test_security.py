@@ -86,7 +86,7 @@ async def test_a_wrong_password_is_said_and_not_shown(
     kafka: KafkaCluster, mechanism: str, log: pytest.LogCaptureFixture
 ) -> None:
     error = await refusal(secure(kafka, mechanism=mechanism, password=WRONG))
-    assert f"refuses user '{USER}' by {mechanism}: wrong user name or password" in str(error)
+    assert f"failed for user '{USER}' with {mechanism}: wrong user name or password" in str(error)
     assert WRONG not in all_texts(error) + log.text
 
 
@@ -105,7 +105,7 @@ async def test_an_unknown_authority_is_said_with_the_setting(kafka: KafkaCluster
 async def test_a_name_that_is_not_the_certificates_is_said(kafka: KafkaCluster) -> None:
     hosts = [address.replace("127.0.0.1", "127.0.0.2") for address in kafka.secure_addresses]
     error = await refusal(secure(kafka, hosts=hosts))
-    assert "IP address mismatch" in str(error) or "nobody listens" in str(error)
+    assert "IP address mismatch" in str(error) or "connection refused" in str(error)
 
 
 async def test_a_mechanism_that_is_not_offered_is_said(kafka: KafkaCluster) -> None:
@@ -115,19 +115,19 @@ async def test_a_mechanism_that_is_not_offered_is_said(kafka: KafkaCluster) -> N
 
 async def test_the_wrong_listener_is_said(kafka: KafkaCluster) -> None:
     plain_listener = await refusal(secure(kafka, hosts=kafka.addresses))
-    assert "no TLS could be agreed" in str(plain_listener)
+    assert "the TLS handshake failed" in str(plain_listener)
     assert "kafka://" in str(plain_listener)
 
     without_tls = await refusal(secure(kafka, scheme="kafka", ca_file=None))
     assert "write kafkas://" in str(without_tls)
 
     without_sasl = await refusal(secure(kafka, scheme="kafka", ca_file=None, hosts=kafka.addresses))
-    assert "it asks for no user here" in str(without_sasl)
+    assert "the listener does not use SASL" in str(without_sasl)
 
 
 async def test_nobody_there_and_no_such_host_are_said(kafka: KafkaCluster) -> None:
-    assert "nobody listens there" in str(await refusal(secure(kafka, hosts=[NOWHERE])))
-    assert "no host of that name" in str(await refusal(secure(kafka, hosts=["no-such-host.invalid:9092"])))
+    assert "connection refused" in str(await refusal(secure(kafka, hosts=[NOWHERE])))
+    assert "cannot resolve the host name" in str(await refusal(secure(kafka, hosts=["no-such-host.invalid:9092"])))
 
 
 async def test_a_server_that_never_answers_is_given_up_by_the_time_that_is_set(kafka: KafkaCluster) -> None:
@@ -139,7 +139,7 @@ async def test_a_server_that_never_answers_is_given_up_by_the_time_that_is_set(k
     port = server.sockets[0].getsockname()[1]
     async with server:
         settings = read_settings(f"kafka://127.0.0.1:{port}?request_timeout_seconds=1", {})
-        assert "it does not answer" in str(await refusal(settings))
+        assert "connection timed out" in str(await refusal(settings))
 
 
 # --- before anything is connected -------------------------------------------------------------------------------------
@@ -189,7 +189,7 @@ async def test_a_password_that_breaks_the_url_is_not_shown(url: str) -> None:
         ("kafka://user@host", {}, "the user has no password"),
         ("kafka://host", {"password": "hidden-one"}, "no user"),
         ("kafka://u:hidden-one@host:port", {}, "'host:port' is no host:port"),
-        ("kafka://u:hidden-one@host/topic", {}, "'/topic' has no meaning"),
+        ("kafka://u:hidden-one@host/topic", {}, "has no path ('/topic')"),
         ("kafka://u:hidden-one@host?partitions=none", {}, "partitions: "),
         ("kafka://host", {"username": "u", "password": ["hidden-one"]}, "password: "),
     ],

@@ -38,7 +38,7 @@ async def invoices_of_another_program(settings: KafkaSettings) -> str:
     topic = f"invoices-{uuid.uuid4()}"
     async with open_admin(settings) as admin:
         await admin.create(NewTopic(topic, 1, 3, topic_configs={"retention.ms": "-1", "min.insync.replicas": "2"}))
-        await admin.led_partitions(topic)
+        await admin.wait_for_leaders(topic)
     producer = AIOKafkaProducer(bootstrap_servers=list(settings.servers), acks="all")
     await producer.start()
     written = int((time.time() - MONTH_SECONDS) * 1000)

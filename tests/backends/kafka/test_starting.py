@@ -46,7 +46,7 @@ async def unsafe_topic(settings: KafkaSettings, replicas: int, configs: dict[str
     topic = f"starting-{uuid.uuid4()}"
     async with open_admin(settings) as admin:
         await admin.create(NewTopic(topic, 3, replicas, topic_configs={**SOUND, **configs}))
-        await admin.led_partitions(topic)
+        await admin.wait_for_leaders(topic)
     return topic
 
 

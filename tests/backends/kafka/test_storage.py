@@ -33,7 +33,7 @@ from reliamq.spi import (
 from reliamq_kafka.backend import KafkaBackend
 from reliamq_kafka.catalog import groups as groups_module
 from reliamq_kafka.catalog.dead_letters import open_dead_letters
-from reliamq_kafka.catalog.groups import DeclaredGroup, Groups
+from reliamq_kafka.catalog.groups import DeclaredGroup, GroupTable
 from reliamq_kafka.catalog.own_topics import GROUPS_TOPIC
 from reliamq_kafka.catalog.tables import Table
 from reliamq_kafka.catalog.topics import OVERHEAD_BYTES
@@ -275,7 +275,7 @@ async def test_a_group_whose_offsets_kafka_forgot_stays_known_and_begins_where_i
     await declare(settings, asked)
     async with open_admin(settings) as admin:
         first = (1,) * PARTITIONS
-        await Groups(admin, settings).add([DeclaredGroup(asked.name, "g", first, timedelta(days=7))])
+        await GroupTable(admin, settings).add([DeclaredGroup(asked.name, "g", first, timedelta(days=7))])
     await publish(settings, asked.name, 30 * PARTITIONS)  # so it is routed, and each partition has some
 
     await declare(settings, spec(GroupSpec("g", "latest"), topic=asked.name))
@@ -335,7 +335,7 @@ async def test_groups_of_a_topic_that_was_made_anew_begin_at_its_first_message(
                 await anyio.sleep(0.1)
         if by == "an administrator":
             await admin.create(NewTopic(asked.name, PARTITIONS, 3))
-            await admin.led_partitions(asked.name)
+            await admin.wait_for_leaders(asked.name)
 
     await declare(settings, asked)
 

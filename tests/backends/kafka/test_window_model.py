@@ -11,8 +11,8 @@ from hypothesis import given, settings, strategies as st
 
 from reliamq.parts.attempts import Attempts
 from reliamq.parts.window import Entry
-from reliamq_kafka.consuming.window import PartitionWindow, Times, entry_of
-from reliamq_kafka.wire.progress import MAX_CHARACTERS, MAX_MARKS, Progress, decode, encode
+from reliamq_kafka.consuming.window import ClockReading, PartitionWindow, entry_of
+from reliamq_kafka.wire.progress import MAX_CHARACTERS, MAX_TRACKED_RECORDS, Progress, decode, encode
 from reliamq_kafka.wire.records import Record
 from tests.support.effort import examples
 from tests.support.partition_model import Share
@@ -68,7 +68,7 @@ def test_what_is_committed_always_fits_and_never_says_that_more_is_finished_than
         place: Attempts(
             lots.randint(0, 40), lots.randint(0, 9), lots.random() < 0.5, True, lots.randint(0, 10**10) / 10
         )
-        for place in lots.sample(unfinished, MAX_MARKS)
+        for place in lots.sample(unfinished, MAX_TRACKED_RECORDS)
     }
     progress = Progress(0, 4_000 * spread, 4_000 * spread, unfinished, attempts)
 
@@ -115,8 +115,8 @@ class Partition(Share[Record]):
     def name(self, entry: Entry[Record]) -> int:
         return entry.position
 
-    def times(self) -> Times:
-        return Times(self.now, self.now + self.clock)
+    def times(self) -> ClockReading:
+        return ClockReading(self.now, self.now + self.clock)
 
     def restart(self) -> None:
         """Let another member begin where the committed progress says."""
@@ -185,7 +185,7 @@ def test_whatever_happens_every_record_is_finished_in_its_keys_order(lots: rando
 def test_one_record_before_more_with_attempts_than_can_be_written_down_stops_nothing() -> None:
     """C1.  This happens when many records come back from a long wait, and their worker stops before it handles them."""
     part = Partition(*(Stored(offset, b"k") for offset in range(600)))
-    crowd = {offset: Attempts(1) for offset in range(1, MAX_MARKS + 100)}
+    crowd = {offset: Attempts(1) for offset in range(1, MAX_TRACKED_RECORDS + 100)}
     for offset in crowd:
         part.model.change(offset, failures=1)
     part.window = PartitionWindow("g", Progress(0, 600, 600, range(600), crowd), part.times())
@@ -337,7 +337,7 @@ def test_a_partition_whose_attempts_fill_what_can_be_written_down_goes_on_after_
 
     part.take(1_000)
 
-    assert len(part.delivered()) >= MAX_MARKS
+    assert len(part.delivered()) >= MAX_TRACKED_RECORDS
 
 
 @pytest.mark.parametrize("gives_way", [True, False])

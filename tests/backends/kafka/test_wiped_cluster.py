@@ -164,7 +164,7 @@ async def test_a_deleted_topic_is_declared_again_with_its_number_of_partitions(s
 
         async with backend.publisher():
             await delete_topic(server, "wide")
-            partitions = await admin.partitions("wide", patience=TIMEOUT.total_seconds())
+            partitions = await admin.partitions("wide", timeout=TIMEOUT.total_seconds())
 
     assert len(partitions or ()) == 5
 

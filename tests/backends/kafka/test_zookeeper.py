@@ -61,4 +61,4 @@ async def test_while_a_broker_starts_no_message_is_refused_for_want_of_its_topic
             except BrokerUnavailable:
                 await anyio.sleep(0.02)
                 server.broker.start()  # it ends again while ZooKeeper believes that the killed one lives
-        assert not [one for one in outcomes if "is not there" in str(one) or "has no group" in str(one)]
+        assert not [one for one in outcomes if "does not exist" in str(one) or "has no group" in str(one)]

@@ -16,7 +16,7 @@ from reliamq.database import open_sync_engine
 from reliamq.outbox import OutboxMessage
 from reliamq.spi import Retry
 from reliamq.testing.harness import Stage
-from reliamq_kafka.catalog.groups import DeclaredGroup, Groups
+from reliamq_kafka.catalog.groups import DeclaredGroup, GroupTable
 from reliamq_kafka.settings import read_settings
 from reliamq_kafka.wire.admin import open_admin
 from reliamq_redis.catalog.names import ShareKeys
@@ -154,7 +154,7 @@ async def test_a_kafka_group_whose_offsets_were_deleted_has_all_its_messages_bef
     await stage.publish(*stage.numbered(3))
     settings = read_settings(kafka.url, {})
     async with open_admin(settings) as admin:
-        await Groups(admin, settings).add([DeclaredGroup(stage.topic, "forgotten", (0, 0), timedelta(days=7))])
+        await GroupTable(admin, settings).add([DeclaredGroup(stage.topic, "forgotten", (0, 0), timedelta(days=7))])
 
     async with stage.backend.status() as reader:
         (status,) = await reader.read([stage.spec("forgotten")])
