@@ -14,7 +14,7 @@ from reliamq_kafka.catalog.checkpoints import KafkaCheckpoints, open_checkpoints
 from reliamq_kafka.catalog.dead_letters import open_dead_letters
 from reliamq_kafka.catalog.declarations import Declarations
 from reliamq_kafka.consuming.subscription import open_subscription
-from reliamq_kafka.delays.delays import SharedDelayQueue
+from reliamq_kafka.delays.queue import SharedDelayQueue
 from reliamq_kafka.publisher import open_publisher
 from reliamq_kafka.settings import KafkaSettings, read_settings
 from reliamq_kafka.status import open_status

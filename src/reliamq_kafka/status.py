@@ -23,14 +23,14 @@ from aiokafka.errors import (
 from reliamq.spi import GroupStatus, TopicSpec
 from reliamq_kafka.catalog.dead_letters import KEY_FIELDS
 from reliamq_kafka.catalog.groups import GroupTable
-from reliamq_kafka.catalog.own_topics import DEAD_LETTERS_TOPIC, DELAYS_TOPIC
+from reliamq_kafka.catalog.internal_topics import DEAD_LETTERS_TOPIC, DELAYS_TOPIC
 from reliamq_kafka.catalog.permissions import MissingAcl, not_permitted
-from reliamq_kafka.delays.delayed import DelayState, due_at
-from reliamq_kafka.delays.shift import resume_offset
+from reliamq_kafka.delays.consumer import resume_offset
+from reliamq_kafka.delays.state import DelayState, due_at
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin, Log, group_id, open_admin
 from reliamq_kafka.wire.concurrency import map_concurrently
-from reliamq_kafka.wire.peeking import Page, RecordSummary
+from reliamq_kafka.wire.inspection import Page, RecordSummary
 from reliamq_kafka.wire.progress import Progress, decode
 
 __all__ = ["open_status"]

@@ -14,11 +14,11 @@ from aiokafka.errors import KafkaError
 
 from reliamq.parts.rules import Audit
 from reliamq.spi import BrokerUnavailable, Durability, Finding, TopicSpec
-from reliamq_kafka.audit import foreign, rules
+from reliamq_kafka.audit import external, rules
 from reliamq_kafka.audit.topics import check_group, check_topic
 from reliamq_kafka.catalog.commands import command_placeholders, grant_command
 from reliamq_kafka.catalog.groups import GroupTable
-from reliamq_kafka.catalog.own_topics import DELETE_POLICY, GROUPS_TOPIC, POLICIES
+from reliamq_kafka.catalog.internal_topics import DELETE_POLICY, GROUPS_TOPIC, POLICIES
 from reliamq_kafka.catalog.permissions import missing_acls, not_permitted
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin, Broker, Partition, group_id
@@ -132,7 +132,7 @@ class _Auditor:
         partitions = await self._partitions(spec.name, self._metadata_deadline - time.monotonic())
         if not partitions:
             if partitions is not None:
-                rule = rules.MISSING_TOPIC if spec.foreign is None else foreign.MISSING_TOPIC
+                rule = rules.MISSING_TOPIC if spec.foreign is None else external.MISSING_TOPIC
                 self._cluster.say(rule, f"topic {spec.name}", "missing")
             return ()
 
@@ -143,7 +143,7 @@ class _Auditor:
         if spec.foreign is None and await self._is_never_trimmed(spec.name, values):
             audit.say(rules.NOT_TRIMMED, f"topic {spec.name}", "another program")
         await self._check_groups(audit, spec, partitions)
-        return audit.findings if spec.foreign is None else foreign.with_limits(spec, audit.findings, values)
+        return audit.findings if spec.foreign is None else external.with_limits(spec, audit.findings, values)
 
     async def _is_never_trimmed(self, topic: str, values: Mapping[str, str | None]) -> bool:
         """Return whether a topic has groups, but neither Kafka nor reliamq deletes its finished messages."""

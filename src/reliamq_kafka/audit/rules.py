@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from reliamq.parts.rules import Rule
 from reliamq.spi import Durability, Severity
-from reliamq_kafka.catalog.own_topics import DELETE_POLICY, GROUPS_TOPIC
+from reliamq_kafka.catalog.internal_topics import DELETE_POLICY, GROUPS_TOPIC
 
 __all__ = [
     "BEYOND_LOG_END",

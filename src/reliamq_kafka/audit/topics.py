@@ -9,7 +9,7 @@ from reliamq.parts.rules import Audit, names_of
 from reliamq.spi import Durability, Severity
 from reliamq_kafka.audit import rules
 from reliamq_kafka.catalog.commands import command_placeholders
-from reliamq_kafka.catalog.own_topics import DELETE_POLICY
+from reliamq_kafka.catalog.internal_topics import DELETE_POLICY
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Broker, Partition
 

@@ -14,7 +14,7 @@ from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from dataclasses import dataclass
 
 from reliamq.spi import BrokerUnavailable, Confirmation
-from reliamq_kafka.catalog.own_topics import (
+from reliamq_kafka.catalog.internal_topics import (
     CHECKPOINTS_TOPIC,
     GROUPS_TOPIC,
     MAX_CHECKPOINT_BYTES,

@@ -17,7 +17,7 @@ from pydantic import TypeAdapter
 from reliamq.parts.dead_letters import encode_each, facts_of, record_of
 from reliamq.parts.paging import pages_of, unheard
 from reliamq.spi import DeadLetterRecord, Outcome
-from reliamq_kafka.catalog.own_topics import DEAD_LETTERS_TOPIC, MAX_RECORD_BYTES
+from reliamq_kafka.catalog.internal_topics import DEAD_LETTERS_TOPIC, MAX_RECORD_BYTES
 from reliamq_kafka.catalog.tables import WRITE_PAGE_ROWS, Row, Table, TableWriter, open_writer
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin, open_admin

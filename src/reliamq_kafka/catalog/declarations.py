@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from reliamq.spi import TopicSpec
-from reliamq_kafka.catalog.own_topics import GROUPS_TOPIC
+from reliamq_kafka.catalog.internal_topics import GROUPS_TOPIC
 from reliamq_kafka.wire.admin import Admin
 from reliamq_kafka.wire.anchors import Anchor
 from reliamq_kafka.wire.divergence import anchor_before

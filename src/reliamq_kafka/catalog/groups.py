@@ -16,7 +16,7 @@ from datetime import timedelta
 from pydantic import BaseModel, ValidationError
 
 from reliamq.spi import BrokerUnavailable
-from reliamq_kafka.catalog.own_topics import GROUPS_TOPIC, is_as_declared
+from reliamq_kafka.catalog.internal_topics import GROUPS_TOPIC, is_as_declared
 from reliamq_kafka.catalog.permissions import missing_acls, not_permitted
 from reliamq_kafka.catalog.tables import Row, Table, open_writer
 from reliamq_kafka.settings import KafkaSettings

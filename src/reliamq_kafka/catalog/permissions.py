@@ -12,7 +12,7 @@ from typing import NamedTuple
 from reliamq.spi import NotPermitted
 from reliamq_kafka.catalog.commands import grant_command
 from reliamq_kafka.settings import KafkaSettings
-from reliamq_kafka.wire.rights import Operations, TopicAccess
+from reliamq_kafka.wire.acls import Operations, TopicAccess
 
 __all__ = ["MissingAcl", "missing_acls", "missing_acls_to_use", "not_permitted"]
 

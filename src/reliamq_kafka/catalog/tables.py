@@ -16,7 +16,7 @@ from aiokafka import AIOKafkaConsumer, ConsumerRecord, TopicPartition
 from aiokafka.errors import KafkaTimeoutError
 
 from reliamq.spi import BrokerUnavailable, Confirmation, Outcome
-from reliamq_kafka.catalog.own_topics import COMPACT_POLICY, create_internal_topic
+from reliamq_kafka.catalog.internal_topics import COMPACT_POLICY, create_internal_topic
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin
 from reliamq_kafka.wire.consumers import TIMEOUT_SECONDS, bounded, log_bounds, open_consumer

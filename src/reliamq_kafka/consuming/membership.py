@@ -35,7 +35,7 @@ from reliamq_kafka.wire.admin import Admin, Log, group_id
 from reliamq_kafka.wire.anchors import Anchor
 from reliamq_kafka.wire.divergence import Divergence, anchor_before, find_divergence
 from reliamq_kafka.wire.fetch_guard import FetchGuard
-from reliamq_kafka.wire.members import (
+from reliamq_kafka.wire.group_consumers import (
     call_with_timeout,
     create_group_consumer,
     fetch,

@@ -32,13 +32,13 @@ from reliamq.spi import (
     return_topic,
 )
 from reliamq_kafka.catalog.declarations import Declarations
-from reliamq_kafka.catalog.own_topics import DEAD_LETTERS_TOPIC, DELAYS_TOPIC
+from reliamq_kafka.catalog.internal_topics import DEAD_LETTERS_TOPIC, DELAYS_TOPIC
 from reliamq_kafka.catalog.permissions import MissingAcl, missing_acls_to_use, not_permitted
 from reliamq_kafka.consuming.commits import MembershipLost
-from reliamq_kafka.consuming.foreign import ExternalMembership, ExternalRecord
+from reliamq_kafka.consuming.external import ExternalMembership, ExternalRecord
 from reliamq_kafka.consuming.membership import Membership
 from reliamq_kafka.consuming.window import Fetched, PartitionWindow
-from reliamq_kafka.delays.delays import DelayedRetry, DelayQueue, SharedDelayQueue
+from reliamq_kafka.delays.queue import DelayedRetry, DelayQueue, SharedDelayQueue
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.storage.retention import trim_topic
 from reliamq_kafka.wire.admin import Admin, group_id, open_admin

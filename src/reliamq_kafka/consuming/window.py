@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from reliamq.parts.attempts import NONE, Attempts
 from reliamq.parts.window import Entry, Room, Window
 from reliamq.spi import Message
-from reliamq_kafka.delays.delayed import attempts_of, may_have_returned
+from reliamq_kafka.delays.state import attempts_of, may_have_returned
 from reliamq_kafka.wire.progress import MAX_TRACKED_RECORDS, Progress
 from reliamq_kafka.wire.records import Record, decode_standard_record
 

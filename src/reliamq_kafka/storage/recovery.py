@@ -16,12 +16,12 @@ from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import BrokerUnavailable, ConfigurationError, GroupSpec, NotPermitted, Severity
 from reliamq_kafka.catalog.declarations import Declarations, DeclaredTopic, TableVersion, read_table_version
 from reliamq_kafka.catalog.groups import GroupTable
-from reliamq_kafka.catalog.own_topics import GROUPS_TOPIC
+from reliamq_kafka.catalog.internal_topics import GROUPS_TOPIC
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.storage.storage import KafkaStorage
+from reliamq_kafka.wire.acls import TopicAccess
 from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin, open_admin
 from reliamq_kafka.wire.divergence import has_lost
-from reliamq_kafka.wire.rights import TopicAccess
 
 __all__ = ["SharedRecovery"]
 

@@ -37,7 +37,7 @@ from reliamq_kafka.audit.topics import check_topic
 from reliamq_kafka.catalog.dead_letters import dead_letters_table
 from reliamq_kafka.catalog.declarations import Declarations, DeclaredTopic, read_table_version
 from reliamq_kafka.catalog.groups import DeclaredGroup, GroupTable, retention_of
-from reliamq_kafka.catalog.own_topics import (
+from reliamq_kafka.catalog.internal_topics import (
     CHECKPOINTS_TOPIC,
     COMPACT_POLICY,
     DEAD_LETTERS_TOPIC,
@@ -53,11 +53,11 @@ from reliamq_kafka.catalog.own_topics import (
 from reliamq_kafka.catalog.permissions import missing_acls_to_use, not_permitted
 from reliamq_kafka.catalog.topics import OVERHEAD_BYTES
 from reliamq_kafka.settings import KafkaSettings
+from reliamq_kafka.wire.acls import ALL_OPERATIONS, TopicAccess
 from reliamq_kafka.wire.admin import METADATA_DELAY_SECONDS, Admin, Broker, Log, Partition, open_admin
 from reliamq_kafka.wire.consumers import TIMEOUT_SECONDS, bounded, log_bounds, open_consumer
 from reliamq_kafka.wire.divergence import anchor_before
 from reliamq_kafka.wire.progress import Progress, encode
-from reliamq_kafka.wire.rights import ALL_OPERATIONS, TopicAccess
 
 __all__ = ["KafkaStorage", "open_storage"]
 

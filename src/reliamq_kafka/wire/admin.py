@@ -32,12 +32,7 @@ from aiokafka.protocol.metadata import MetadataRequest
 from reliamq.parts.closing import close_in_time, start_whole
 from reliamq.spi import BrokerUnavailable, ConfigurationError, MemberStatus
 from reliamq_kafka.settings import KafkaSettings
-from reliamq_kafka.wire.concurrency import map_concurrently
-from reliamq_kafka.wire.connecting import UNREACHABLE, unreachable
-from reliamq_kafka.wire.failover import Failover
-from reliamq_kafka.wire.peeking import EARLIEST, LATEST, Page, fetch_request, offsets_request, parse_members, parse_page
-from reliamq_kafka.wire.private import client_of, close_with_connections, send_request
-from reliamq_kafka.wire.rights import (
+from reliamq_kafka.wire.acls import (
     ALL_OPERATIONS,
     GroupAccessRequest,
     Operations,
@@ -46,6 +41,19 @@ from reliamq_kafka.wire.rights import (
     parse_operations,
     parse_topic_access,
 )
+from reliamq_kafka.wire.concurrency import map_concurrently
+from reliamq_kafka.wire.diagnosis import UNREACHABLE, unreachable
+from reliamq_kafka.wire.failover import Failover
+from reliamq_kafka.wire.inspection import (
+    EARLIEST,
+    LATEST,
+    Page,
+    fetch_request,
+    offsets_request,
+    parse_members,
+    parse_page,
+)
+from reliamq_kafka.wire.private import client_of, close_with_connections, send_request
 
 __all__ = ["METADATA_DELAY_SECONDS", "Admin", "Broker", "Log", "Partition", "group_id", "open_admin"]
 

@@ -17,7 +17,7 @@ from aiokafka.errors import KafkaError
 from reliamq.parts.closing import close_in_time, start_whole
 from reliamq.spi import BrokerUnavailable
 from reliamq_kafka.settings import KafkaSettings
-from reliamq_kafka.wire.connecting import UNREACHABLE, unreachable
+from reliamq_kafka.wire.diagnosis import UNREACHABLE, unreachable
 from reliamq_kafka.wire.failover import Failover
 from reliamq_kafka.wire.private import (
     allow_invalid_header_names,

@@ -20,7 +20,7 @@ from reliamq.parts.closing import CLOSE_SECONDS, start_whole
 from reliamq.runtime.tasks import keep_until_it_ends, run_shielded
 from reliamq.spi import BrokerUnavailable, NotPermitted
 from reliamq_kafka.settings import KafkaSettings
-from reliamq_kafka.wire.connecting import UNREACHABLE, unreachable
+from reliamq_kafka.wire.diagnosis import UNREACHABLE, unreachable
 from reliamq_kafka.wire.failover import Failover
 from reliamq_kafka.wire.private import force_close, is_closed, use_random_epoch, wrap_sequence_numbers
 

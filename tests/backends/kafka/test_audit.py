@@ -21,7 +21,7 @@ from aiokafka.protocol.metadata import MetadataRequest
 from reliamq.spi import BrokerUnavailable, Durability, Finding, GroupSpec, Severity, TopicSpec
 from reliamq_kafka.audit.audit import audit
 from reliamq_kafka.catalog.groups import DeclaredGroup, GroupTable
-from reliamq_kafka.catalog.own_topics import DELAYS_TOPIC, GROUPS_TOPIC, create_delay_topic
+from reliamq_kafka.catalog.internal_topics import DELAYS_TOPIC, GROUPS_TOPIC, create_delay_topic
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin, Broker, Partition, group_id, open_admin
 from reliamq_kafka.wire.consumers import open_consumer

@@ -7,7 +7,7 @@ import uuid
 import pytest
 
 from reliamq_kafka.backend import KafkaBackend
-from reliamq_kafka.catalog.own_topics import CHECKPOINTS_TOPIC, MAX_CHECKPOINT_BYTES
+from reliamq_kafka.catalog.internal_topics import CHECKPOINTS_TOPIC, MAX_CHECKPOINT_BYTES
 from reliamq_kafka.catalog.tables import Table
 from reliamq_kafka.wire.admin import group_id, open_admin
 from tests.support.servers.kafka import KafkaCluster

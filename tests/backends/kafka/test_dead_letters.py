@@ -14,7 +14,7 @@ import pytest
 
 from reliamq.spi import BrokerUnavailable, Confirmation, DeadLetterRecord, Message, Rejection, RejectionReason
 from reliamq_kafka.catalog.dead_letters import MAX_TEXT_LENGTH, KafkaDeadLetters, open_dead_letters
-from reliamq_kafka.catalog.own_topics import DEAD_LETTERS_TOPIC
+from reliamq_kafka.catalog.internal_topics import DEAD_LETTERS_TOPIC
 from reliamq_kafka.catalog.tables import Row
 from reliamq_kafka.settings import KafkaSettings, read_settings
 from reliamq_kafka.wire.admin import open_admin

@@ -8,7 +8,7 @@ from datetime import timedelta
 from hypothesis import given, strategies as st
 
 from reliamq.parts.attempts import Attempts
-from reliamq_kafka.delays.delayed import (
+from reliamq_kafka.delays.state import (
     DELAY_TIERS,
     DelayState,
     attempts_of,

@@ -22,12 +22,12 @@ from aiokafka.partitioner import murmur2
 
 from reliamq.parts.attempts import Attempts
 from reliamq.spi import BrokerUnavailable, Confirmation, Rejection, RejectionReason
-from reliamq_kafka.catalog.own_topics import DELAY_TIERS as WAITS, create_delay_topic
-from reliamq_kafka.delays import mover
-from reliamq_kafka.delays.carrier import Forwarder
-from reliamq_kafka.delays.delayed import attempts_of
-from reliamq_kafka.delays.delays import DelayedRetry, DelayQueue, SharedDelayQueue, open_delay_queue
-from reliamq_kafka.delays.mover import DelayOffsets, read_delay_offsets
+from reliamq_kafka.catalog.internal_topics import DELAY_TIERS as WAITS, create_delay_topic
+from reliamq_kafka.delays import scheduler
+from reliamq_kafka.delays.forwarder import Forwarder
+from reliamq_kafka.delays.queue import DelayedRetry, DelayQueue, SharedDelayQueue, open_delay_queue
+from reliamq_kafka.delays.scheduler import DelayOffsets, read_delay_offsets
+from reliamq_kafka.delays.state import attempts_of
 from reliamq_kafka.settings import KafkaSettings, read_settings
 from reliamq_kafka.wire.admin import Admin, open_admin
 from reliamq_kafka.wire.consumers import open_consumer
@@ -182,7 +182,7 @@ async def test_what_may_not_be_removed_holds_up_no_delay(
         raise TopicAuthorizationFailedError
 
     monkeypatch.setattr(Admin, "delete_before", refuse)
-    monkeypatch.setattr(mover, "JOIN_SECONDS", 8.0)  # instead of a day
+    monkeypatch.setattr(scheduler, "JOIN_SECONDS", 8.0)  # instead of a day
     for number in range(2):  # the second finds that the first was moved
         async with open_delay_queue(settings, name) as delays:
             await postpone(delays, postponement(topic, str(number), 1))

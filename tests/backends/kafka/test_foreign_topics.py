@@ -28,7 +28,7 @@ from reliamq.spi import (
     TopicSpec,
     return_topic,
 )
-from reliamq_kafka.catalog.own_topics import DEAD_LETTERS_TOPIC
+from reliamq_kafka.catalog.internal_topics import DEAD_LETTERS_TOPIC
 from reliamq_kafka.consuming.window import MAX_BUFFERED_RECORDS
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import group_id, open_admin

@@ -32,7 +32,7 @@ from reliamq_kafka.consuming.commits import OffsetCommitter
 from reliamq_kafka.consuming.membership import Membership
 from reliamq_kafka.publisher import open_publisher
 from reliamq_kafka.settings import KafkaSettings
-from reliamq_kafka.wire import members, private
+from reliamq_kafka.wire import group_consumers, private
 from reliamq_kafka.wire.admin import Admin, group_id, open_admin
 from reliamq_kafka.wire.consumers import open_consumer
 from reliamq_kafka.wire.progress import Progress, encode
@@ -45,7 +45,7 @@ LEASE = timedelta(seconds=30)
 
 @pytest.fixture
 def backend(kafka: KafkaCluster, monkeypatch: pytest.MonkeyPatch) -> KafkaBackend:
-    monkeypatch.setattr(members, "METADATA_MAX_AGE_SECONDS", 1)
+    monkeypatch.setattr(group_consumers, "METADATA_MAX_AGE_SECONDS", 1)
     return KafkaBackend(kafka.url, {"request_timeout_seconds": 5})
 
 

@@ -19,7 +19,7 @@ from aiokafka import ConsumerRecord, TopicPartition
 from reliamq.spi import Confirmation, InDoubt, Message, Outcome, Publisher, Rejection, TellsJoined
 from reliamq_kafka.backend import KafkaBackend
 from reliamq_kafka.consuming.membership import Membership
-from reliamq_kafka.delays.shift import open_delay_consumer
+from reliamq_kafka.delays.consumer import open_delay_consumer
 from reliamq_kafka.publisher import open_publisher
 from reliamq_kafka.settings import KafkaSettings, read_settings
 from reliamq_kafka.wire.admin import open_admin

@@ -20,8 +20,8 @@ from reliamq import Reliamq
 from reliamq.parts.attempts import Attempts
 from reliamq.settings import Settings
 from reliamq.spi import Confirmation, GroupSpec, NotPermitted, TopicSpec
-from reliamq_kafka.catalog.own_topics import DEAD_LETTERS_TOPIC, DELAYS_TOPIC, GROUPS_TOPIC
-from reliamq_kafka.delays.delays import DelayedRetry, open_delay_queue
+from reliamq_kafka.catalog.internal_topics import DEAD_LETTERS_TOPIC, DELAYS_TOPIC, GROUPS_TOPIC
+from reliamq_kafka.delays.queue import DelayedRetry, open_delay_queue
 from reliamq_kafka.settings import KafkaSettings, read_settings
 from reliamq_kafka.status import open_status
 from reliamq_kafka.storage.retention import trim_topic

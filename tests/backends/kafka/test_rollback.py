@@ -30,8 +30,8 @@ from reliamq.spi import (
     TopicSpec,
 )
 from reliamq_kafka.backend import KafkaBackend
-from reliamq_kafka.delays.delays import DelayedRetry, DelayQueue, open_delay_queue
-from reliamq_kafka.delays.mover import DelayScheduler
+from reliamq_kafka.delays.queue import DelayedRetry, DelayQueue, open_delay_queue
+from reliamq_kafka.delays.scheduler import DelayScheduler
 from reliamq_kafka.storage.retention import trim_topic
 from reliamq_kafka.wire.admin import Admin, group_id, open_admin
 from reliamq_kafka.wire.records import record_of

@@ -34,7 +34,7 @@ from reliamq_kafka.backend import KafkaBackend
 from reliamq_kafka.catalog import groups as groups_module
 from reliamq_kafka.catalog.dead_letters import open_dead_letters
 from reliamq_kafka.catalog.groups import DeclaredGroup, GroupTable
-from reliamq_kafka.catalog.own_topics import GROUPS_TOPIC
+from reliamq_kafka.catalog.internal_topics import GROUPS_TOPIC
 from reliamq_kafka.catalog.tables import Table
 from reliamq_kafka.catalog.topics import OVERHEAD_BYTES
 from reliamq_kafka.publisher import open_publisher

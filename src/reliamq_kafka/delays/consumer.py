@@ -23,15 +23,15 @@ from aiokafka.structs import OffsetAndMetadata
 from reliamq.parts.closing import close_in_time
 from reliamq.parts.data_loss import report_data_loss
 from reliamq.spi import BrokerUnavailable
-from reliamq_kafka.delays.carrier import Forwarder
-from reliamq_kafka.delays.delayed import due_at
+from reliamq_kafka.delays.forwarder import Forwarder
+from reliamq_kafka.delays.state import due_at
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin, Log
 from reliamq_kafka.wire.anchors import Anchor
 from reliamq_kafka.wire.consumers import TIMEOUT_SECONDS, bounded
 from reliamq_kafka.wire.divergence import anchor_before, find_divergence
 from reliamq_kafka.wire.fetch_guard import FetchGuard
-from reliamq_kafka.wire.members import create_group_consumer, fetch, join_group, leave, pause_and_resume
+from reliamq_kafka.wire.group_consumers import create_group_consumer, fetch, join_group, leave, pause_and_resume
 from reliamq_kafka.wire.private import CoordinatorReconnected, commit_only_on, coordinator_connection, screen_fetches
 from reliamq_kafka.wire.progress import Progress, anchor_of, encode
 

@@ -23,8 +23,8 @@ from aiokafka.errors import KafkaError
 from reliamq.parts.pause import wait_for_event
 from reliamq.spi import BrokerUnavailable
 from reliamq_kafka.catalog.topics import TopicCache
-from reliamq_kafka.delays.carrier import Forwarder, RecordPosition
-from reliamq_kafka.delays.shift import open_delay_consumer, resume_offset
+from reliamq_kafka.delays.consumer import open_delay_consumer, resume_offset
+from reliamq_kafka.delays.forwarder import Forwarder, RecordPosition
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin, Log, open_admin
 from reliamq_kafka.wire.consumers import bounded, log_bounds, open_consumer

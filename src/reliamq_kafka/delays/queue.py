@@ -1,7 +1,7 @@
 """Non-blocking retries with long delays (C6): a message waits in the delay topic, and then returns to its own topic.
 
 The record is stored in the delay topic before the original is marked as finished. A crash in between may duplicate
-the message, but never loses it. `DelayScheduler` returns it when it is due, and `reliamq_kafka.delays.delayed`
+the message, but never loses it. `DelayScheduler` returns it when it is due, and `reliamq_kafka.delays.state`
 explains how a delay is split into tiers.
 """
 
@@ -20,10 +20,10 @@ from aiokafka.errors import KafkaError
 from reliamq.parts.attempts import Attempts
 from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import Confirmation, Outcome, Rejection, RejectionReason
-from reliamq_kafka.catalog.own_topics import DELAYS_TOPIC, create_delay_topic
+from reliamq_kafka.catalog.internal_topics import DELAYS_TOPIC, create_delay_topic
 from reliamq_kafka.catalog.topics import TopicCache
-from reliamq_kafka.delays.delayed import initial_state, original_headers
-from reliamq_kafka.delays.mover import DelayScheduler
+from reliamq_kafka.delays.scheduler import DelayScheduler
+from reliamq_kafka.delays.state import initial_state, original_headers
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin, open_admin
 from reliamq_kafka.wire.consumers import bounded

@@ -12,7 +12,7 @@ from dataclasses import replace
 from reliamq.parts.rules import Audit, Rule
 from reliamq.spi import Finding, Severity, TopicSpec
 from reliamq_kafka.audit import rules
-from reliamq_kafka.catalog.own_topics import COMPACT_POLICY, DELETE_POLICY
+from reliamq_kafka.catalog.internal_topics import COMPACT_POLICY, DELETE_POLICY
 from reliamq_kafka.catalog.topics import OVERHEAD_BYTES
 
 __all__ = ["MISSING_TOPIC", "with_limits"]

@@ -14,7 +14,7 @@ from aiokafka.errors import KafkaError
 
 from reliamq.spi import BrokerUnavailable, Confirmation
 from reliamq_kafka.catalog.topics import TopicCache, TopicMetadata
-from reliamq_kafka.delays.delayed import DelayState, due_at, original_headers, return_headers
+from reliamq_kafka.delays.state import DelayState, due_at, original_headers, return_headers
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.admin import Admin
 from reliamq_kafka.wire.partition_queue import AddressedRecord, PendingRecord, RecordWriter

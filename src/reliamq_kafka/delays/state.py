@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 
 from reliamq.parts.attempts import NONE, Attempts
-from reliamq_kafka.catalog.own_topics import DELAY_TIERS
+from reliamq_kafka.catalog.internal_topics import DELAY_TIERS
 from reliamq_kafka.wire.records import ATTRIBUTE_PREFIX, INTERNAL_PREFIX, Headers, Record
 
 __all__ = [
