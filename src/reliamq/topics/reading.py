@@ -66,7 +66,7 @@ class Reader:
             self._register(model)
         if not models:
             raise ConfigurationError(f"topic '{topic}' needs at least one pydantic model")
-        what = f"topic '{topic}': foreign"
+        what = f"topic '{topic}': external"
         need(isinstance(foreign, CloudEvents | Plain | None), what, "CloudEvents() or Plain(…)", foreign)
         if isinstance(foreign, Plain) and foreign.type is None and len(self.by_type) > 1:
             raise ConfigurationError(f"{what} must say which of {list(self.by_type)} a message is: Plain(type=…)")

@@ -78,7 +78,7 @@ class Topic(Generic[M]):
     retention: how long a message is kept for new groups after all groups have finished it.
     max_message_bytes: larger messages are rejected before they are sent (P6).
     source: a URI reference that names the publisher (CloudEvents `source`); by default the application's setting.
-    foreign: says that another program made the topic, and how its messages look: `CloudEvents()` or `Plain(…)`.
+    external: says that another program made the topic, and how its messages look: `CloudEvents()` or `Plain(…)`.
         reliamq then changes nothing on it, and `retention` has no meaning (C13).
     unknown: what becomes of a message whose type is none of the topic's (C14).  `"wait"`: it waits, with the later
         messages of its key, for a version that knows the type, and is a dead letter after `worker.unknown_patience`.
@@ -118,10 +118,11 @@ class Topic(Generic[M]):
         retention: timedelta = DEFAULT_RETENTION,
         max_message_bytes: int = DEFAULT_MAX_MESSAGE_BYTES,
         source: str | None = _UNSET_SOURCE,
-        foreign: CloudEvents | Plain | None = None,
+        external: CloudEvents | Plain | None = None,
         unknown: Unknown = "wait",
         broker: str | None = None,
         sensitive: bool = False,
+        foreign: CloudEvents | Plain | None = None,
     ) -> None:
         check_name("topic name", name)
         if broker is not None:
@@ -137,10 +138,13 @@ class Topic(Generic[M]):
         self._check_limits()
         need(unknown in get_args(Unknown), f"topic '{name}': unknown", f"one of {get_args(Unknown)}", unknown)
         need(isinstance(sensitive, bool), f"topic '{name}': sensitive", "True or False", sensitive)
-        self.foreign, self.unknown, self.sensitive = foreign, unknown, sensitive
-        self.reader = Reader(name, models, foreign, key)
+        if foreign is not None and external is not None:
+            raise ConfigurationError(f"topic '{name}': foreign= is an alias of external=; pass only external=")
+        external = foreign if external is None else external
+        self.foreign, self.unknown, self.sensitive = external, unknown, sensitive
+        self.reader = Reader(name, models, external, key)
         self._by_model, self._by_name = self.reader.by_model, self.reader.by_type
-        self._plain = foreign if isinstance(foreign, Plain) else None
+        self._plain = external if isinstance(external, Plain) else None
         self._transforms: tuple[Transform, ...] = ()
         self._has_codec = False
         self._publish: PublishCall | None = None

@@ -34,10 +34,11 @@ class TopicOptions(TypedDict, total=False):
     durability: Durability | str | None
     retention: timedelta
     max_message_bytes: int
-    foreign: CloudEvents | Plain | None
+    external: CloudEvents | Plain | None
     unknown: Unknown
     broker: str | None
     sensitive: bool
+    foreign: CloudEvents | Plain | None
 
 
 class WithSource(TopicOptions, total=False):
