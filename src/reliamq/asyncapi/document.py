@@ -1,4 +1,4 @@
-"""Writes the AsyncAPI document of an application.  The same declarations always give the same document."""
+"""Generates the AsyncAPI document of an application. The output is deterministic."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from urllib.parse import quote
 from zlib import crc32
 
 from reliamq.app import Reliamq
-from reliamq.asyncapi.schemas import Model, schemas_of
+from reliamq.asyncapi.schemas import Model, generate_schemas
 from reliamq.spi.messages import JSON
 from reliamq.topics import Plain, Topic
 from reliamq.topics.reading import MessageType
@@ -17,46 +17,58 @@ from reliamq.topics.reading import MessageType
 __all__ = ["UPCASTS", "document_of"]
 
 UPCASTS = "x-reliamq-upcasts"
-"""The field of a channel with the types whose old messages the application brings up to date."""
+"""The channel field that lists the message types for which the application has upcasts."""
 Json = dict[str, Any]
 
 
 def document_of(app: Reliamq, *, title: str, version: str = "1") -> Json:
-    """Return the AsyncAPI 3.0 document of an application, as JSON values.  It names no server, and connects to none.
+    """Return the AsyncAPI 3.0 document of an application as JSON values, without listing or contacting any server.
 
-    Each topic is a channel, and each group with handlers an operation that receives.  Each topic also has one that
-    sends, except a foreign topic that the application handles: no declaration says who publishes.  The topics of
-    schedules are left out, because no other program uses them.
-    title, version: of the application, for the document's `info`.
+    Each topic is a channel, and each consumer group with handlers is a receive operation. Publishers are not declared,
+    so every topic also gets a send operation, except external topics that the application consumes. The topics of
+    schedules are internal, and are omitted.
+
+    Args:
+        app: The application.
+        title: The application's title, for the `info` section.
+        version: The application's version, for the `info` section.
     """
     topics = [app.topics[name] for name in sorted(app.topics) if name not in app.schedules]
-    kinds = [kind for topic in topics for _, kind in sorted(topic.reader.by_type.items())]
-    references, schemas = schemas_of({kind.model: kind.json.writes_aliases for kind in kinds})
+    types = [declared for topic in topics for _, declared in sorted(topic.reader.by_type.items())]
+    references, schemas = generate_schemas({declared.model: declared.json.writes_aliases for declared in types})
+
     return {
         "asyncapi": "3.0.0",
         "info": {"title": title, "version": version},
         "defaultContentType": JSON,
-        "channels": {_id_of(topic.name): _channel(topic, references) for topic in topics},
+        "channels": {_to_key(topic.name): _channel(topic, references) for topic in topics},
         "operations": {name: operation for topic in topics for name, operation in _operations(app, topic)},
         "components": {"schemas": schemas},
     }
 
 
-def _id_of(name: str) -> str:
-    """Return a name that may be a key in the document, and that no other name gets."""
-    plain = re.sub(r"[^\w-]", "_", name, flags=re.ASCII)
-    return name if re.fullmatch(r"[\w.-]+", name, re.ASCII) else f"{plain}-{crc32(name.encode()):08x}"
+def _to_key(name: str) -> str:
+    """Convert a name to a valid and unique key in the document."""
+    if re.fullmatch(r"[\w.-]+", name, re.ASCII):
+        return name
+
+    sanitized = re.sub(r"[^\w-]", "_", name, flags=re.ASCII)
+    return f"{sanitized}-{crc32(name.encode()):08x}"
 
 
 def _channel(topic: Topic[Any], references: Mapping[Model, Json]) -> Json:
-    kinds = sorted(topic.reader.by_type.items())
-    how = "plain JSON" if isinstance(topic.foreign, Plain) else "CloudEvents, whose attribute `type` is their name"
-    return {
-        "address": quote(topic.name, safe="".join(set(topic.name) - set("{}?#"))),  # these have a meaning in an address
-        "description": f"Messages are {how}.",
-        "messages": {_id_of(name): _message(kind, references[kind.model]) for name, kind in kinds},
-        **({UPCASTS: sorted(topic.reader.upcasts)} if topic.reader.upcasts else {}),
+    types = sorted(topic.reader.by_type.items())
+    is_plain = isinstance(topic.foreign, Plain)
+    message_format = "plain JSON" if is_plain else "CloudEvents, whose attribute `type` is their name"
+
+    channel: Json = {
+        "address": quote(topic.name, safe="".join(set(topic.name) - set("{}?#"))),  # reserved in an address
+        "description": f"Messages are {message_format}.",
+        "messages": {_to_key(name): _message(declared, references[declared.model]) for name, declared in types},
     }
+    if topic.reader.upcasts:
+        channel[UPCASTS] = sorted(topic.reader.upcasts)
+    return channel
 
 
 def _message(message_type: MessageType, payload: Json) -> Json:
@@ -69,14 +81,15 @@ def _message(message_type: MessageType, payload: Json) -> Json:
 def _operations(app: Reliamq, topic: Topic[Any]) -> Iterator[tuple[str, Json]]:
     handlers = [handler for handler in app.handlers if handler.topic is topic]
     if topic.foreign is None or not handlers:
-        yield f"send.{_id_of(topic.name)}", _operation("send", topic, list(topic.reader.by_type))
+        yield f"send.{_to_key(topic.name)}", _operation("send", topic, list(topic.reader.by_type))
+
     for group in sorted({handler.group for handler in handlers}):
         types = [handler.message_type for handler in handlers if handler.group == group]
-        receiving = _operation("receive", topic, types) | {"summary": f"Group {group} handles these messages."}
-        yield f"receive.{_id_of(topic.name)}.by.{_id_of(group)}", receiving
+        operation = _operation("receive", topic, types) | {"summary": f"Group {group} handles these messages."}
+        yield f"receive.{_to_key(topic.name)}.by.{_to_key(group)}", operation
 
 
 def _operation(action: str, topic: Topic[Any], types: list[str]) -> Json:
-    channel = f"#/channels/{_id_of(topic.name)}"
-    messages = [{"$ref": f"{channel}/messages/{_id_of(name)}"} for name in sorted(types)]
+    channel = f"#/channels/{_to_key(topic.name)}"
+    messages = [{"$ref": f"{channel}/messages/{_to_key(name)}"} for name in sorted(types)]
     return {"action": action, "channel": {"$ref": channel}, "messages": messages}

@@ -1,6 +1,6 @@
-"""Topics turn pydantic models into messages, and messages into models.
+"""Topics convert between pydantic models and messages.
 
-A topic can be made without an application, so that modules with topics need not import the application.
+A topic can be created without an application, so modules that declare topics need not import the application.
 """
 
 from reliamq.topics.external import CloudEvents as CloudEvents, InBody as InBody, InHeader as InHeader, Plain as Plain

@@ -1,4 +1,4 @@
-"""Tells a topic about the application to which it belongs."""
+"""The link from a topic to its application."""
 
 from __future__ import annotations
 
@@ -15,11 +15,13 @@ __all__ = ["TopicBinding"]
 
 @dataclass(eq=False)
 class TopicBinding:
-    """Gives a topic the settings and the clock of its application.
+    """Gives a topic access to the settings and the clock of its application.
 
-    read_settings: is not called before the first message is made, because topics are declared during imports.
-    has_tenants: whether the application has an outbox for each tenant.
-    get_backend: returns the backend of the topic's broker, without connecting.
+    Attributes:
+        read_settings: Not called until the first message is created, because topics are declared at import time.
+        clock: The application's clock.
+        has_tenants: Whether the application has an outbox per tenant.
+        get_backend: Returns the backend of the topic's broker, without connecting.
     """
 
     read_settings: Callable[[], Settings]

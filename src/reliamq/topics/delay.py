@@ -1,7 +1,7 @@
-"""Delays a message by a header, which says when it is due.
+"""Delayed messages, implemented with a header that holds the due time.
 
-A worker that gets such a message too early gives it back as a retry that gives way and counts no attempt.  So every
-broker can delay messages, and a delay survives whatever a retry survives (C6).
+A worker that receives such a message early schedules a non-blocking retry that does not count as an attempt. Delays
+therefore work on every broker, and are as durable as retries (C6).
 """
 
 from __future__ import annotations
@@ -14,25 +14,29 @@ from reliamq.spi.arguments import check_time, need
 __all__ = ["DUE_HEADER", "delay_left", "due_header"]
 
 DUE_HEADER = "reliamq-due"
-LONGEST = timedelta(days=7)
-"""A longer wait belongs in the outbox, where it can be cancelled, and where no limit of a broker ends it."""
+MAX_DELAY = timedelta(days=7)
+"""Longer delays belong in the outbox, where they can be cancelled and are not subject to broker limits."""
 CLOCK_TOLERANCE = timedelta(seconds=10)
 
 
 def due_header(topic: str, delay: timedelta, now: float) -> dict[str, str]:
-    """Return the header of a message that waits for `delay`.  Raises ConfigurationError if that is too long."""
+    """Return the header that delays a message.
+
+    Raises:
+        ConfigurationError: The delay is negative or longer than `MAX_DELAY`.
+    """
     check_time(f"topic '{topic}': delay", delay, may_be_zero=True)
-    need(delay <= LONGEST, f"topic '{topic}': delay", "7 days at most; outbox.add(…, at=…) has no limit", delay)
+    need(delay <= MAX_DELAY, f"topic '{topic}': delay", "7 days at most; outbox.add(…, at=…) has no limit", delay)
     return {DUE_HEADER: (datetime.fromtimestamp(now, UTC) + delay).isoformat()}
 
 
 def delay_left(message: Message, now: float) -> timedelta | None:
-    """Return how long a message must still wait, or None if it is due.  now: in seconds since 1970."""
+    """Return the remaining delay of a message at the Unix time `now`, or None if the message is due."""
     try:
         due = datetime.fromisoformat(message.headers[DUE_HEADER])
         left = due - datetime.fromtimestamp(now, UTC)
         requested = due - message.time
-    except (KeyError, TypeError, ValueError):  # a header that reliamq has not written delays nothing
+    except (KeyError, TypeError, ValueError):  # ignore a header that reliamq did not write
         return None
 
     if left <= timedelta(0):
@@ -41,4 +45,4 @@ def delay_left(message: Message, now: float) -> timedelta | None:
     # This worker's clock may be far behind. The limit makes it check again, so that a corrected clock takes effect.
     if requested >= timedelta(0):
         left = min(left, requested + CLOCK_TOLERANCE)
-    return min(left, LONGEST)
+    return min(left, MAX_DELAY)

@@ -1,4 +1,4 @@
-"""Says how the messages on a topic of another program look: CloudEvents, or plain bodies."""
+"""The message formats of external topics: CloudEvents, or plain JSON."""
 
 from __future__ import annotations
 
@@ -15,15 +15,19 @@ from pydantic import BaseModel
 from reliamq.spi import Message
 from reliamq.spi.arguments import need, shown
 from reliamq.spi.messages import MAX_ID_CHARACTERS
-from reliamq.topics.bodies import json_in
+from reliamq.topics.bodies import parse_body
 from reliamq.topics.json import TYPE_CHARACTERS, type_name
 
-__all__ = ["CloudEvents", "InBody", "InHeader", "Plain", "key_of"]
+__all__ = ["CloudEvents", "InBody", "InHeader", "Plain", "encode_key"]
 
 
 @dataclass(frozen=True, slots=True)
 class InHeader:
-    """Points to a header of a message.  name: as the other program writes it, in the same case."""
+    """Locates a value in a message header.
+
+    Attributes:
+        name: The header's name as the external system writes it. It is case-sensitive.
+    """
 
     name: str
 
@@ -36,7 +40,11 @@ class InHeader:
 
 @dataclass(frozen=True, slots=True)
 class InBody:
-    """Points to a field of a message's JSON.  path: its name, with dots for a nested one, such as `"meta.id"`."""
+    """Locates a value in the JSON body of a message.
+
+    Attributes:
+        path: The field's name. Use dots for nested fields, such as `"meta.id"`.
+    """
 
     path: str
 
@@ -48,15 +56,16 @@ class InBody:
 
     def within(self, document: Any) -> object:
         """Return the value of the field in parsed JSON, or None if it is missing."""
-        if isinstance(document, dict) and self.path in document:  # a name may have dots itself
+        if isinstance(document, dict) and self.path in document:  # a field name may itself contain dots
             return document[self.path]
+
         for name in self.path.split("."):
             document = document.get(name) if isinstance(document, dict) else None
         return document
 
 
 Source = InHeader | InBody | Callable[[Message], object]
-"""Where a value is.  A function gets the message with its `body`, `headers` and `key`, and must be quick."""
+"""The location of a value. A function receives the message with its `body`, `headers` and `key`, and must be fast."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -65,37 +74,49 @@ class _Place:
     queue: str | None = None
 
     def __post_init__(self) -> None:
-        what, routes = type(self).__name__, self.routes
-        listed = isinstance(routes, list | tuple) and all(isinstance(one, str) for one in routes)
-        need(listed, f"{what}: routes", 'a list of patterns, such as ["invoice.*"]', routes)
+        what = type(self).__name__
+        routes = self.routes
+        is_list = isinstance(routes, list | tuple) and all(isinstance(route, str) for route in routes)
+        need(is_list, f"{what}: routes", 'a list of patterns, such as ["invoice.*"]', routes)
+
         if self.queue is not None:
             _check_text(f"{what}: queue", self.queue)
-            need(not routes, f"{what}: routes", "left out beside queue, whose owner decides what it gets", routes)
+            need(not routes, f"{what}: routes", "omitted with queue=, because the queue's owner binds it", routes)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CloudEvents(_Place):
-    """Says that another program made the topic, and that its messages are CloudEvents, binary or structured JSON.
+    """Declares an external topic whose messages are CloudEvents, in binary mode or structured mode (JSON).
 
-    routes: the routing keys (RabbitMQ) or subjects (NATS) to receive, as patterns of the broker; empty: all.
-    queue: on RabbitMQ, receive from this queue of another program, and not from queues of reliamq's own.
-    Raises ConfigurationError that names the wrong argument.
+    Attributes:
+        routes: The routing keys (RabbitMQ) or subjects (NATS) to consume, in the broker's pattern syntax. Empty for
+            all.
+        queue: On RabbitMQ, an existing queue to consume from, instead of queues that reliamq declares.
+
+    Raises:
+        ConfigurationError: An argument is invalid. The error names it.
     """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plain(_Place):
-    """Says that another program made the topic, and that its messages are plain JSON.  Publishing writes the same.
+    """Declares an external topic whose messages are plain JSON. Publishing writes the same format.
 
-    type: where the name of the type is; a function may also return the model.  None: the topic has only one type.
-    id: where the id is.  No two messages of the topic may have the same, because the second would have no effect.
-        If `type` is given and the id is in no header, the type is put before it, so that types may share their ids.
-        None: the place in the broker is the id, so a message that was sent twice takes effect twice.
-    key: where the key is.  None: the topic's `key` function makes it, or else it is the key of the broker's record.
-    body_field: on Redis, the field that has the body, and then the other fields are headers.  None: the fields of an
-        entry are those of the model.
-    routes, queue: as for `CloudEvents`.
-    Raises ConfigurationError that names the wrong argument.
+    Attributes:
+        type: The location of the message type. A function may also return the model class. Optional if the topic has
+            only one type.
+        id: The location of the message id. Ids must be unique within the topic, because a second message with the same
+            id is discarded as a duplicate. If `type` is set and the id is not in a header, the id is prefixed with the
+            type, so different types may share ids. By default the position in the broker is the id, so a message that
+            was sent twice is processed twice.
+        key: The location of the key. Defaults to the topic's `key` function, or else the key of the broker's record.
+        body_field: On Redis, the field of a stream entry that holds the body. The other fields become headers. By
+            default the entry's fields are the model's fields.
+        routes: See `CloudEvents`.
+        queue: See `CloudEvents`.
+
+    Raises:
+        ConfigurationError: An argument is invalid. The error names it.
     """
 
     type: Source | None = None
@@ -105,31 +126,43 @@ class Plain(_Place):
 
     def __post_init__(self) -> None:
         _Place.__post_init__(self)
+
         for name, source in (("type", self.type), ("id", self.id), ("key", self.key)):
             is_function = callable(source) and not inspect.iscoroutinefunction(source)
             wanted = "InHeader(…), InBody(…) or a plain function of the message"
             need(isinstance(source, InHeader | InBody | None) or is_function, f"Plain: {name}", wanted, source)
+
         if self.body_field is not None:
             _check_text("Plain: body_field", self.body_field)
 
     def identify(self, message: Message, only_type: str) -> Message:
-        """Return a plain message with its type, id and key.  Raises ValueError that says what is missing, and where."""
-        find = partial(_find, message, cache(partial(json_in, message.body)))
-        name = only_type if self.type is None else _type_of(find(self.type, "type"))
-        # A field is often the number of an order or the like, which messages of several types share
+        """Return a plain message with its type, id and key.
+
+        Args:
+            message: The message as it was received.
+            only_type: The type to use if `type` is not set.
+
+        Raises:
+            ValueError: The type or the id is missing. The error names the expected location.
+        """
+        find = partial(_find, message, cache(partial(parse_body, message.body)))
+        name = only_type if self.type is None else _to_type_name(find(self.type, "type"))
+
+        # An id in the body is often an entity's id, such as an order number, which several message types share.
         qualifier = f"{name} " if self.type is not None and not isinstance(self.id, InHeader) else ""
         return replace(
             message,
             type=name,
-            id=message.id if self.id is None else _id_of(qualifier + _text_of(find(self.id, "id"), "id")),
-            key=message.key if self.key is None else key_of(find(self.key, "key", may_lack=True)),
+            id=message.id if self.id is None else _to_id(qualifier + _to_text(find(self.id, "id"), "id")),
+            key=message.key if self.key is None else encode_key(find(self.key, "key", optional=True)),
             content_type="application/json",
         )
 
     def prepare(self, message: Message) -> Message:
-        """Return a message to publish, with the headers that readers look for, and with the id that they will find.
+        """Return a message for publishing, with the headers that consumers expect and the id that they will derive.
 
-        Raises ValueError if readers would not find its type or its id.
+        Raises:
+            ValueError: Consumers would not find its type or its id.
         """
         values = ((self.type, message.type), (self.id, message.id), (self.key, message.key))
         added = {
@@ -137,18 +170,19 @@ class Plain(_Place):
             for source, value in values
             if isinstance(source, InHeader) and value is not None
         }
-        read = self.identify(replace(message, headers={**added, **message.headers}), message.type)
-        if read.type != message.type:
-            raise ValueError(f"readers would take it for type '{read.type}', and its model is '{message.type}'")
-        return read
+
+        identified = self.identify(replace(message, headers={**added, **message.headers}), message.type)
+        if identified.type != message.type:
+            raise ValueError(f"consumers would read it as type '{identified.type}', but its model is '{message.type}'")
+        return identified
 
 
 def _check_text(what: str, text: object) -> None:
     need(isinstance(text, str) and text != "", what, "a name", text)
 
 
-def _find(message: Message, body: Callable[[], Any], source: Source, what: str, *, may_lack: bool = False) -> object:
-    """Return a value of a message.  body: returns its parsed JSON.  what: the value's name, for the error."""
+def _find(message: Message, body: Callable[[], Any], source: Source, what: str, *, optional: bool = False) -> object:
+    """Extract a value from a message. `body` returns the parsed JSON, and `what` names the value in errors."""
     value: object
     if isinstance(source, InHeader):
         value = message.headers.get(source.name)
@@ -156,40 +190,45 @@ def _find(message: Message, body: Callable[[], Any], source: Source, what: str, 
         value = source.within(body())
     else:
         value = _call(source, message, what)
-    if value in (None, "", b"") and not may_lack:
-        where = f"there is no {source}, or it is empty" if not callable(source) else "the function returned none"
-        raise ValueError(f"it has no {what}: {where}")
+
+    if value in (None, "", b"") and not optional:
+        reason = f"there is no {source}, or it is empty" if not callable(source) else "the function returned none"
+        raise ValueError(f"it has no {what}: {reason}")
     return value
 
 
 def _call(function: Callable[[Message], object], message: Message, what: str) -> object:
     try:
         return function(message)
-    except Exception as error:  # the user's function
+    except Exception as error:  # raised by the user's function
         raise ValueError(f"the function for its {what} failed: {type(error).__name__}: {error}") from error
 
 
-def _text_of(value: object, what: str) -> str:
+def _to_text(value: object, what: str) -> str:
     if isinstance(value, bytes):
         return value.decode(errors="backslashreplace")
     if isinstance(value, str | int | UUID) and not isinstance(value, bool):
         return str(value)
-    raise ValueError(f"its {what} must be text or a whole number, not {shown(value)}")
+    raise ValueError(f"its {what} must be text or an integer, not {shown(value)}")
 
 
-def _type_of(value: object) -> str:
-    name = type_name(value) if isinstance(value, type) and issubclass(value, BaseModel) else _text_of(value, "type")
+def _to_type_name(value: object) -> str:
+    name = type_name(value) if isinstance(value, type) and issubclass(value, BaseModel) else _to_text(value, "type")
     if not name.isprintable() or len(name) > TYPE_CHARACTERS:
         raise ValueError(f"its type must be 1 to {TYPE_CHARACTERS} printable characters, not {shown(name)}")
     return name
 
 
-def _id_of(text: str) -> str:
+def _to_id(text: str) -> str:
     if text.isprintable() and len(text) <= MAX_ID_CHARACTERS:
         return text
-    return blake2b(text.encode(errors="surrogatepass"), digest_size=16).hexdigest()  # tables hold no other ids
+    return blake2b(text.encode(errors="surrogatepass"), digest_size=16).hexdigest()  # fits the id columns
 
 
-def key_of(value: object) -> bytes | None:
-    """Return text, bytes, a whole number or a UUID as a key.  Raises ValueError for anything else but None."""
-    return value if value is None or isinstance(value, bytes) else _text_of(value, "key").encode()
+def encode_key(value: object) -> bytes | None:
+    """Convert a string, bytes, an integer or a UUID to a key. None stays None.
+
+    Raises:
+        ValueError: The value has another type.
+    """
+    return value if value is None or isinstance(value, bytes) else _to_text(value, "key").encode()

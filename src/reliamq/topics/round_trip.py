@@ -1,4 +1,4 @@
-"""Finds out whether a model would lose something if it were written as JSON and read again."""
+"""Detects data that a model would lose in a JSON round trip."""
 
 from __future__ import annotations
 
@@ -11,35 +11,37 @@ from pydantic import BaseModel, Secret, SecretBytes, SecretStr
 __all__ = ["Traits", "first_loss", "schema_nodes"]
 
 RISKY_TYPES = frozenset({"json", "generator", "callable", "union"})
-"""`Json` does not read what it writes, and a union may read a value as another of its members."""
+"""`Json` does not read what it writes, and a union may read a value as a different member."""
 RISKY_SETTINGS = frozenset({"serialization_exclude", "ser_json_bytes", "ser_json_temporal", "ser_json_timedelta"})
 MUST_BE_EQUAL = (bytes, Secret, SecretBytes, SecretStr)
 """Values of other types may change, because the serializer of a field may round or shorten them on purpose."""
 
 
 class Traits:
-    """Says what a model may lose when it is written as JSON.  schema: the core schema that pydantic has made for it.
+    """What a model can lose in a JSON round trip, derived from its pydantic core schema.
 
-    plain: True if it can lose nothing but NaN, infinity, and fields that only a subclass has.
-    floats: True if a field can hold NaN or infinity, which JSON does not have.
-    unbounded: True if values can be nested to any depth.
-    classes: the class of the model, and those of the models and dataclasses in its fields.
+    Attributes:
+        plain: True if it can only lose NaN, infinity, and fields that a subclass adds.
+        floats: True if a field can hold NaN or infinity, which JSON cannot represent.
+        unbounded: True if values can be nested to any depth.
+        classes: The model's class, and the model classes and dataclasses in its fields.
     """
 
     def __init__(self, schema: Mapping[str, Any]) -> None:
         nodes = list(schema_nodes(schema))
         types = {node["type"] for node in nodes if isinstance(node.get("type"), str)}
         extra = {node.get("extra_fields_behavior") for node in nodes}
-        refused = "allow" in extra or ("forbid" in extra and "computed-field" in types)
-        self.plain = not (refused or types & RISKY_TYPES or any(map(_is_risky, nodes)))
+        has_extra_fields = "allow" in extra or ("forbid" in extra and "computed-field" in types)
+
+        self.plain = not (has_extra_fields or types & RISKY_TYPES or any(map(_is_risky, nodes)))
         self.floats = bool(types & {"float", "any"})
         self.unbounded = bool(types & {"any", "definition-ref"})
         self.classes = {node["cls"] for node in nodes if node.get("type") in ("model", "dataclass")}
 
 
 def schema_nodes(schema: object) -> Iterator[Mapping[str, Any]]:
-    """Yield all mappings in a core schema of pydantic, at any depth."""
-    if isinstance(schema, Mapping):  # the schema of a model with defer_build is no dict
+    """Yield all mappings in a pydantic core schema, at any depth."""
+    if isinstance(schema, Mapping):  # the schema of a model with defer_build is not a dict
         yield schema
         # Default values and metadata may hold anything. A mapping of fields may use the same names for schemas.
         skipped = ("default", "metadata", "expected") if isinstance(schema.get("type"), str) else ()
@@ -56,12 +58,16 @@ def _is_risky(node: Mapping[str, Any]) -> bool:
 
 
 def _names_clash(named: object) -> bool:
-    """Return whether a field's name in the JSON cannot be read back, or two fields are read from the same name.
+    """Return whether a field is written under a name that is not read, or two fields are read from the same name.
 
-    named: a dict from each field's name to its schema.  If it is not a dict, the answer is False.
+    Args:
+        named: The schema of each field by name. For anything but a dict, the result is False.
     """
+    if not isinstance(named, dict):
+        return False
+
     seen: set[str] = set()
-    for name, field in named.items() if isinstance(named, dict) else ():
+    for name, field in named.items():
         alias = field.get("validation_alias", name)
         read = {name, alias} if isinstance(alias, str) else {name, *(path[0] for path in alias)}
         if field.get("serialization_alias", name) not in read or not seen.isdisjoint(read):
@@ -70,25 +76,28 @@ def _names_clash(named: object) -> bool:
     return False
 
 
-def first_loss(sent: object, got: object) -> str | None:
-    """Compare a value with what was read from its JSON, and return the path of the first loss; None: nothing is lost.
+def first_loss(sent: object, received: object) -> str | None:
+    """Compare a value with the result of its JSON round trip. A rounded number does not count as a loss.
 
-    A path looks like `lines.0.price`.  It is empty if the whole value is lost.  A rounded number is not lost.
+    Returns:
+        The path of the first lost value, such as `lines.0.price`, an empty string if the whole value was lost, or None
+        if nothing was lost.
     """
     if isinstance(sent, MUST_BE_EQUAL):
-        return None if sent == got else ""
-    if got is None or (isinstance(got, BaseModel) and not isinstance(sent, type(got))):
+        return None if sent == received else ""
+    if received is None or (isinstance(received, BaseModel) and not isinstance(sent, type(received))):
         return None if sent is None else ""
-    if isinstance(sent, BaseModel) and not isinstance(got, BaseModel):
+    if isinstance(sent, BaseModel) and not isinstance(received, BaseModel):
         return None  # a field of type Any reads a model as a dict
+
     declared = type(sent).model_fields if isinstance(sent, BaseModel) else {}
-    theirs = _parts(got)
+    received_parts = _parts(received)
     for name, value in _parts(sent).items():
-        left_out = name in declared and declared[name].exclude
-        lost = name not in theirs or (left_out and value != theirs[name])
-        place = "" if lost else first_loss(value, theirs[name])
-        if place is not None:
-            return f"{name}.{place}".removesuffix(".")
+        excluded = name in declared and declared[name].exclude
+        lost = name not in received_parts or (excluded and value != received_parts[name])
+        path = "" if lost else first_loss(value, received_parts[name])
+        if path is not None:
+            return f"{name}.{path}".removesuffix(".")
     return None
 
 
@@ -99,5 +108,5 @@ def _parts(value: object) -> Mapping[Any, object]:
     if is_dataclass(value):
         return {field.name: getattr(value, field.name) for field in fields(value)}
     if isinstance(value, Mapping):
-        return dict(enumerate(value.values()))  # JSON makes text of the keys
+        return dict(enumerate(value.values()))  # JSON converts the keys to strings
     return dict(enumerate(value)) if isinstance(value, list | tuple) else {}

@@ -1,7 +1,7 @@
-"""Marks a message as that of a tenant.
+"""Assigns a message to a tenant.
 
-The tenant's name goes into a header, and before the id and the key.  So nothing that compares ids or keys takes the
-messages of two tenants for one, or lets one wait for the other: no broker, no lease, and no list of dead letters.
+The tenant's name is stored in a header and prefixed to the id and the key. Brokers, leases and the dead-letter queue
+compare ids and keys, so the messages of different tenants are never treated as duplicates and never block each other.
 """
 
 from __future__ import annotations
@@ -16,20 +16,20 @@ __all__ = ["TENANT_BYTES", "TENANT_HEADER", "id_of_tenant", "of_tenant"]
 
 TENANT_HEADER = "tenant"
 TENANT_BYTES = len(TENANT_HEADER) + 63 + 64
-"""The most that the header and the key of a message grow by the name of a tenant."""
+"""The maximum number of bytes that a tenant's name adds to the headers and the key of a message."""
 
 
 def of_tenant(tenant: str, message: Message) -> Message:
-    """Return a copy of a message that belongs to the tenant with this name, whatever its headers said before."""
+    """Return a copy of the message that belongs to `tenant`, overriding any tenant header."""
     key = None if message.key is None else f"{tenant}/".encode() + message.key
     headers = {**message.headers, TENANT_HEADER: tenant}
     return replace(message, id=id_of_tenant(tenant, message.id), key=key, headers=headers)
 
 
 def id_of_tenant(tenant: str, message_id: str) -> str:
-    """Return an id that no message of another tenant has.  An id that begins with the tenant's name stays."""
-    # After Unconfirmed, the caller publishes again with the id in the error, which has the name already (P4)
+    """Prefix an id with the tenant's name, unless it already has that prefix."""
+    # After Unconfirmed, the caller retries with the id from the error, which is already prefixed (P4).
     message_id = message_id.removeprefix(f"{tenant}/")
-    if len(tenant) + len(message_id) >= MAX_ID_CHARACTERS:  # tables hold no longer ids
+    if len(tenant) + len(message_id) >= MAX_ID_CHARACTERS:  # the width of the id columns
         message_id = blake2b(message_id.encode(), digest_size=16).hexdigest()
     return f"{tenant}/{message_id}"

@@ -1,4 +1,4 @@
-"""A topic makes messages from models, publishes them through its application, and reads models from messages."""
+"""The `Topic` class, which converts between models and messages and publishes through its application."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from reliamq.spi.messages import JSON, MAX_ID_CHARACTERS, NO_HEADERS, is_structu
 from reliamq.topics.binding import TopicBinding
 from reliamq.topics.codecs import SerializerFactory, Transform, with_payload
 from reliamq.topics.delay import due_header
-from reliamq.topics.external import CloudEvents, Plain, key_of
+from reliamq.topics.external import CloudEvents, Plain, encode_key
 from reliamq.topics.json import check_type, type_name
 from reliamq.topics.reading import Reader
 from reliamq.topics.tenant import TENANT_BYTES, TENANT_HEADER, of_tenant
@@ -50,7 +50,7 @@ NO_UPCASTS = "upcasts cannot be combined with a custom serializer or a transform
 
 
 class _UnsetSource(str):
-    """Equals the default of the setting `source`, but can be told from an explicit argument."""
+    """Equal to the default of the `source` setting, but distinguishable from an explicit argument."""
 
     __slots__ = ()
 
@@ -59,11 +59,11 @@ _UNSET_SOURCE = _UnsetSource("reliamq")
 
 
 def new_message_id() -> str:
-    return str(uuid_utils.uuid7())  # sorted by time, which keeps database indexes compact
+    return str(uuid_utils.uuid7())  # time-ordered, which keeps database indexes compact
 
 
 class PublishCall(Protocol):
-    """The type of the function that a topic calls to publish a message.  An application provides the function."""
+    """The function that an application gives a topic for publishing messages."""
 
     def __call__(self, message: Message, *, deadline: timedelta) -> Awaitable[Confirmation]: ...
 
@@ -71,22 +71,33 @@ class PublishCall(Protocol):
 class Topic(Generic[M]):
     """A named stream of messages.
 
-    models: the pydantic models of its messages.  Messages of one key are handled in order, whatever their models are.
-    key: a function that returns the key of a model: text, bytes, an integer or a UUID; None: order does not matter.
-    groups: subscribers that must exist before anybody publishes.  Groups that have handlers need not be named here.
-    durability: what a confirmed message survives, as a `Durability` or its name; None: the application decides.
-    retention: how long a message is kept for new groups after all groups have finished it.
-    max_message_bytes: larger messages are rejected before they are sent (P6).
-    source: a URI reference that names the publisher (CloudEvents `source`); by default the application's setting.
-    external: says that another program made the topic, and how its messages look: `CloudEvents()` or `Plain(…)`.
-        reliamq then changes nothing on it, and `retention` has no meaning (C13).
-    unknown: what becomes of a message whose type is none of the topic's (C14).  `"wait"`: it waits, with the later
-        messages of its key, for a version that knows the type, and is a dead letter after `worker.unknown_patience`.
-        `"give way"`: the same, but its key goes on.  `"pass"`: it is passed over for good.
-    broker: the name of the topic's broker in the setting `brokers`; None: the one in the setting `broker`.
-    sensitive: whether the dashboard and the commands hide the bodies of its messages until an operator asks for one,
-        and whether logs and dead letters omit the text of its handlers' errors.
-    Raises ConfigurationError that names the wrong parameter.
+    Args:
+        name: The name of the topic on the broker.
+        *models: The pydantic models of its messages. Messages with the same key are handled in order, even if their
+            models differ.
+        key: Returns the ordering key of a model: a string, bytes, an integer or a UUID. Without it, messages are
+            unordered.
+        groups: Consumer groups that must exist before the first message is published. Groups with handlers in this
+            application are included automatically.
+        durability: The failures that a confirmed message must survive, as a `Durability` or its name. Defaults to the
+            application's setting.
+        retention: How long a message is kept for new groups after all groups have acknowledged it.
+        max_message_bytes: Larger messages are rejected before they are sent (P6).
+        source: A URI reference that identifies the publisher (the CloudEvents `source`). Defaults to the application's
+            setting.
+        external: Marks a topic that an external system owns, and describes its message format: `CloudEvents()` or
+            `Plain(…)`. reliamq does not modify an external topic, and ignores `retention` (C13).
+        unknown: What to do with a message whose type the topic does not declare (C14). `"wait"` retries it, blocking
+            later messages with the same key, until a version that knows the type is deployed. It is dead-lettered after
+            `worker.unknown_patience`. `"give way"` does the same with non-blocking retries. `"pass"` skips it
+            permanently.
+        broker: The name of the topic's broker in the `brokers` setting. Defaults to the `broker` setting.
+        sensitive: If true, the dashboard and the CLI hide message bodies until an operator requests one, and logs and
+            dead letters omit the text of handler errors.
+        foreign: An alias of `external`.
+
+    Raises:
+        ConfigurationError: An argument is invalid. The error names it.
     """
 
     # The overloads are for type checkers; see reliamq.topics.typed
@@ -127,26 +138,34 @@ class Topic(Generic[M]):
         check_name("topic name", name)
         if broker is not None:
             check_name(f"topic '{name}': broker", broker)
-        self.name, self.broker = name, broker
+
+        self.name = name
+        self.broker = broker
         self.models: tuple[type[M], ...] = models
         self._own_source = None if source is None or source is _UNSET_SOURCE else self._checked_source(source)
         self._source = self._own_source
         self.key = self._checked_key(key)
         self.groups = self._checked_groups(groups)
         self.durability = None if durability is None else Durability.named(f"topic '{name}': durability", durability)
-        self.retention, self.max_message_bytes = retention, max_message_bytes
+        self.retention = retention
+        self.max_message_bytes = max_message_bytes
+        self.unknown = unknown
+        self.sensitive = sensitive
+
         self._check_limits()
         need(unknown in get_args(Unknown), f"topic '{name}': unknown", f"one of {get_args(Unknown)}", unknown)
         need(isinstance(sensitive, bool), f"topic '{name}': sensitive", "True or False", sensitive)
         if foreign is not None and external is not None:
             raise ConfigurationError(f"topic '{name}': foreign= is an alias of external=; pass only external=")
-        external = foreign if external is None else external
-        self.foreign, self.unknown, self.sensitive = external, unknown, sensitive
-        self.reader = Reader(name, models, external, key)
-        self._by_model, self._by_name = self.reader.by_model, self.reader.by_type
-        self._plain = external if isinstance(external, Plain) else None
+
+        self.foreign = foreign if external is None else external
+        self.reader = Reader(name, models, self.foreign, key)
+        self._by_model = self.reader.by_model
+        self._by_name = self.reader.by_type
+        self._plain = self.foreign if isinstance(self.foreign, Plain) else None
         self._transforms: tuple[Transform, ...] = ()
         self._has_codec = False
+
         self._publish: PublishCall | None = None
         self.home: TopicBinding | None = None
         self.has_tenants = False
@@ -154,22 +173,24 @@ class Topic(Generic[M]):
     def __repr__(self) -> str:
         return f"<Topic '{self.name}' of {', '.join(self._by_name)}>"
 
-    # --- as it was declared ----------------------------------------------------------------------------------------
+    # --- argument validation ---------------------------------------------------------------------------------------
 
     def _checked_key(self, key: Any) -> Key[M] | None:
-        fine = key is None or (callable(key) and not inspect.iscoroutinefunction(key))
-        need(fine, f"topic '{self.name}': key", "a plain function of the model, such as lambda one: one.account", key)
-        return key  # type: ignore[no-any-return]  # nobody knows the signature before the first call
+        is_valid = key is None or (callable(key) and not inspect.iscoroutinefunction(key))
+        expected = "a plain function of the model, such as lambda order: order.account"
+        need(is_valid, f"topic '{self.name}': key", expected, key)
+        return key  # type: ignore[no-any-return]  # the signature is unknown until the first call
 
     def _checked_groups(self, groups: Any) -> tuple[GroupSpec, ...]:
         what = f"topic '{self.name}': groups"
-        listed = isinstance(groups, Sequence | set | frozenset) and not isinstance(groups, str | bytes)
-        need(listed, what, f"a list of names, such as [{groups!r}]" if isinstance(groups, str) else "a list", groups)
-        found = tuple(group if isinstance(group, GroupSpec) else self._group(group) for group in groups)
-        need(len({group.name for group in found}) == len(found), what, "named once each", groups)
-        return found
+        is_list = isinstance(groups, Sequence | set | frozenset) and not isinstance(groups, str | bytes)
+        need(is_list, what, f"a list of names, such as [{groups!r}]" if isinstance(groups, str) else "a list", groups)
 
-    def _group(self, name: Any) -> GroupSpec:
+        specs = tuple(group if isinstance(group, GroupSpec) else self._checked_group(group) for group in groups)
+        need(len({spec.name for spec in specs}) == len(specs), what, "a list without duplicates", groups)
+        return specs
+
+    def _checked_group(self, name: Any) -> GroupSpec:
         check_name(f"topic '{self.name}': group name", name)
         return GroupSpec(name)
 
@@ -178,20 +199,25 @@ class Topic(Generic[M]):
         check_whole_number(f"topic '{self.name}': max_message_bytes", self.max_message_bytes, least=1)
 
     def _checked_source(self, source: Any) -> str:
-        fine = isinstance(source, str) and source.isprintable() and 0 < len(source) <= MAX_SOURCE_CHARACTERS
-        need(fine, f"topic '{self.name}': source", f"1 to {MAX_SOURCE_CHARACTERS} printable characters", source)
+        is_valid = isinstance(source, str) and source.isprintable() and 0 < len(source) <= MAX_SOURCE_CHARACTERS
+        need(is_valid, f"topic '{self.name}': source", f"1 to {MAX_SOURCE_CHARACTERS} printable characters", source)
         return str(source)
 
     @property
     def source(self) -> str:
-        """Who publishes the topic's messages.  Raises ConfigurationError if the application's setting is wrong."""
+        """The CloudEvents `source` of the topic's messages.
+
+        Raises:
+            ConfigurationError: The application's `source` setting is invalid.
+        """
         if self._source is None:
             self._source = self._checked_source("reliamq" if self.home is None else self.home.settings.source)
         return self._source
 
     @source.setter
     def source(self, source: str) -> None:
-        self._own_source = self._source = source
+        self._own_source = source
+        self._source = source
 
     # --- wire format (see reliamq.topics.codecs) -------------------------------------------------------------------
 
@@ -246,7 +272,7 @@ class Topic(Generic[M]):
             message = with_payload(message, await transform.unwrap(message))
         return message
 
-    # --- model to message ------------------------------------------------------------------------------------------
+    # --- encoding --------------------------------------------------------------------------------------------------
 
     def message(
         self,
@@ -256,46 +282,59 @@ class Topic(Generic[M]):
         headers: Mapping[str, str] = NO_HEADERS,
         tenant: str | None = None,
     ) -> Message:
-        """Make a message from a model.
+        """Create a message from a model.
 
-        id: 1 to 200 printable characters; None: a new id is made.  A plain topic whose ids are in the body takes that.
-        tenant: the name of the tenant to which the message belongs.  It is put before the id and the key.
-        Raises TooLarge, and InvalidMessage if the model, its key, the id, the tenant or a header cannot be sent.
-        If a program changed the model after its validation, two mistakes are not noticed: a value that breaks a rule of
-        its field (`gt=0`, `Literal`), and None inside a field's value, such as a list.  Such a message becomes a
-        dead letter.  Pydantic's setting `validate_assignment` prevents both mistakes.
+        If the model was modified after validation, two errors go undetected: a value that violates a field constraint
+        (`gt=0`, `Literal`), and `None` nested inside a value, such as a list. Consumers dead-letter such a message.
+        Pydantic's `validate_assignment` setting prevents both.
+
+        Args:
+            model: An instance of one of the topic's models.
+            id: The message id, 1 to 200 printable characters. Generated by default. A `Plain` topic whose ids are in
+                the body uses the id from the body.
+            headers: Custom headers. Names and values must be strings.
+            tenant: The tenant that the message belongs to. Its name is prefixed to the id and the key.
+
+        Raises:
+            TooLarge: The message exceeds `max_message_bytes`.
+            InvalidMessage: The model, its key, the id, the tenant or a header is invalid.
         """
         message_id = new_message_id() if id is None else self._checked_id(id)
-        kind = self._by_model.get(type(model))
-        if kind is None:
+        declared = self._by_model.get(type(model))
+        if declared is None:
             raise InvalidMessage(self.name, message_id, f"{type(model).__name__} is not one of {list(self._by_name)}")
-        serializer = kind.serializer
+
+        serializer = declared.serializer
         try:
             body = serializer.serialize(model)
-        except ValueError as error:  # also the errors of pydantic
-            raise InvalidMessage(self.name, message_id, f"it is no valid {kind.name}: {error}") from error
-        key = self._key_of(model, message_id)
-        headers = self._text_headers(headers, message_id) if headers else NO_HEADERS
-        # Arguments by name would double the time, and every message passes here.
+        except ValueError as error:  # includes pydantic's errors
+            raise InvalidMessage(self.name, message_id, f"it is not a valid {declared.name}: {error}") from error
+
+        key = self._extract_key(model, message_id)
+        headers = self._checked_headers(headers, message_id) if headers else NO_HEADERS
         source = self._source or self.source
-        content_type = serializer.content_type
+        now = datetime.now(UTC)
+        # Positional arguments, because keywords would double the cost of this call on the hot path.
         message = Message(
-            self.name, body, message_id, kind.name, source, datetime.now(UTC), key, content_type, None, None, headers
+            self.name, body, message_id, declared.name, source, now, key, serializer.content_type, None, None, headers
         )
+
         if self._plain is not None:
             message = self._as_plain(self._plain, message)
         if self._transforms:
             message = self._wrap(message)
         if tenant is not None:
-            message = self._of_tenant(tenant, message)
-        if message.size > (limit := self.room if self.has_tenants and tenant is None else self.max_message_bytes):
+            message = self._with_tenant(tenant, message)
+
+        limit = self.room if self.has_tenants and tenant is None else self.max_message_bytes
+        if message.size > limit:
             what = f"{message.size} bytes are over the topic's limit of {limit}; send less, or raise max_message_bytes"
             raise TooLarge(self.name, message_id, what)
         return message
 
     @property
     def room(self) -> int:
-        """The largest size of a new message.  With tenants it leaves room for the name that a relay adds."""
+        """The maximum size of a new message. With tenants, it excludes the space for the name that the relay adds."""
         return self.max_message_bytes - TENANT_BYTES if self.has_tenants else self.max_message_bytes
 
     def _as_plain(self, plain: Plain, message: Message) -> Message:
@@ -304,7 +343,7 @@ class Topic(Generic[M]):
         except ValueError as error:
             raise InvalidMessage(self.name, message.id, str(error)) from error
 
-    def _of_tenant(self, tenant: str, message: Message) -> Message:
+    def _with_tenant(self, tenant: str, message: Message) -> Message:
         try:
             check_tenant_name(tenant)
         except ConfigurationError as error:
@@ -317,9 +356,10 @@ class Topic(Generic[M]):
         wanted = f"its id must be 1 to {MAX_ID_CHARACTERS} printable characters"
         raise InvalidMessage(self.name, shown(id), f"{wanted}, not {shown(id)}")
 
-    def _key_of(self, model: M, message_id: str) -> bytes | None:
+    def _extract_key(self, model: M, message_id: str) -> bytes | None:
         if self.key is None:
             return None
+
         try:
             key: Any = self.key(model)
             if isinstance(key, str):
@@ -327,34 +367,39 @@ class Topic(Generic[M]):
             if key is None or isinstance(key, bytes):
                 return key
             if isinstance(key, int | UUID) and not isinstance(key, bool):
-                return key_of(key)
+                return encode_key(key)
         except UnicodeEncodeError as error:
-            raise InvalidMessage(self.name, message_id, f"key is no text that UTF-8 can hold: {error}") from error
-        except Exception as error:  # the user's function
-            fault = f"the topic's key function failed: {type(error).__name__}: {error}"
-            raise InvalidMessage(self.name, message_id, fault) from error
+            raise InvalidMessage(self.name, message_id, f"key cannot be encoded as UTF-8: {error}") from error
+        except Exception as error:  # raised by the user's function
+            reason = f"the topic's key function failed: {type(error).__name__}: {error}"
+            raise InvalidMessage(self.name, message_id, reason) from error
         raise InvalidMessage(self.name, message_id, f"key must be text, bytes, an integer or a UUID, not {shown(key)}")
 
-    def _text_headers(self, headers: Any, message_id: str) -> Mapping[str, str]:
+    def _checked_headers(self, headers: Any, message_id: str) -> Mapping[str, str]:
         if not isinstance(headers, Mapping):
             raise InvalidMessage(self.name, message_id, f"headers must be a mapping, not {shown(headers)}")
+
         for name, value in headers.items():
-            for one in (name, value):
-                if not isinstance(one, str) or not _is_unicode(one):
-                    raise InvalidMessage(self.name, message_id, f"header {name!r} must be text, not {shown(one)}")
+            for text in (name, value):
+                if not isinstance(text, str) or not _is_unicode(text):
+                    raise InvalidMessage(self.name, message_id, f"header {name!r} must be text, not {shown(text)}")
         return dict(headers)
 
-    # --- message to model ------------------------------------------------------------------------------------------
+    # --- decoding --------------------------------------------------------------------------------------------------
 
     def knows(self, message_type: str) -> bool:
         """Return whether the topic has a model for messages of this type."""
         return message_type in self._by_name
 
     def decode(self, message: Message) -> M:
-        """Return the model in a message, after its upcasts.  Raises Undecodable for a wrong type or body (C11)."""
+        """Return the model in a message, after applying its upcasts.
+
+        Raises:
+            Undecodable: The type is unknown, or the body is invalid (C11).
+        """
         if not message.type or message.content_type != JSON or message.type in self.reader.upcasts:
             message = self.reader.update(self.reader.identify(message))
-        return self.reader.read(message)  # type: ignore[no-any-return]  # each of its models is an M
+        return self.reader.read(message)  # type: ignore[no-any-return]  # every model of the topic is an M
 
     def _decoder_for(self, model: type[BaseModel]) -> Callable[[Message], Any]:
         """Return the function that reads `model` from an identified message whose upcasts have been applied."""
@@ -364,12 +409,17 @@ class Topic(Generic[M]):
         return partial(self.reader.read, model=model)
 
     def upcast(self, type: str | builtins.type[M]) -> Callable[[U], U]:
-        """Register the decorated function, unchanged, to bring messages of a type up to date before a model reads them.
+        """Register the decorated function to migrate messages of a type before they are validated.
 
-        type: its name, which no model needs to have any more, or its model.
-        The function gets the JSON of every such message, old or new, as a dict.  It returns the dict for the model, or
-        another type and a dict: `return OrderPaid, body`.  If it raises, the message becomes a dead letter.
-        Raises ConfigurationError if the type has an upcast already.
+        The function receives the JSON body of every message of that type, old or new, as a dict. It returns the dict
+        for the model, or a new type and a dict: `return OrderPaid, body`. If it raises, the message is dead-lettered.
+        The decorator returns the function unchanged.
+
+        Args:
+            type: The message type, as a name or a model. The name may be one that no model has any longer.
+
+        Raises:
+            ConfigurationError: The type already has an upcast.
         """
         name = type_name(type) if inspect.isclass(type) else type
         check_type(f"topic '{self.name}': the type of an upcast", name)
@@ -385,27 +435,34 @@ class Topic(Generic[M]):
     def parse(self, body: bytes, message_type: str | None = None) -> M:
         """Read a model from JSON that is not a message, such as a line of a file.
 
-        message_type: the type that messages of the model have.  It may be None if the topic has only one model.
-        Raises ValueError that names the wrong field, or the topic's types if `message_type` is none of them.
+        Args:
+            body: The JSON text.
+            message_type: The model's message type. Optional if the topic has only one model.
+
+        Raises:
+            ValueError: A field is invalid, or the topic does not have this type.
         """
         if message_type is None and len(self._by_name) > 1:
             raise ValueError(f"topic '{self.name}' has several types, name one of {list(self._by_name)}")
-        kind = self._by_name.get(message_type or next(iter(self._by_name)))
-        if kind is None:
-            raise ValueError(f"type '{message_type}' is none of {list(self._by_name)}")
-        return kind.json.deserialize(body)  # type: ignore[return-value]  # as above
 
-    # --- as the application sees it --------------------------------------------------------------------------------
+        declared = self._by_name.get(message_type or next(iter(self._by_name)))
+        if declared is None:
+            raise ValueError(f"type '{message_type}' is not one of {list(self._by_name)}")
+        return declared.json.deserialize(body)  # type: ignore[return-value]  # every model of the topic is an M
+
+    # --- declaring and publishing ----------------------------------------------------------------------------------
 
     def spec(self, *, durability: Durability, groups: Sequence[GroupSpec] = ()) -> TopicSpec:
-        """Return the topic as the broker must have it.
+        """Return the specification from which the broker declares the topic.
 
-        durability: used if the topic has no durability of its own.  groups: added to the groups of the topic.
+        Args:
+            durability: Used if the topic does not set its own.
+            groups: Consumer groups in addition to the topic's own.
         """
-        wanted = {group.name: group for group in (*groups, *self.groups)}
+        specs = {group.name: group for group in (*groups, *self.groups)}
         return TopicSpec(
             name=self.name,
-            groups=tuple(wanted[name] for name in sorted(wanted)),
+            groups=tuple(specs[name] for name in sorted(specs)),
             durability=durability if self.durability is None else self.durability,
             retention=self.retention,
             max_message_bytes=self.max_message_bytes,
@@ -413,10 +470,21 @@ class Topic(Generic[M]):
         )
 
     def bind(self, publish: PublishCall, home: TopicBinding | None = None) -> None:
-        """Set the function that publishes for the topic.  Raises ConfigurationError if another application did so."""
+        """Attach the topic to an application.
+
+        Args:
+            publish: The function that publishes the topic's messages.
+            home: The application's settings and clock.
+
+        Raises:
+            ConfigurationError: The topic is bound to another application.
+        """
         if self._publish is not None and self._publish != publish:
             raise ConfigurationError(f"topic '{self.name}' belongs to another application already")
-        self._publish, self.home, self._source = publish, home, self._own_source
+
+        self._publish = publish
+        self.home = home
+        self._source = self._own_source
         self.has_tenants = home is not None and home.has_tenants
 
     async def publish(
@@ -429,23 +497,34 @@ class Topic(Generic[M]):
         tenant: str | None = None,
         delay: timedelta | None = None,
     ) -> Confirmation:
-        """Publish a message.  Return when it is stored to the durability of the topic (P1).
+        """Publish a message, and return once the broker has stored it with the topic's durability (P1).
 
-        id: None makes a new id.  After Unconfirmed, publish again with the error's `message_id` (P4).  Your own ids
-            must be unique in the topic, because a broker that deduplicates stores only the first message with an id.
-        deadline: how long to wait for the confirmation.
-        tenant: the name of the tenant to which the message belongs.  It is put before the id and the key.
-        delay: for how long, up to 7 days, no handler gets the message, by the clocks of publisher and worker.  Later
-            messages of its key do not wait for it.  A foreign topic raises NotSupported.
-        Raises Rejected (certainly not stored), Unconfirmed (perhaps stored), or ConfigurationError if the application
-        is not open.  Cancelled: the message may be stored.
+        If the call is cancelled, the message may still be stored.
+
+        Args:
+            model: An instance of one of the topic's models.
+            id: The message id. Generated by default. After `Unconfirmed`, retry with the error's `message_id` (P4).
+                Custom ids must be unique within the topic, because a broker that deduplicates stores only the first
+                message with an id.
+            headers: Custom headers. Names and values must be strings.
+            deadline: How long to wait for the confirmation.
+            tenant: The tenant that the message belongs to. Its name is prefixed to the id and the key.
+            delay: How long to withhold the message from handlers, up to 7 days, measured by the clocks of the publisher
+                and the worker. Later messages with the same key do not wait for it.
+
+        Raises:
+            Rejected: The message was certainly not stored.
+            Unconfirmed: The message may have been stored.
+            NotSupported: `delay` was given for an external topic.
+            ConfigurationError: The application is not open.
         """
         if self._publish is None:
             raise ConfigurationError(
                 f"topic '{self.name}' is not bound to an application; use app.topic or app.include"
             )
+
         if self.has_tenants and tenant is None and isinstance(headers, Mapping):
-            tenant = headers.get(TENANT_HEADER)  # a handler may pass on the headers of its own message
+            tenant = headers.get(TENANT_HEADER)  # a handler may forward the headers of the message that it handles
         if delay is not None and isinstance(headers, Mapping):
             headers = {**headers, **self._due_header(delay)}
         return await self._publish(self.message(model, id=id, headers=headers, tenant=tenant), deadline=deadline)
@@ -453,7 +532,8 @@ class Topic(Generic[M]):
     def _due_header(self, delay: timedelta) -> Mapping[str, str]:
         if self.foreign is not None:
             raise NotSupported(
-                f"topic '{self.name}' is foreign, and other programs would not wait; use outbox.add(…, delay=…)"
+                f"topic '{self.name}' is external, and its other consumers would ignore the delay; "
+                "use outbox.add(…, delay=…)"
             )
         return due_header(self.name, delay, time.time() if self.home is None else self.home.clock.now())
 

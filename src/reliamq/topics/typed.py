@@ -1,7 +1,8 @@
-"""Lets type checkers see a topic of several models as a topic of their union.
+"""Lets type checkers infer the union of a topic's models.
 
-From `*models: type[M]` mypy infers their common base, and so lets any model be published.  So up to five models have
-an overload for their number.  Optional parameters would need only one, but pyright does not solve their variables.
+From `*models: type[M]`, mypy infers the common base class, and would accept any model for publishing. There is
+therefore an overload for each number of models up to five. A single overload with optional parameters would suffice,
+but pyright does not solve their type variables.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Lets the models of a topic change while old messages still wait: a fixed name for a type, and upcasts."""
+"""Schema evolution while old messages are still pending: stable type names and upcasts."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pydantic import BaseModel
 
 from reliamq.spi import ConfigurationError, Message
 from reliamq.spi.arguments import need, shown
-from reliamq.topics.bodies import json_in
+from reliamq.topics.bodies import parse_body
 from reliamq.topics.exact_json import dump_exact
 from reliamq.topics.json import check_type, type_name
 
@@ -20,54 +20,70 @@ __all__ = ["Upcast", "Upcasts", "message"]
 
 M = TypeVar("M", bound=BaseModel)
 Upcast = Callable[[dict[str, Any]], dict[str, Any] | tuple[str | type[BaseModel], dict[str, Any]]]
-"""Takes the JSON of a message.  Returns the JSON for today's model, or another type and the JSON for that."""
+"""Takes the JSON body of a message. Returns the body for the current model, or a new type and its body."""
 
 
 def message(*, type: str) -> Callable[[builtins.type[M]], builtins.type[M]]:
-    """Give the messages of the decorated pydantic model a type that stays when the class is renamed.
+    """Give the decorated pydantic model a message type that does not change when the class is renamed.
 
-    type: 1 to 255 printable characters.  Several classes of one topic may have the same, and each reads the messages.
-    Raises ConfigurationError if the type is wrong, or if the class is no pydantic model.
+    Args:
+        type: 1 to 255 printable characters. Several models of a topic may share a type, and each can read its messages.
+
+    Raises:
+        ConfigurationError: The type is invalid, or the class is not a pydantic model.
     """
     check_type("message: type", type)
 
-    def name(model: builtins.type[M]) -> builtins.type[M]:
-        need(inspect.isclass(model) and issubclass(model, BaseModel), "what @message decorates", "a model", model)
+    def decorate(model: builtins.type[M]) -> builtins.type[M]:
+        is_model = inspect.isclass(model) and issubclass(model, BaseModel)
+        need(is_model, "the target of @message", "a pydantic model", model)
         model.__message_type__ = type  # type: ignore[attr-defined]  # see type_name
         return model
 
-    return name
+    return decorate
 
 
 class Upcasts(dict[str, Upcast]):
-    """The functions that bring old messages of one topic up to date, by the type that each takes."""
+    """The upcasts of one topic, by the message type that each accepts."""
 
     def add(self, topic: str, message_type: str, function: Upcast) -> None:
-        """Add a function.  Raises ConfigurationError if it is no plain function, or the type has one already."""
+        """Register an upcast.
+
+        Raises:
+            ConfigurationError: The function is not synchronous, or the type already has an upcast.
+        """
         what = f"topic '{topic}': the upcast of type '{message_type}'"
         need(callable(function) and not inspect.iscoroutinefunction(function), what, "a plain function", function)
         if message_type in self:
-            raise ConfigurationError(f"{what} is there twice; let one function do both changes")
+            raise ConfigurationError(f"{what} is registered twice; make both changes in one function")
         self[message_type] = function
 
     def apply(self, old: Message) -> Message:
-        """Return a message with today's type and body.  Raises ValueError if its JSON or a function fails."""
+        """Return the message with its current type and body.
+
+        Raises:
+            ValueError: The body is not a JSON object, or an upcast failed.
+        """
         if old.type not in self:
             return old
-        name, body, applied = old.type, json_in(old.body), set[str]()
+
+        name = old.type
+        body = parse_body(old.body)
         if not isinstance(body, dict):
-            raise ValueError(f"its body is no JSON object, but {shown(body)}")
+            raise ValueError(f"its body is not a JSON object, but {shown(body)}")
+
+        applied: set[str] = set()
         try:
             while name in self and name not in applied:  # the new type may have an upcast of its own
                 applied.add(name)
-                name, body = _type_and_body(name, self[name](body))
+                name, body = _unpack_result(name, self[name](body))
             return replace(old, type=name, body=dump_exact(body))
-        except Exception as error:  # the user's function
+        except Exception as error:  # raised by the user's function
             raise ValueError(f"the upcast of type '{name}' failed: {type(error).__name__}: {error}") from error
 
 
-def _type_and_body(name: str, result: object) -> tuple[str, dict[str, Any]]:
-    """Return what an upcast for the type `name` has made.  Raises TypeError if it returned something else."""
+def _unpack_result(name: str, result: object) -> tuple[str, dict[str, Any]]:
+    """Return the type and the body from the result of the upcast for `name`."""
     match result:
         case dict(body):
             return name, body

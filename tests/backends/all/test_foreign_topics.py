@@ -97,7 +97,7 @@ async def test_plain_messages_take_effect_once_and_what_failed_comes_again_witho
         await owner.write(written)
         await eventually(lambda: seen == [1, 2, 3, 5])
         refused, unreadable = sorted(await letters(app, owner.topic, 2), key=lambda one: one.message.type == "")
-        assert (unreadable.message.body, "its body is no JSON" in unreadable.reason) == (b"\xff no JSON", True)
+        assert (unreadable.message.body, "its body is not JSON" in unreadable.reason) == (b"\xff no JSON", True)
         async with app.dead_letters() as desk:
             assert await desk.replay([refused]) == 1
         await eventually(lambda: seen == [1, 2, 3, 5, 4])

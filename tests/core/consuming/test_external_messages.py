@@ -139,18 +139,18 @@ def test_an_id_that_no_table_holds_becomes_its_hash() -> None:
     ("foreign", "body", "says"),
     [
         (Plain(id=InHeader("uuid")), {}, "it has no id: there is no header 'uuid', or it is empty"),
-        (Plain(id=InBody("id")), {"id": 1.5}, "its id must be text or a whole number, not float 1.5"),
-        (Plain(id=InBody("id")), b"\xff<xml>", "its body is no JSON"),
-        (Plain(id=InBody("id")), b"[" * 100_000, "its body is no JSON"),
+        (Plain(id=InBody("id")), {"id": 1.5}, "its id must be text or an integer, not float 1.5"),
+        (Plain(id=InBody("id")), b"\xff<xml>", "its body is not JSON"),
+        (Plain(id=InBody("id")), b"[" * 100_000, "its body is not JSON"),
         (Plain(type=InBody("t")), {"t": "a\nb"}, "its type must be 1 to 255 printable characters"),
         (Plain(type=lambda one: one.headers["t"]), {}, "the function for its type failed: KeyError: 't'"),
         (Plain(type=lambda one: None), {}, "it has no type: the function returned none"),
-        (Plain(), b"", "body is no valid Order"),
+        (Plain(), b"", "body is not a valid Order"),
         (CloudEvents(), {"number": 1}, "it has no CloudEvents attribute 'id'"),
         (CloudEvents(), EVENT | {"source": None}, "its structured CloudEvent has no attribute 'source'"),
-        (CloudEvents(), EVENT | {"x" * 201: 1}, "an attribute's name of more than 200 bytes"),
+        (CloudEvents(), EVENT | {"x" * 201: 1}, "an attribute name of more than 200 bytes"),
         (CloudEvents(), EVENT | {"time": "noon"}, "attribute 'time' is no time"),
-        (CloudEvents(), EVENT | {"data_base64": "?"}, "data_base64 that is no Base64"),
+        (CloudEvents(), EVENT | {"data_base64": "?"}, "data_base64 that is not valid Base64"),
     ],
 )
 def test_what_cannot_be_read_says_why_and_never_raises_in_a_backend(foreign: Any, body: object, says: str) -> None:
@@ -182,18 +182,18 @@ def test_a_plain_message_that_readers_would_misread_is_refused() -> None:
     class Tagged(BaseModel):
         kind: str = "tagged"
 
-    with pytest.raises(InvalidMessage, match="readers would take it for type 'tagged', and its model is 'Tagged'"):
+    with pytest.raises(InvalidMessage, match="consumers would read it as type 'tagged', but its model is 'Tagged'"):
         Topic("orders", Tagged, foreign=Plain(type=InBody("kind"))).message(Tagged())
 
 
 @pytest.mark.parametrize(
     ("declare", "says"),
     [
-        (lambda: Topic("t", Order, foreign=True), r"topic 't': foreign must be CloudEvents\(\) or Plain"),
+        (lambda: Topic("t", Order, foreign=True), r"topic 't': external must be CloudEvents\(\) or Plain"),
         (lambda: Topic("t", Order, Cancelled, foreign=Plain()), "must say which of .* a message is"),
         (lambda: Plain(id="number"), r"Plain: id must be InHeader\(…\), InBody\(…\) or a plain function"),
         (lambda: Plain(routes="a.*"), "Plain: routes must be a list of patterns"),
-        (lambda: CloudEvents(routes=["a"], queue="q"), "CloudEvents: routes must be left out beside queue"),
+        (lambda: CloudEvents(routes=["a"], queue="q"), "CloudEvents: routes must be omitted with queue="),
         (lambda: InBody(""), "InBody: path must be a name"),
     ],
 )
@@ -239,7 +239,7 @@ def test_a_number_is_a_key_and_a_key_function_that_fails_is_logged(caplog: pytes
     orders = Topic("orders", Order, key=lambda order: 10 // order.number, foreign=Plain())
 
     assert [as_backend_reads(orders, raw({"number": number}))[2] for number in (5, 0, 0)] == [b"2", None, None]
-    assert caplog.text.count("its key function fails") == 1
+    assert caplog.text.count("its key function failed") == 1
 
 
 def test_an_event_of_another_time_zone_is_never_taken_for_one_of_reliamqs_own() -> None:

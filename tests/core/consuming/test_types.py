@@ -247,9 +247,9 @@ def test_upcasts_follow_one_another_and_none_runs_twice() -> None:
         (lambda body: body["lacking"], b"{}", "the upcast of type 'Order' failed: KeyError: 'lacking'"),
         (lambda body: None, b"{}", "it must return a dict, or a type and a dict, not None"),
         (lambda body: {"number": object()}, b"{}", "the upcast of type 'Order' failed"),
-        (lambda body: ("Gone", body), b"{}", "type 'Gone' is none of"),
-        (lambda body: body, b"[1]", "its body is no JSON object"),
-        (lambda body: body, b"{", "its body is no JSON"),
+        (lambda body: ("Gone", body), b"{}", "type 'Gone' is not one of"),
+        (lambda body: body, b"[1]", "its body is not a JSON object"),
+        (lambda body: body, b"{", "its body is not JSON"),
     ],
 )
 def test_an_upcast_that_fails_says_why(upcast: Any, body: bytes, says: str) -> None:
@@ -265,13 +265,13 @@ def test_wrong_declarations_of_versions_name_what_is_wrong() -> None:
     orders = Topic("orders", Order)
     orders.upcast(Order)(dict)
 
-    with pytest.raises(ConfigurationError, match="the upcast of type 'Order' is there twice"):
+    with pytest.raises(ConfigurationError, match="the upcast of type 'Order' is registered twice"):
         orders.upcast("Order")(dict)
     with pytest.raises(ConfigurationError, match="the type of an upcast must be 1 to 255 printable"):
         orders.upcast(lambda body: body)  # the decorator without its argument
     with pytest.raises(ConfigurationError, match="message: type must be"):
         message(type="")
-    with pytest.raises(ConfigurationError, match="what @message decorates must be a model"):
+    with pytest.raises(ConfigurationError, match="the target of @message must be a pydantic model"):
         message(type="a")(dict)
     with pytest.raises(ConfigurationError, match="topic 'orders': unknown must be one of"):
         Topic("orders", Order, unknown="drop")

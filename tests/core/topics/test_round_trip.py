@@ -213,7 +213,7 @@ def test_every_value_arrives(model: BaseModel) -> None:
 def test_a_value_that_would_not_arrive_is_refused_by_the_name_of_its_field(model: BaseModel, field: str) -> None:
     topic = Topic("models", type(model))
     for _ in range(2):
-        with pytest.raises(InvalidMessage, match=f"it is no valid {type(model).__name__}: field '{field}'"):
+        with pytest.raises(InvalidMessage, match=f"it is not a valid {type(model).__name__}: field '{field}'"):
             topic.message(model)
 
 

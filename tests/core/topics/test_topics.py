@@ -43,8 +43,8 @@ def test_names_may_be_as_long_as_the_columns_that_hold_them() -> None:
     [
         ("accounting", r"groups must be a list of names, such as \['accounting'\], not str 'accounting'"),
         (3, "groups must be a list, not int 3"),
-        (["a", "b", "a"], "groups must be named once each"),
-        ([GroupSpec("a", "latest"), "a"], "groups must be named once each"),
+        (["a", "b", "a"], "groups must be a list without duplicates"),
+        ([GroupSpec("a", "latest"), "a"], "groups must be a list without duplicates"),
     ],
 )
 def test_groups_are_a_list_of_names_once_each(groups: Any, said: str) -> None:
@@ -105,7 +105,7 @@ def test_a_message_type_that_could_not_be_stored_is_refused(name: Any) -> None:
         (Order.model_construct(number="three"), "field 'number': Input should be a valid integer"),  # type: ignore[arg-type]
         (Order.model_construct(account="bob"), "field 'number': Field required"),
         (Order(number=1).model_copy(update={"account": None}), "field 'account': Input should be a valid string"),
-        (Order(number=1).model_copy(update={"account": "\udcff"}), "it is no valid Order"),
+        (Order(number=1).model_copy(update={"account": "\udcff"}), "it is not a valid Order"),
     ],
 )
 def test_a_model_that_the_topic_could_not_decode_is_not_written(order: Order, said: str) -> None:
@@ -188,7 +188,7 @@ def test_headers_are_text_to_text(headers: Any, said: str) -> None:
     ("key", "said"),
     [
         (lambda order: True, "key must be text, bytes, an integer or a UUID, not bool True"),
-        (lambda order: "\udcff", "key is no text that UTF-8 can hold"),
+        (lambda order: "\udcff", "key cannot be encoded as UTF-8"),
         (lambda order: order.colour, "the topic's key function failed: AttributeError: .*colour"),
         (lambda: "no parameter", "the topic's key function failed: TypeError"),
     ],

@@ -17,7 +17,7 @@ from pydantic import BaseModel, ConfigDict, Field, InstanceOf, computed_field, c
 
 from reliamq import InBody, Plain, Reliamq, Settings, message
 from reliamq.asyncapi import breaking_changes, document_of
-from reliamq.asyncapi.fitting import resolved
+from reliamq.asyncapi.compatibility import resolve
 from tests.support.docs import commands, reliamq, titled
 from tests.support.servers.installing import node_modules, program
 
@@ -88,12 +88,12 @@ def test_the_document_says_who_receives_what_and_has_the_fields_as_they_are_publ
     operations = [
         (
             one["action"],
-            resolved(document, one["channel"])["address"],
-            [resolved(document, m)["name"] for m in one["messages"]],
+            resolve(document, one["channel"])["address"],
+            [resolve(document, m)["name"] for m in one["messages"]],
         )
         for one in document["operations"].values()
     ]
-    payload = resolved(document, document["channels"]["orders"]["messages"]["Aliased"]["payload"])
+    payload = resolve(document, document["channels"]["orders"]["messages"]["Aliased"]["payload"])
     published = app.topics["orders"].message(Aliased(orderId=1, card=Card(kind="card", number="1")))
 
     assert operations == [
@@ -186,10 +186,10 @@ def test_a_new_field_breaks_consumers_that_forbid_it_and_waiting_messages_if_it_
     assert says(version(a=int), version(a=int, b=int)) == []
     assert says(version(a=int, handles=True), version(a=int, b=(int, 0), handles=True)) == []
     assert says(version(a=int, extra="forbid"), version(a=int, b=int)) == [
-        "for old consumers, field 'b' is there, and other fields are forbidden"
+        "for old consumers, field 'b' is present, but additional fields are forbidden"
     ]
     assert says(version(a=int, handles=True), version(a=int, b=int, handles=True)) == [
-        "in messages that still wait, field 'b' is required, and is missing; add an upcast"
+        "in pending messages, field 'b' is required, and is missing; add an upcast"
     ]
 
 
@@ -220,7 +220,7 @@ def test_models_that_all_refer_to_one_another_are_compared_once_each() -> None:
 
 
 def test_a_topic_that_is_gone_is_named() -> None:
-    assert says(version(a=int), document_of(Reliamq(Settings()), title="shop")) == ["topic 'orders': it is gone"]
+    assert says(version(a=int), document_of(Reliamq(Settings()), title="shop")) == ["topic 'orders': it was removed"]
 
 
 def test_the_commands_of_the_manual_name_what_its_change_breaks(tmp_path: Path) -> None:
@@ -245,7 +245,7 @@ def test_the_commands_of_the_manual_name_what_its_change_breaks(tmp_path: Path) 
     [
         (None, "cannot be read: No such file"),
         ("asyncapi: 3.0.0", "give a file with the JSON"),
-        ("[]", "is no document"),
+        ("[]", "is not a document"),
     ],
 )
 def test_an_old_document_that_cannot_be_used_is_named(folder: Path, content: str | None, why: str) -> None:

@@ -296,7 +296,7 @@ async def test_a_foreign_topic_is_like_any_other_but_takes_no_delay() -> None:
     theirs = app.topic("theirs", Order, foreign=CloudEvents())
     async with run(app, start=datetime(2030, 1, 1, tzinfo=UTC)) as stage:
         await stage.publish(theirs, Order(number=1))
-        with pytest.raises(NotSupported, match="other programs would not wait"):
+        with pytest.raises(NotSupported, match="would ignore the delay"):
             await theirs.publish(Order(number=2), delay=timedelta(seconds=1))
         assert (stage.published(theirs), stage.now.year) == ([Order(number=1)], 2030)
 
