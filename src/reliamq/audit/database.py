@@ -1,4 +1,4 @@
-"""Audits the user's own database, because the outbox and the processed ids are only as safe as its commits."""
+"""Audits the application's database, because the outbox and the inbox are only as durable as its commits."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ __all__ = ["audit_database"]
 Rules = Mapping[str, Sequence[Rule]]
 """The rules for each value, by the SQL query that reads the value."""
 _rule = partial(Rule, needed_for=Durability.DEVELOPMENT)
-"""Make a rule that holds whatever the topics ask of the broker, because an order must never be lost."""
+"""Create a rule that applies at every durability level, because a committed transaction must never be lost."""
 NONE = "none"
 TABLES = (
     "outbox",
@@ -33,14 +33,14 @@ TABLES = (
     "lease",
     "lock",
 )
-"""The tables of reliamq without their prefix.  Queries have their names as `:tables`, their schema as `:schema`."""
+"""reliamq's table names without their prefix. Queries receive them as `:tables`, and their schema as `:schema`."""
 
 SQLITE: Rules = {
     "PRAGMA synchronous": [
         _rule(
             "synchronous",
             ("2", "3"),
-            "A committed order may not be on the disk when the power fails.",
+            "A committed transaction may not be on disk when the power fails.",
             "Open the file with PRAGMA synchronous = FULL.",
         )
     ],
@@ -48,7 +48,7 @@ SQLITE: Rules = {
         _rule(
             "journal_mode",
             ("wal", "delete", "truncate", "persist"),
-            "Without a journal on the disk a crash in a transaction damages the file.",
+            "Without an on-disk journal, a crash during a transaction corrupts the file.",
             "PRAGMA journal_mode = WAL.",
         )
     ],
@@ -56,35 +56,68 @@ SQLITE: Rules = {
 
 
 def _hosted(setting: str, found: str, why: str) -> Rule:
-    """Return the rule for a value that is usually unsafe, and that a hosting service says is safe on its servers.
+    """Return the rule for a value that is normally unsafe, but that a hosting provider declares safe on its servers.
 
-    The rule reports the value as `Severity.UNSEEN`, because reliamq cannot check what the service says.
-    found: the value and the service, such as `off at Neon`.  why: what the service says.
+    The rule reports the value as `Severity.UNSEEN`, because reliamq cannot verify the provider's claim.
+
+    Args:
+        setting: The name of the setting.
+        found: The value and the provider, such as `off at Neon`.
+        why: The provider's claim.
     """
-    fix = "Nothing needs to change; ask the service if you have to know."
+    fix = "No change is needed; ask the provider if you need confirmation."
     required = f"on, or {found}"
     return _rule(setting, lambda value: value != found, why, fix, Severity.UNSEEN, required=required)
 
 
 def _unless_at_neon(setting: str) -> str:
-    return f"""SELECT current_setting('{setting}') || CASE WHEN current_setting('{setting}') = 'off'
-    AND coalesce(current_setting('neon.tenant_id', true), '') <> '' THEN ' at Neon' ELSE '' END"""
+    return f"""
+        SELECT current_setting('{setting}') || CASE
+            WHEN current_setting('{setting}') = 'off' AND coalesce(current_setting('neon.tenant_id', true), '') <> ''
+            THEN ' at Neon'
+            ELSE ''
+        END
+    """
 
 
 NEON = (
-    "Neon keeps commits outside the server, and says that COMMIT waits until a majority of its safekeepers has them. "
-    "reliamq cannot see whether that is so."
+    "Neon stores commits outside the server, and states that COMMIT waits for a majority of its safekeepers. "
+    "reliamq cannot verify this."
 )
 SYNCHRONOUS_COMMIT = (
     "Set synchronous_commit = on, also for this role and database (ALTER ROLE … SET, ALTER DATABASE …)."
 )
+ROLES_WITH_ASYNCHRONOUS_COMMIT = """
+    SELECT coalesce(string_agg(DISTINCT rolname::text, ', '), 'none')
+    FROM pg_db_role_setting
+    JOIN pg_roles ON pg_roles.oid = setrole
+    LEFT JOIN pg_database ON pg_database.oid = setdatabase
+    WHERE 'synchronous_commit=off' = ANY (setconfig)
+        AND coalesce(datname, current_database()) = current_database()
+        AND rolname <> current_user
+"""
+SYNCHRONOUS_STANDBYS = """
+    SELECT CASE
+        WHEN current_setting('synchronous_standby_names') = '' THEN 'none'
+        WHEN current_setting('synchronous_commit') = 'local' THEN 'not waited for'
+        ELSE 'waited for'
+    END
+"""
+UNLOGGED_TABLES = """
+    SELECT coalesce(string_agg(relname, ', '), 'none')
+    FROM pg_class
+    WHERE relpersistence = 'u'
+        AND relkind = 'r'
+        AND relname IN :tables
+        AND relnamespace IN (SELECT oid FROM pg_namespace WHERE nspname = coalesce(CAST(:schema AS name), nspname))
+"""
 POSTGRESQL: Rules = {
     _unless_at_neon("fsync"): [
         _hosted("fsync", "off at Neon", NEON),
         _rule(
             "fsync",
             "on",
-            "Commits are not forced to the disk: a crash of the machine loses or damages them.",
+            "Commits are not flushed to disk: a machine crash loses or corrupts them.",
             "Set fsync = on.",
         ),
     ],
@@ -92,39 +125,33 @@ POSTGRESQL: Rules = {
         _rule(
             "synchronous_commit",
             ("on", "remote_write", "remote_apply", "local"),
-            "COMMIT answers before the order is on the disk; a crash loses it, with its message.",
+            "COMMIT returns before the transaction is on disk; a crash loses it, with its messages.",
             SYNCHRONOUS_COMMIT,
         )
     ],
-    """SELECT coalesce(string_agg(DISTINCT rolname::text, ', '), 'none') FROM pg_db_role_setting
-    JOIN pg_roles ON pg_roles.oid = setrole LEFT JOIN pg_database ON pg_database.oid = setdatabase
-    WHERE 'synchronous_commit=off' = ANY (setconfig) AND coalesce(datname, current_database()) = current_database()
-    AND rolname <> current_user""": [
+    ROLES_WITH_ASYNCHRONOUS_COMMIT: [
         _rule(
             "synchronous_commit of other roles",
             NONE,
-            "What these roles commit may not be on the disk when COMMIT answers; a crash loses it, with its messages.",
+            "For these roles, COMMIT returns before the transaction is on disk; a crash loses it, with its messages.",
             "ALTER ROLE … RESET synchronous_commit (and … IN DATABASE …), where the role adds or handles messages.",
             Severity.RISKS,
         )
     ],
-    """SELECT CASE WHEN current_setting('synchronous_standby_names') = '' THEN 'none'
-    WHEN current_setting('synchronous_commit') = 'local' THEN 'not waited for' ELSE 'waited for' END""": [
+    SYNCHRONOUS_STANDBYS: [
         _rule(
             "synchronous standbys",
             (NONE, "waited for"),
-            "synchronous_commit = local does not wait for the standbys that there are: a failover loses the order.",
+            "synchronous_commit = local does not wait for the configured standbys: a failover loses transactions.",
             SYNCHRONOUS_COMMIT,
             Severity.RISKS,
         )
     ],
-    """SELECT coalesce(string_agg(relname, ', '), 'none') FROM pg_class
-    WHERE relpersistence = 'u' AND relkind = 'r' AND relname IN :tables AND relnamespace IN
-    (SELECT oid FROM pg_namespace WHERE nspname = coalesce(CAST(:schema AS name), nspname))""": [
+    UNLOGGED_TABLES: [
         _rule(
             "unlogged tables",
             NONE,
-            "PostgreSQL empties an unlogged table after a crash: messages in the outbox and processed ids are gone.",
+            "PostgreSQL empties an unlogged table after a crash: messages in the outbox and processed ids are lost.",
             "ALTER TABLE … SET LOGGED.",
         )
     ],
@@ -133,7 +160,7 @@ POSTGRESQL: Rules = {
         _rule(
             "full_page_writes",
             "on",
-            "A page half written in a crash cannot be repaired.",
+            "A page that is partially written during a crash cannot be repaired.",
             "Set full_page_writes = on, unless the file system writes pages atomically.",
         ),
     ],
@@ -141,27 +168,54 @@ POSTGRESQL: Rules = {
         _rule(
             "in recovery",
             "false",
-            "It is a standby: nothing can be written, so no order and no message.",
+            "The server is a standby: it is read-only, so no transaction can add or handle a message.",
             "Point the database URL at the primary.",
         )
     ],
 }
 
 _OUR_TABLES = "table_schema = coalesce(:schema, database()) AND table_name IN :tables"
-# MySQL and MariaDB name these variables differently.  A timeout of a day or more counts as none.
-SEMI_SYNCHRONOUS = """SELECT CASE
-    WHEN coalesce(max(variable_name LIKE '%enabled' AND variable_value = 'ON'), 0) = 0 THEN 'off'
-    WHEN max(CASE WHEN variable_name LIKE '%timeout' THEN CAST(variable_value AS UNSIGNED) < 86400000
-        ELSE variable_name LIKE '%wait_no%' AND variable_value = 'OFF' END) THEN 'falls back to asynchronous'
-    ELSE 'waits' END
+# MySQL and MariaDB name these variables differently. A timeout of a day or more counts as no timeout.
+# Here and below, MariaDB executes the /*M! comment, and MySQL executes the /*!80000 comment.
+SEMI_SYNCHRONOUS = """
+    SELECT CASE
+        WHEN coalesce(max(variable_name LIKE '%enabled' AND variable_value = 'ON'), 0) = 0 THEN 'off'
+        WHEN max(CASE
+            WHEN variable_name LIKE '%timeout' THEN CAST(variable_value AS UNSIGNED) < 86400000
+            ELSE variable_name LIKE '%wait_no%' AND variable_value = 'OFF'
+        END) THEN 'falls back to asynchronous'
+        ELSE 'waits'
+    END
     FROM /*M! information_schema. */ /*!80000 performance_schema. */ global_variables
-    WHERE variable_name LIKE 'rpl_semi_sync_master%' OR variable_name LIKE 'rpl_semi_sync_source%'"""
+    WHERE variable_name LIKE 'rpl_semi_sync_master%' OR variable_name LIKE 'rpl_semi_sync_source%'
+"""
+DOUBLEWRITE = """
+    SELECT CASE
+        WHEN @@innodb_doublewrite IN ('0', 'OFF') AND @@datadir LIKE '/rdsdbdata/%' THEN 'off at Amazon RDS'
+        ELSE @@innodb_doublewrite
+    END
+"""
+GALERA_NODES = """
+    SELECT coalesce(max(concat(variable_value, ' nodes')), 'none')
+    FROM /*M! information_schema. */ /*!80000 performance_schema. */ global_status
+    WHERE variable_name = 'wsrep_cluster_size' AND variable_value > 1
+"""
+NON_TRANSACTIONAL_TABLES = f"""
+    SELECT coalesce(group_concat(table_name), 'none')
+    FROM information_schema.tables
+    WHERE {_OUR_TABLES} AND engine <> 'InnoDB'
+"""  # noqa: S608  # constants
+CASE_INSENSITIVE_TABLES = f"""
+    SELECT coalesce(group_concat(DISTINCT table_name), 'none')
+    FROM information_schema.columns
+    WHERE {_OUR_TABLES} AND collation_name NOT LIKE '%~_bin' ESCAPE '~'
+"""  # noqa: S608  # constants
 MYSQL: Rules = {
     "SELECT @@innodb_flush_log_at_trx_commit": [
         _rule(
             "innodb_flush_log_at_trx_commit",
             ("1", "3"),  # 3 is MariaDB's: as 1, with one more flush
-            "COMMIT answers before the order is on the disk; a crash loses up to a second of orders and messages.",
+            "COMMIT returns before the transaction is on disk; a crash loses up to a second of data and messages.",
             "SET GLOBAL innodb_flush_log_at_trx_commit = 1, and in the server's configuration file.",
         )
     ],
@@ -169,34 +223,30 @@ MYSQL: Rules = {
         _rule(
             "sync_binlog",
             ("no binary log", "1"),
-            "After a crash the server rolls back what its binary log does not have, also what was committed.",
+            "After a crash, the server rolls back committed transactions that are missing from its binary log.",
             "SET GLOBAL sync_binlog = 1, and in the server's configuration file.",
         )
     ],
-    """SELECT CASE WHEN @@innodb_doublewrite IN ('0', 'OFF') AND @@datadir LIKE '/rdsdbdata/%'
-    THEN 'off at Amazon RDS' ELSE @@innodb_doublewrite END""": [
+    DOUBLEWRITE: [
         _hosted(
             "innodb_doublewrite",
             "off at Amazon RDS",
-            "RDS says that its storage writes pages whole (Optimized Writes). reliamq cannot see whether that is so.",
+            "RDS states that its storage writes pages atomically (Optimized Writes). reliamq cannot verify this.",
         ),
         _rule(
             "innodb_doublewrite",
             ("1", "ON", "DETECT_AND_RECOVER", "fast"),  # fast: MariaDB 11, as safe as ON
-            "A page half written in a crash cannot be repaired.",
+            "A page that is partially written during a crash cannot be repaired.",
             "Set innodb_doublewrite = ON, unless the file system writes pages atomically.",
         ),
     ],
-    # Each kind of server runs one of the two comments.
-    """SELECT coalesce(max(concat(variable_value, ' nodes')), 'none')
-    FROM /*M! information_schema. */ /*!80000 performance_schema. */ global_status
-    WHERE variable_name = 'wsrep_cluster_size' AND variable_value > 1""": [
+    GALERA_NODES: [
         _rule(
             "Galera cluster",
             NONE,
-            "Its nodes do not know each other's locks: where transactions on two nodes add messages of one key, these "
-            "may be sent in another order than they were committed.",
-            "Have all writers use one node, and another only when that one fails.",
+            "The nodes do not share locks: if transactions on two nodes add messages with the same key, the messages "
+            "may not be published in commit order.",
+            "Direct all writers to one node, and switch to another only on failover.",
             Severity.RISKS,
         )
     ],
@@ -204,8 +254,8 @@ MYSQL: Rules = {
         _rule(
             "semi-synchronous replication",
             ("off", "waits"),
-            "When no replica answers within the timeout, commits succeed without one and the client is not told: a "
-            "failover then loses orders, and the effects of messages that were acknowledged.",
+            "If no replica responds within the timeout, commits silently succeed without replication: a failover then "
+            "loses transactions, including the effects of acknowledged messages.",
             "Set rpl_semi_sync_source_timeout (MariaDB: rpl_semi_sync_master_timeout) to 4294967295, and keep "
             "rpl_semi_sync_source_wait_no_replica (rpl_semi_sync_master_wait_no_slave) on.",
             Severity.RISKS,
@@ -215,25 +265,23 @@ MYSQL: Rules = {
         _rule(
             "read_only",
             ("0", "OFF"),
-            "It is a replica, or closed: nothing can be written, so no order and no message.",
+            "The server is a replica or set to read-only, so no transaction can add or handle a message.",
             "Point the database URL at the primary.",
         )
     ],
-    f"""SELECT coalesce(group_concat(table_name), 'none') FROM information_schema.tables
-    WHERE {_OUR_TABLES} AND engine <> 'InnoDB'""": [  # noqa: S608  # constants
+    NON_TRANSACTIONAL_TABLES: [
         _rule(
             "tables without transactions",
             NONE,
-            "What is written there stays when the order is rolled back, and goes in a crash.",
+            "Writes to these tables survive a rollback of the transaction, and can be lost in a crash.",
             "ALTER TABLE … ENGINE = InnoDB.",
         )
     ],
-    f"""SELECT coalesce(group_concat(DISTINCT table_name), 'none') FROM information_schema.columns
-    WHERE {_OUR_TABLES} AND collation_name NOT LIKE '%~_bin' ESCAPE '~'""": [  # noqa: S608  # constants
+    CASE_INSENSITIVE_TABLES: [
         _rule(
             "tables that compare loosely",
             NONE,
-            "Ids that differ in upper and lower case alone are taken for the same: a message is dropped as processed.",
+            "Ids that differ only in case compare as equal, so a new message is dropped as a duplicate.",
             "ALTER TABLE … CONVERT TO CHARACTER SET utf8mb4 COLLATE utf8mb4_bin.",
         )
     ],
@@ -243,15 +291,20 @@ RULES = {"sqlite": SQLITE, "postgresql": POSTGRESQL, "mysql": MYSQL, "mariadb": 
 
 
 async def audit_database(engine: AsyncEngine, *, tables: TableSettings = DEFAULT_TABLES) -> Sequence[Finding]:
-    """Return the unsafe live settings of a database.  Raises BrokerUnavailable if it cannot be opened.
+    """Return a finding for each unsafe live setting of a database.
 
-    tables: the prefix and the schema of the tables that are checked.
+    Args:
+        engine: The database to audit.
+        tables: The prefix and schema of the tables to check.
+
+    Raises:
+        BrokerUnavailable: The database cannot be opened.
     """
     subject = f"database {masked(engine.url.render_as_string())}"
     audit = Audit(Durability.REPLICATED)
     rules = RULES.get(engine.dialect.name)
     if rules is None:
-        fix = "Check its durability by hand."
+        fix = "Check its durability manually."
         audit.unseen(subject, "durability", f"reliamq does not know {engine.dialect.name}", fix)
     elif (missing := _missing_file(engine)) is not None:  # a connection would create it
         audit.say(NO_FILE, subject, f"missing ({missing})")
@@ -267,13 +320,13 @@ async def audit_database(engine: AsyncEngine, *, tables: TableSettings = DEFAULT
 NO_FILE = _rule(
     "file",
     "an existing file",
-    "If the database existed before, the messages in its outbox are gone.",
+    "If the database existed before, the messages in its outbox are lost.",
     "Correct the URL or restore the file. In a new project, start the application once to create it.",
 )
 
 
 def _missing_file(engine: AsyncEngine) -> Path | None:
-    """Return the path of an SQLite database that does not exist yet; None: it exists, or is no file."""
+    """Return the path of a SQLite database file that does not exist, or None for any other database."""
     name = engine.url.database
     if engine.dialect.name != "sqlite" or not name or name == ":memory:" or name.startswith("file:"):
         return None
@@ -287,17 +340,17 @@ async def _check(
     for query, rules in queries.items():
         setting = rules[0].setting
         try:
-            found = await connection.scalar(_about(tables, query))
+            found = await connection.scalar(_bind_tables(tables, query))
         except SQLAlchemyError as error:
-            fix = "Give the user the right to read it, or check it by hand."
+            fix = "Grant the user permission to read it, or check it manually."
             audit.unseen(subject, setting, f"not readable ({str(error).splitlines()[0]})", fix)
-            await connection.rollback()  # PostgreSQL refuses further statements of a failed transaction
+            await connection.rollback()  # PostgreSQL rejects further statements in a failed transaction
             continue
         audit.check(rules, {subject: {setting: str(found)}}, of=subject)
 
 
-def _about(tables: TableSettings, query: str) -> TextClause:
-    """Return a query with the names of the tables, if it asks about tables."""
+def _bind_tables(tables: TableSettings, query: str) -> TextClause:
+    """Return the query with `:tables` and `:schema` bound, if it has these parameters."""
     if ":tables" not in query:
         return text(query)
     names: BindParameter[list[str]] = bindparam("tables", [tables.prefix + name for name in TABLES], expanding=True)

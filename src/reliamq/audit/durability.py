@@ -1,4 +1,4 @@
-"""Checks whether a broker can offer the required durability at all, whatever its settings are."""
+"""Checks whether a broker can provide the required durability at all, regardless of its settings."""
 
 from __future__ import annotations
 
@@ -18,17 +18,19 @@ def audit_durability(backend: Backend, required: Durability | None) -> Sequence[
     if best is Durability.DEVELOPMENT:
         return [_development(backend, required)]
     if required is not None and required > best:
-        why = "What is confirmed has survived less than is required."
-        return [_finding(backend, Severity.LOSES, required, why, "Use a broker that can, or require less.")]
+        why = "Confirmed messages are less durable than required."
+        fix = "Use a more durable broker, or lower the required durability."
+        return [_finding(backend, Severity.LOSES, required, why, fix)]
     return []
 
 
 def _development(backend: Backend, required: Durability | None) -> Finding:
-    lost = "All messages are gone when the process ends." if not backend.capabilities.survives_restart else ""
+    lost = "All messages are lost when the process ends." if not backend.capabilities.survives_restart else ""
     if required is Durability.DEVELOPMENT:
-        why = f"THIS BROKER LOSES MESSAGES, and 'durability = \"development\"' says that it may. {lost}".strip()
+        why = f"THIS BROKER LOSES MESSAGES, which 'durability = \"development\"' allows. {lost}".strip()
         return _finding(backend, Severity.NOTE, Durability.DEVELOPMENT, why, f"For data that matters: {FIX}")
-    why = lost or "What is confirmed may be in the memory of one node alone."
+
+    why = lost or "A confirmed message may exist only in the memory of one node."
     return _finding(backend, Severity.LOSES, max(required or Durability.FSYNCED, Durability.FSYNCED), why, FIX)
 
 

@@ -1,6 +1,6 @@
-"""Opens SQL databases as reliamq needs them, and hides the few differences between them.
+"""Engine setup for the supported SQL databases, and helpers that hide the differences between them.
 
-All times are those of the database's clock (O8).  The outbox and the idempotency stores define their own tables.
+All timestamps come from the database clock (O8). The outbox and the idempotency stores define their own tables.
 """
 
 from reliamq.database.engines import open_engine as open_engine, open_sync_engine as open_sync_engine
@@ -9,7 +9,7 @@ from reliamq.database.faults import (
     is_about_values as is_about_values,
     is_retriable as is_retriable,
     lacks_table as lacks_table,
-    lasting_faults as lasting_faults,
+    permanent_errors as permanent_errors,
 )
 from reliamq.database.names import full_name as full_name, name_of as name_of, renamed as renamed
 from reliamq.database.sqlite import (
@@ -26,3 +26,6 @@ from reliamq.database.tables import (
     has_table as has_table,
     now_seconds as now_seconds,
 )
+
+lasting_faults = permanent_errors
+"""The released name of `permanent_errors`."""

@@ -1,4 +1,4 @@
-"""Gives each new connection the current URL of a database whose credentials change, as with IAM or Vault."""
+"""Credential providers for databases whose credentials rotate, as with IAM or Vault."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ _providers: dict[str, Callable[[], str]] = {}
 
 
 def provide_url(url: str, provider: Callable[[], str]) -> None:
-    """Have `provider` called for each new connection to `url`, and connect to the URL that it returns.
+    """Register a provider that returns the current URL for each new connection to `url`.
 
-    The provider may block.  It is never called in an event loop.
+    The provider may block. It is never called in an event loop.
     """
     _providers[url] = provider
 
@@ -27,10 +27,10 @@ def has_provider(url: str) -> bool:
 
 
 def current_url(url: str, *, is_async: bool) -> URL:
-    """Ask the provider for the URL to connect to now.
+    """Return the current URL from the provider that is registered for `url`.
 
     Raises:
-        ConnectionError: The provider failed.  That counts as an outage, like a database that cannot be reached.
+        ConnectionError: The provider failed. This counts as an outage, like an unreachable database.
     """
     try:
         current = _providers[url]()

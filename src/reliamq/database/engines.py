@@ -1,4 +1,4 @@
-"""Opens SQLAlchemy engines for the user's database: chooses the right driver, and notices lost connections."""
+"""Creates SQLAlchemy engines for the application's database, with driver selection and detection of lost servers."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from sqlalchemy import Engine, create_engine, event
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 from sqlalchemy.pool import ConnectionPoolEntry
 
-from reliamq.database.connecting import connect_clearly, leave_lost_servers
+from reliamq.database.connecting import configure_connect, detect_lost_servers
 from reliamq.database.pinging import ping_briefly, ping_sparingly
 from reliamq.database.replication import check_every_commit
 from reliamq.database.sqlite import BUSY_SECONDS, wait_for_writers
-from reliamq.database.threaded import Threads
+from reliamq.database.threaded import ConnectionThreads
 from reliamq.database.urls import read_url
 from reliamq.parts.closing import close_in_time
 from reliamq.spi import MissingExtra
@@ -23,39 +23,47 @@ from reliamq.spi.arguments import check_whole_number
 
 __all__ = ["open_engine", "open_sync_engine"]
 
-CONNECTIONS, KEPT = 15, 5
-"""How many connections to a server an engine has at most, and how many of them it keeps while nobody uses them."""
+DEFAULT_POOL_SIZE = 15
+"""The maximum number of server connections per engine."""
+MAX_IDLE_CONNECTIONS = 5
 _EXTRAS = {"postgresql": "postgres", "mysql": "mysql", "mariadb": "mysql"}
-"""The extra of reliamq that brings the drivers of a database."""
+"""The reliamq extra that installs the drivers for each database."""
 
 
 @asynccontextmanager
 async def open_engine(
-    url: str, *, stays_busy: bool = False, pool_size: int = CONNECTIONS
+    url: str, *, stays_busy: bool = False, pool_size: int = DEFAULT_POOL_SIZE
 ) -> AsyncIterator[AsyncEngine]:
-    """Open an async engine for the URL and dispose of it at the end.
+    """Open an async engine, and dispose of it on exit.
 
-    If the URL names no driver, or a synchronous driver, an async driver is chosen.
-    stays_busy: keep all connections once they are open, instead of five.  Many tasks that use an engine all the time
-        would close and open the others again and again.
-    pool_size: the most connections to a server.  A SQLite file always has one.
-    Raises ConfigurationError if the URL cannot be right, and MissingExtra if its driver is not installed.
+    Args:
+        url: A SQLAlchemy URL. If it names no driver, or a synchronous one, an async driver is selected.
+        stays_busy: Keep all connections open when idle, instead of five. Under constant load from many tasks, the
+            overflow connections would otherwise be closed and reopened repeatedly.
+        pool_size: The maximum number of server connections. A SQLite file always uses one.
+
+    Yields:
+        The engine.
+
+    Raises:
+        ConfigurationError: The URL is invalid.
+        MissingExtra: The driver is not installed.
     """
-    threads = Threads()
-    for_files = {"async_creator_fn": threads.connect}
-    engine = _create(create_async_engine, url, for_files, stays_busy, pool_size)
-    event.listen(engine.sync_engine, "connect", threads.note_set_up)
+    threads = ConnectionThreads()
+    sqlite_arguments = {"async_creator_fn": threads.connect}
+    engine = _create(create_async_engine, url, sqlite_arguments, stays_busy, pool_size)
+    event.listen(engine.sync_engine, "connect", threads.mark_initialized)
     is_closed = _close_late_connections(engine.sync_engine)
     try:
         yield engine
-    finally:  # asyncpg would wait for ever for a server that froze
+    finally:  # with a timeout, because asyncpg would wait forever for a frozen server
         is_closed.set()
-        await close_in_time(threads.dispose_of(engine), "the database")
+        await close_in_time(threads.dispose(engine), "the database")
 
 
 @contextmanager
-def open_sync_engine(url: str, *, stays_busy: bool = False, pool_size: int = CONNECTIONS) -> Iterator[Engine]:
-    """Open an engine with a synchronous driver and dispose of it at the end.  The rest is as for `open_engine`."""
+def open_sync_engine(url: str, *, stays_busy: bool = False, pool_size: int = DEFAULT_POOL_SIZE) -> Iterator[Engine]:
+    """Open an engine with a synchronous driver, and dispose of it on exit. See `open_engine` for the arguments."""
     engine = _create(create_engine, url, {}, stays_busy, pool_size)
     is_closed = _close_late_connections(engine)
     try:
@@ -66,9 +74,8 @@ def open_sync_engine(url: str, *, stays_busy: bool = False, pool_size: int = CON
 
 
 def _close_late_connections(engine: Engine) -> threading.Event:
-    """Return an event.  Once it is set, connections that are returned to the engine's pool are closed."""
-    # `dispose` closes only idle connections.  A thread that outlives its attempt, or the relay of a tenant that was
-    # removed, returns its connection later, to a pool that nothing would close again.
+    """Return an event. Once it is set, connections that are returned to the engine's pool are closed."""
+    # `dispose` closes only idle connections. A thread that outlives its attempt, or the relay of a tenant that was
     is_closed = threading.Event()
 
     @event.listens_for(engine, "checkin")
@@ -79,25 +86,26 @@ def _close_late_connections(engine: Engine) -> threading.Event:
     return is_closed
 
 
-def _create(make: Any, text: str, for_files: dict[str, Any], stays_busy: bool, pool_size: int) -> Any:
-    """Return an engine.  for_files: the arguments with which it connects if the database is a SQLite file."""
+def _create(factory: Any, text: str, sqlite_arguments: dict[str, Any], stays_busy: bool, pool_size: int) -> Any:
+    """Create an engine with `factory`. `sqlite_arguments` are the connect arguments for a SQLite file."""
     check_whole_number("pool_size", pool_size, least=1)
-    url = read_url(text, is_async=make is create_async_engine)
+    url = read_url(text, is_async=factory is create_async_engine)
     try:
         if url.get_backend_name() != "sqlite":
-            kept = pool_size if stays_busy else min(KEPT, pool_size)
-            # The connection that came back last goes out first: it needs no test, and has its statements prepared
-            engine = make(url, pool_pre_ping=True, pool_use_lifo=True, pool_size=kept, max_overflow=pool_size - kept)
-            connect_clearly(getattr(engine, "sync_engine", engine), text)
-            for configure in (leave_lost_servers, ping_briefly, ping_sparingly, check_every_commit):
+            idle = pool_size if stays_busy else min(MAX_IDLE_CONNECTIONS, pool_size)
+            # LIFO, because the most recently used connection needs no ping and has its statements prepared
+            engine = factory(url, pool_pre_ping=True, pool_use_lifo=True, pool_size=idle, max_overflow=pool_size - idle)
+            configure_connect(getattr(engine, "sync_engine", engine), text)
+            for configure in (detect_lost_servers, ping_briefly, ping_sparingly, check_every_commit):
                 configure(getattr(engine, "sync_engine", engine))
             return engine
+
         if url.database in (None, "", ":memory:"):
-            engine = make(url)
+            engine = factory(url)
         else:
-            # SQLite lets one transaction write at a time anyway.  With one connection the others wait in the pool,
-            # which wakes them at once, while a transaction that waits in SQLite sleeps and looks again.
-            engine = make(url, pool_size=1, max_overflow=0, pool_timeout=BUSY_SECONDS, connect_args=for_files)
+            # SQLite allows only one writer anyway. With a single connection, other transactions wait in the pool,
+            # which wakes them immediately, whereas SQLite's busy handler sleeps and polls.
+            engine = factory(url, pool_size=1, max_overflow=0, pool_timeout=BUSY_SECONDS, connect_args=sqlite_arguments)
         wait_for_writers(getattr(engine, "sync_engine", engine))
         return engine
     except ModuleNotFoundError as error:

@@ -1,4 +1,4 @@
-"""Tells what an error of a database means: run the transaction again, wait, or correct something."""
+"""Classifies database errors: retriable conflicts, transient outages, and permanent errors."""
 
 from __future__ import annotations
 
@@ -15,33 +15,43 @@ from sqlalchemy.exc import DataError, DBAPIError
 from reliamq.database.urls import shown
 from reliamq.spi import ConfigurationError, NotPermitted
 
-__all__ = ["codes_of", "has_failed", "is_about_values", "is_busy", "is_retriable", "lacks_table", "lasting_faults"]
-__all__ += ["IN_TRANSACTION", "known_status"]
+__all__ = [
+    "IN_TRANSACTION",
+    "codes_of",
+    "has_failed",
+    "is_about_values",
+    "is_busy",
+    "is_retriable",
+    "known_status",
+    "lacks_table",
+    "permanent_errors",
+]
 
 RETRIABLE_STATES = {"40001", "40P01"}  # serialization failure, deadlock (PostgreSQL, appendix A)
 RETRIABLE_MYSQL = {1020, 1205, 1213}  # changed since it was read (MariaDB 11.6), lock wait timeout, deadlock
 DATA_STATES = "22"  # data exceptions (PostgreSQL, appendix A)
 UNDEFINED_TABLE = "42P01"  # PostgreSQL, appendix A
-IN_FAILED_TRANSACTION = "25P02"  # the same
-IDLE, IN_TRANSACTION = 0, 2  # libpq's PQTRANS_IDLE and PQTRANS_INTRANS; 3 is a failed transaction
+IN_FAILED_TRANSACTION = "25P02"  # PostgreSQL, appendix A
+IDLE = 0  # libpq's PQTRANS_IDLE
+IN_TRANSACTION = 2  # libpq's PQTRANS_INTRANS; 3 is a failed transaction
 NO_SUCH_TABLE = 1146  # MySQL and MariaDB
-DENIED = {"42501", 1044, 1142, 1143}
-"""The user lacks a right: PostgreSQL's insufficient_privilege; MySQL's codes for a database, a table, a column."""
-WRONG = {"28000", "28P01", "3D000", "3F000", 1045, 1049, 3159}
-"""The URL is wrong: PostgreSQL's codes for user, password, database, schema; MySQL's for password, database, TLS."""
-WRONG_FILES = ("SQLITE_CANTOPEN", "SQLITE_NOTADB", "SQLITE_PERM", "SQLITE_READONLY")
-WRONG_FOR_TLS = (ssl.SSLError, ssl.SSLCertVerificationError)  # others of its kind tell of a connection that broke
-WRONG_WORDS = re.compile(
+PERMISSION_DENIED_CODES = {"42501", 1044, 1142, 1143}
+"""PostgreSQL's insufficient_privilege, and MySQL's access errors for a database, a table and a column."""
+INVALID_URL_CODES = {"28000", "28P01", "3D000", "3F000", 1045, 1049, 3159}
+"""PostgreSQL's codes for a wrong user, password, database and schema, and MySQL's for password, database and TLS."""
+INVALID_FILE_ERRORS = ("SQLITE_CANTOPEN", "SQLITE_NOTADB", "SQLITE_PERM", "SQLITE_READONLY")
+INVALID_TLS_ERRORS = (ssl.SSLError, ssl.SSLCertVerificationError)  # other subclasses indicate a broken connection
+INVALID_URL_MESSAGES = re.compile(
     'authentication failed|no password supplied|(?:role|database) ".*" does not exist|permission denied for database|'
     "no pg_hba.conf entry|no such (?:user|database)|SSL was required|TLS is required|rejected SSL upgrade|"
     "certificate verify failed|root certificate file|"
     "invalid (?:connection option|port number|sslmode value)|insecure transport"
 )
-"""Texts that mean the same as `WRONG`, because psycopg gives no code for errors while it connects."""
+"""Messages that correspond to `INVALID_URL_CODES`, because psycopg's connection errors have no code."""
 
 
 def is_retriable(error: BaseException) -> bool:
-    """Return whether a transaction failed only because of another transaction, so that it should be run again."""
+    """Return whether a transaction failed only because of a conflict with another one, and should be retried."""
     if not isinstance(error, DBAPIError):
         return False
     if isinstance(error.orig, sqlite3.OperationalError):
@@ -55,7 +65,7 @@ def is_busy(error: sqlite3.OperationalError) -> bool:
 
 
 def is_about_values(error: BaseException) -> bool:
-    """Return whether the database refused a value, such as a text that is too long, and would refuse it again."""
+    """Return whether the database rejected a value, such as a string that is too long, and would reject it again."""
     if not isinstance(error, DBAPIError):
         return False
     codes = codes_of(error.orig)
@@ -67,18 +77,18 @@ def lacks_table(error: BaseException, table: str) -> bool:
     if not isinstance(error, DBAPIError) or table not in str(error.orig):
         return False
     original: Any = error.orig
-    if isinstance(original, sqlite3.OperationalError):  # a plain SQLITE_ERROR: only the text tells
+    if isinstance(original, sqlite3.OperationalError):  # a generic SQLITE_ERROR, identified only by its message
         return str(original).startswith("no such table")
     return not codes_of(original).isdisjoint({UNDEFINED_TABLE, NO_SUCH_TABLE})
 
 
 def known_status(connection: Connection) -> int | None:
-    """Return libpq's status of a connection's transaction; None if only a round trip would tell, as with asyncpg."""
+    """Return libpq's transaction status, or None if reading it would take a round trip, as with asyncpg."""
     return getattr(getattr(connection.connection.driver_connection, "info", None), "transaction_status", None)
 
 
 def has_failed(connection: Connection) -> bool:
-    """Return whether PostgreSQL has given up a connection's transaction, and would answer COMMIT with a rollback."""
+    """Return whether PostgreSQL has aborted the connection's transaction, so that COMMIT would roll it back."""
     if known_status(connection) in (IDLE, IN_TRANSACTION):
         return False
     try:
@@ -91,23 +101,35 @@ def has_failed(connection: Connection) -> bool:
 
 
 @contextmanager
-def lasting_faults(url: URL) -> Iterator[None]:
-    """Raise a clear error if the `with` block fails because of something that people have to correct.
+def permanent_errors(url: URL) -> Iterator[None]:
+    """Translate database errors that a retry cannot fix. Transient errors, such as an outage, propagate unchanged.
 
-    Raises NotPermitted if the database user lacks a right, and ConfigurationError if for example the password is wrong.
+    Args:
+        url: The database URL, for the error message.
+
+    Raises:
+        NotPermitted: The database user lacks a permission.
+        ConfigurationError: The URL is wrong, for example its password.
     """
     try:
         yield
     except (DBAPIError, OSError) as error:
         original = getattr(error, "orig", error)
-        codes, said = codes_of(original), (str(original) or type(original).__name__).splitlines()[0]
-        if codes & DENIED:
-            remedy = "grant SELECT, INSERT, UPDATE and DELETE on the tables of reliamq, and CREATE to who makes them"
-            raise NotPermitted(shown(url), said, remedy) from error
-        is_wrong = codes & WRONG or _sqlite_name(original).startswith(WRONG_FILES) or type(original) in WRONG_FOR_TLS
-        if is_wrong or WRONG_WORDS.search(said):
-            raise ConfigurationError(f"{shown(url)}: {said}; correct the URL, or what it names") from error
-        raise  # an outage, for example, so that the caller can wait
+        codes = codes_of(original)
+        summary = (str(original) or type(original).__name__).splitlines()[0]
+
+        if codes & PERMISSION_DENIED_CODES:
+            remedy = "grant SELECT, INSERT, UPDATE and DELETE on reliamq's tables, and CREATE to the user creating them"
+            raise NotPermitted(shown(url), summary, remedy) from error
+
+        is_misconfigured = (
+            codes & INVALID_URL_CODES
+            or _sqlite_name(original).startswith(INVALID_FILE_ERRORS)
+            or type(original) in INVALID_TLS_ERRORS
+        )
+        if is_misconfigured or INVALID_URL_MESSAGES.search(summary):
+            raise ConfigurationError(f"{shown(url)}: {summary}; correct the URL or the database setup") from error
+        raise
 
 
 def codes_of(original: Any) -> set[object]:

@@ -1,6 +1,6 @@
-"""Connects to MySQL and MariaDB with the TLS that the URL asks for.
+"""Connects to MySQL and MariaDB with the TLS mode of the URL.
 
-If the server offers no TLS, PyMySQL and aiomysql authenticate in plain text, whatever they were told.  Neither has a
+If the server offers no TLS, PyMySQL and aiomysql authenticate in plain text, regardless of their options. Neither has a
 public hook between the server's greeting and authentication, so this module uses private names of both.
 """
 
@@ -30,11 +30,11 @@ def connect_to_mysql(dialect: Any, options: Mapping[str, Any]) -> Any:
 
     Args:
         dialect: The engine's dialect.
-        options: The driver's arguments, as SQLAlchemy has made them from the URL.
+        options: The driver's arguments, as SQLAlchemy derived them from the URL.
 
     Raises:
-        OperationalError: The driver's own, also if TLS is required and the server does not offer it.
-        ConfigurationError: `ssl_mode` is not a mode of MySQL.
+        OperationalError: The driver's error class. Also raised if TLS is required and the server does not offer it.
+        ConfigurationError: `ssl_mode` is not a valid MySQL mode.
     """
     options = dict(options)
     mode, tls = _take_tls_options(options)
@@ -102,7 +102,7 @@ def _read_option_file(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _context(mode: str, tls: Mapping[str, Any]) -> ssl.SSLContext:
-    """Return the same context for both drivers.  A given authority is used for verification in every mode."""
+    """Create the TLS context for either driver. A configured certificate authority is verified in every mode."""
     context: ssl.SSLContext = import_module("pymysql.connections").Connection._create_ssl_ctx(None, tls)
     if mode.startswith("VERIFY"):
         context.verify_mode = ssl.CERT_REQUIRED

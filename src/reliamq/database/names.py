@@ -1,4 +1,4 @@
-"""Gives tables the prefix and the schema that the user has chosen, and names them inside statements."""
+"""Applies the configured table prefix and schema, and renders table names in SQL."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ DEFINED_AS = "reliamq_"
 
 
 def renamed(tables: MetaData, prefix: str, schema: str | None) -> MetaData:
-    """Return a copy of tables that are defined as `reliamq_…`, with another prefix and schema, indexes included."""
+    """Return a copy of the `reliamq_…` tables and their indexes with another prefix and schema."""
     copies = MetaData(schema=schema)
     for table in tables.sorted_tables:
         copy = table.to_metadata(copies, name=prefix + table.name.removeprefix(DEFINED_AS))
@@ -25,16 +25,17 @@ def renamed(tables: MetaData, prefix: str, schema: str | None) -> MetaData:
 
 
 def full_name(connection: Connection, table: Table) -> str:
-    """Return the name of a table for a statement that is written as text, with its schema on this connection."""
-    quote, schema = connection.dialect.identifier_preparer.quote, connection.schema_for_object(table)
+    """Return the quoted, schema-qualified name of a table on this connection, for use in raw SQL."""
+    quote = connection.dialect.identifier_preparer.quote
+    schema = connection.schema_for_object(table)
     return quote(table.name) if schema is None else f"{quote(schema)}.{quote(table.name)}"
 
 
 class name_of(ColumnElement[str]):  # noqa: N801  # reads as an SQL function in statements
-    """The name of a table as a text in SQL.  It follows `schema_translate_map`, as the table itself does."""
+    """A table's name as a SQL string literal. Like the table itself, it honors `schema_translate_map`."""
 
     type = String()
-    _traverse_internals = [("table", InternalTraversal.dp_clauseelement)]  # noqa: RUF012  # for the cache of statements
+    _traverse_internals = [("table", InternalTraversal.dp_clauseelement)]  # noqa: RUF012  # for the statement cache
 
     def __init__(self, table: Table) -> None:
         self.table = table

@@ -21,7 +21,7 @@ __all__ = ["ping_briefly", "ping_sparingly"]
 RECENT_SECONDS = 1.0
 """No firewall forgets a connection so soon after its use, and a server that ends it says so on the socket."""
 SPARED = {"psycopg": SOCKETS["psycopg"], "psycopg_async": SOCKETS["psycopg"], "pymysql": SOCKETS["pymysql"]}
-"""The drivers that leave on the socket what comes between two statements.  For others the event loop reads it away."""
+"""The drivers that leave on the socket what comes between two statements. For others the event loop reads it away."""
 
 
 def ping_briefly(engine: Engine) -> None:

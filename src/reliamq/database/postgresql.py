@@ -1,4 +1,4 @@
-"""Connects to PostgreSQL: finds the primary among several hosts, and has the server notice a client that is gone."""
+"""Connects to PostgreSQL: finds the primary in a host list, and makes the server detect a lost client."""
 
 from __future__ import annotations
 
@@ -10,39 +10,46 @@ from urllib.parse import urlencode
 __all__ = ["connect_to_postgresql", "failover_options", "libpq_options", "session_settings"]
 
 SECONDS_PER_HOST = 5
-"""The connect timeout for each host of a list.  After it, the next host is tried."""
+"""The connect timeout for each host of a list, after which the next host is tried."""
 SECONDS_FOR_ONE_HOST = 30
 
-SESSION_SETTINGS = """SELECT set_config(name, most::text, false)
-FROM (VALUES ('tcp_keepalives_idle', 10), ('tcp_keepalives_interval', 5), ('tcp_keepalives_count', 2),
-    ('tcp_user_timeout', 20000)) AS limits (name, most)
-WHERE pg_backend_pid() = {process} AND current_setting(name, true)::integer NOT BETWEEN 1 AND most
-UNION ALL SELECT set_config('client_min_messages', 'warning', false)
-WHERE pg_backend_pid() = {process} AND current_setting('client_min_messages') = 'error'"""
+SESSION_SETTINGS = """
+    SELECT set_config(name, most::text, false)
+    FROM (VALUES
+        ('tcp_keepalives_idle', 10),
+        ('tcp_keepalives_interval', 5),
+        ('tcp_keepalives_count', 2),
+        ('tcp_user_timeout', 20000)
+    ) AS limits (name, most)
+    WHERE pg_backend_pid() = {process} AND current_setting(name, true)::integer NOT BETWEEN 1 AND most
+    UNION ALL
+    SELECT set_config('client_min_messages', 'warning', false)
+    WHERE pg_backend_pid() = {process} AND current_setting('client_min_messages') = 'error'
+"""
 
 
 def session_settings(process: int) -> str:
-    """Return a statement that makes the server end the session of a client that has been gone for 20 seconds.
+    """Return a statement that makes the server end a session whose client has been unreachable for 20 seconds.
 
-    Until then its transaction keeps its locks, by default for more than two hours.  Shorter limits are left as they
-    are.  The statement also enables warnings, because one of them says that a commit may not be replicated.
+    Until the session ends, its transaction keeps its locks, by default for more than two hours. Shorter timeouts are
+    left unchanged. The statement also enables warnings, because a warning reports a commit that may not be replicated.
 
     Args:
-        process: The server process that the client was told on connecting.  Behind a pooler another one executes
-            the statement, which then changes nothing.
+        process: The backend process id that the client received on connecting. Behind a pooler, another process
+            executes the statement, which then has no effect.
     """
     return SESSION_SETTINGS.format(process=int(process))
 
 
 def failover_options(host: str | None) -> dict[str, Any]:
-    """Return the defaults with which libpq finds the primary.  Empty unless `host` is a list, such as `a,b`."""
+    """Return the defaults with which libpq finds the primary. Empty unless `host` is a list, such as `a,b`."""
     if "," not in (host or ""):
         return {}
     return _unless_in_environment(target_session_attrs="read-write", connect_timeout=SECONDS_PER_HOST)
 
 
 def _unless_in_environment(**defaults: Any) -> dict[str, Any]:
-    """Leave out the defaults that a variable such as `PGCONNECT_TIMEOUT` sets."""
+    """Omit the defaults that an environment variable such as `PGCONNECT_TIMEOUT` overrides."""
     variables = {"target_session_attrs": "PGTARGETSESSIONATTRS", "connect_timeout": "PGCONNECT_TIMEOUT"}
     return {name: value for name, value in defaults.items() if variables[name] not in os.environ}
 
@@ -58,7 +65,7 @@ def libpq_options(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def connect_to_postgresql(dialect: Any, arguments: Any, options: Mapping[str, Any]) -> Any:
-    """Open a connection with psycopg, psycopg2 or asyncpg.  Raises the errors of the driver."""
+    """Open a connection with psycopg, psycopg2 or asyncpg. Driver errors propagate."""
     if dialect.driver == "asyncpg":
         return _connect_with_asyncpg(dialect, dict(options))
     return dialect.connect(*arguments, **libpq_options(options))
@@ -78,7 +85,7 @@ def _connect_with_asyncpg(dialect: Any, options: dict[str, Any]) -> Any:
     if not isinstance(hosts, list):
         return dialect.connect(**options)
 
-    # asyncpg has one timeout for the whole list, so a host that does not answer would hide the hosts after it
+    # asyncpg has one timeout for the whole list, so it would never try the hosts after an unresponsive one
     asyncpg = dialect.loaded_dbapi.asyncpg
     unavailable = (OSError, asyncpg.TargetServerAttributeNotMatched, asyncpg.CannotConnectNowError)
     failures = []

@@ -1,7 +1,7 @@
-"""Tells a commit that is only visible from one that a synchronous standby has confirmed.
+"""Distinguishes a commit that is merely visible from a commit that a synchronous standby has confirmed.
 
 A commit becomes visible without its standby if the wait for the standby is cancelled or the primary restarts, and on
-MariaDB even during the wait.  A failover then rolls it back.  Standbys receive commits in order, so code that acts on
+MariaDB even during the wait. A failover then rolls it back. Standbys receive commits in order, so code that acts on
 a row that it has read first commits a write of its own: when that commit returns, the standby has the row too.
 """
 
@@ -25,7 +25,7 @@ __all__ = [
 ]
 
 WAITING_FUNCTION = "SyncRepWaitForLSN"
-"""The function of PostgreSQL that sends the warning.  Unlike the text, its name does not depend on `lc_messages`."""
+"""The PostgreSQL function that sends the warning. Unlike the text, its name does not depend on `lc_messages`."""
 WARNING_TEXT = "canceling wait for synchronous replication"
 
 SHOW_WARNINGS = literal_column(
@@ -33,7 +33,7 @@ SHOW_WARNINGS = literal_column(
     "THEN 0 * length(set_config('client_min_messages', 'warning', true)) ELSE 0 END",
     Integer,
 )
-"""An expression for PostgreSQL whose value is 0.  It makes sure that the transaction's warnings reach the client."""
+"""A PostgreSQL expression that evaluates to 0 and ensures that the transaction's warnings reach the client."""
 
 
 class UnreplicatedCommit(ConnectionError):
@@ -57,7 +57,7 @@ def watch_for_cancelled_wait(driver: Any) -> Iterator[Callable[[], bool]]:
     """Watch a connection for the warning with which PostgreSQL reports success after a cancelled wait.
 
     Args:
-        driver: The driver's own connection.  Connections to other databases never report a cancelled wait.
+        driver: The driver connection. Connections to other databases never report a cancelled wait.
 
     Yields:
         A function that returns whether a wait has been cancelled since the block began.
@@ -90,7 +90,7 @@ def watch_for_cancelled_wait(driver: Any) -> Iterator[Callable[[], bool]]:
 
 @contextmanager
 def replicated_commit(driver: Any) -> Iterator[None]:
-    """Check the commit that the block makes on a driver's connection.
+    """Check the commit that the `with` block performs on a driver connection.
 
     Raises:
         UnreplicatedCommit: The commit returned, but its wait for a synchronous standby was cancelled.

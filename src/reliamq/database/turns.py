@@ -1,7 +1,7 @@
-"""Lets the writers of a SQLite file wait in a queue of the kernel, on the file `<path>-lock`.
+"""Queues the writers of a SQLite file in the kernel, with `flock` on the file `<path>-lock`.
 
-In SQLite a waiting writer sleeps and tries again, so it wakes too late, and a writer without pauses starves it.
-The queue only saves time.  SQLite's own lock still decides who writes, so programs that know no queue work beside it.
+SQLite's busy handler sleeps and polls, so a waiting writer wakes late, and a continuous writer can starve it. The queue
+is only an optimization: SQLite's own lock still decides which connection writes, so other clients need not use it.
 """
 
 from __future__ import annotations
@@ -26,96 +26,106 @@ __all__ = ["BEGIN_WRITING", "QueueingConnection"]
 logger = logging.getLogger("reliamq.database")
 BEGIN_WRITING = "BEGIN IMMEDIATE"
 QUEUE_SECONDS = 0.1
-"""After this time in the queue a writer tries SQLite's lock too, because the process before it may be frozen."""
+"""After this long in the queue, a writer also tries SQLite's lock, because the lock holder may be frozen."""
 
 
 class QueueingConnection(sqlite3.Connection):
-    """A connection that waits for its turn when it executes `BEGIN_WRITING`, and ends the turn with the transaction.
+    """A connection that acquires the file lock when it executes `BEGIN_WRITING`, and releases it with the transaction.
 
-    If that statement fails, the connection keeps its place for the next try, until it is rolled back or closed.
+    If that statement fails, the connection keeps its place in the queue for a retry, until it is rolled back or closed.
     """
 
-    _turn: Turn | None = None
-    _last_turn: Turn | None = None
+    _request: LockRequest | None = None
+    _previous_request: LockRequest | None = None
 
     def execute(self, sql: str, parameters: Any = (), /) -> sqlite3.Cursor:
-        if sql == BEGIN_WRITING and self._queue is not None:
-            self._wait_in(self._queue)
+        if sql == BEGIN_WRITING and self._lock_path is not None:
+            self._acquire(self._lock_path)
         return super().execute(sql, parameters)
 
     def commit(self) -> None:
         super().commit()  # if this fails, a rollback follows
-        self._end_turn()
+        self._release()
 
     def rollback(self) -> None:
         try:
             super().rollback()
         finally:
-            self._end_turn()
+            self._release()
 
     def close(self) -> None:
         try:
-            # Closing rolls back too, but only when the last cursor is gone, and a traceback may keep one for long
-            with suppress(sqlite3.Error):  # for example, it is closed already
+            # Closing also rolls back, but only after the last cursor is gone, and a traceback can keep a cursor alive
+            with suppress(sqlite3.Error):  # for example, the connection is already closed
                 super().rollback()
             super().close()
         finally:
-            self._end_turn()
+            self._release()
 
     @cached_property
-    def _queue(self) -> str | None:
-        """The path of the file for the queue; None: there is no queue, for example for a database in memory."""
+    def _lock_path(self) -> str | None:
+        """The path of the lock file, or None if there is no queue, as for an in-memory database."""
         cursor = self.cursor()
         cursor.row_factory = None
         (_, _, path), *_ = cursor.execute("PRAGMA database_list").fetchall()
-        # With gevent or eventlet a thread may be no real one, and its wait in the kernel would stop the whole process
+
+        # With gevent or eventlet, a thread may be a greenlet, whose wait in the kernel would block the whole process
         can_wait = fcntl is not None and sys.modules.keys().isdisjoint(("gevent.monkey", "eventlet.patcher"))
         return f"{os.fsdecode(path)}-lock" if path and can_wait else None
 
-    def _wait_in(self, queue: str) -> None:
-        # A turn that ended before it came still has its thread.  Behind a frozen process such threads would pile up
-        if self._last_turn is not None and not self._last_turn.wait(QUEUE_SECONDS):
+    def _acquire(self, path: str) -> None:
+        # A request that was released before it was granted still has its thread. Behind a frozen process, such threads
+        # would accumulate
+        if self._previous_request is not None and not self._previous_request.wait(QUEUE_SECONDS):
             return
+
         try:
-            self._turn = self._turn or Turn(queue)
-        except (OSError, RuntimeError) as error:  # the second: no thread can be started
+            self._request = self._request or LockRequest(path)
+        except (OSError, RuntimeError) as error:  # RuntimeError: cannot start a thread
             logger.warning("a connection to SQLite waits for other writers without a queue, which is slower: %s", error)
-            self._queue = None
+            self._lock_path = None
         else:
-            self._turn.wait(QUEUE_SECONDS)
+            self._request.wait(QUEUE_SECONDS)
 
-    def _end_turn(self) -> None:
-        turn, self._turn = self._turn, None
-        if turn is not None:
-            turn.end()
-            self._last_turn = turn
+    def _release(self) -> None:
+        request = self._request
+        self._request = None
+        if request is not None:
+            request.release()
+            self._previous_request = request
 
 
-class Turn:
-    """A place in the queue, until `end` is called or the process dies.  Raises OSError if the file takes no lock."""
+class LockRequest:
+    """A pending or granted request for the file lock. It lasts until `release` is called or the process dies.
+
+    Raises:
+        OSError: The file cannot be opened or locked.
+    """
 
     def __init__(self, path: str) -> None:
-        file = os.open(path, os.O_RDONLY | os.O_CREAT, 0o666)  # another user may have made it, and a reader can lock
-        self.end, self._has_come = _closer(self, file), threading.Event()
+        file = os.open(path, os.O_RDONLY | os.O_CREAT, 0o666)  # another user may own it, and locking needs only reading
+        self.release = _closer(self, file)
+        self._granted = threading.Event()
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            _Waiter(file, self._has_come).start()
+            _Waiter(file, self._granted).start()
         else:
-            self._has_come.set()
+            self._granted.set()
 
     def wait(self, seconds: float) -> bool:
-        """Wait until the turn has come, but no longer than `seconds`.  Return whether it has come."""
-        return self._has_come.wait(seconds)
+        """Wait up to `seconds` for the lock, and return whether it was granted."""
+        return self._granted.wait(seconds)
 
 
 class _Waiter(threading.Thread):
-    """Waits for the lock of a file in place of the writer, because such a wait has no time limit."""
+    """Waits for the file lock on behalf of a writer, because `flock` has no timeout."""
 
-    def __init__(self, file: int, has_come: threading.Event) -> None:
+    def __init__(self, file: int, granted: threading.Event) -> None:
         super().__init__(name="reliamq waits for SQLite", daemon=True)
-        # The lock lasts until both descriptors are closed.  So it is free again at once if the writer has given up
-        self._file, self._has_come = os.dup(file), has_come
+        # The lock lasts until both descriptors are closed, so it is released immediately if the writer stopped waiting
+        self._file = os.dup(file)
+        self._granted = granted
         self._close = _closer(self, self._file)
 
     def run(self) -> None:
@@ -123,11 +133,11 @@ class _Waiter(threading.Thread):
             fcntl.flock(self._file, fcntl.LOCK_EX)
         finally:
             self._close()
-            self._has_come.set()
+            self._granted.set()
 
 
 def _closer(owner: object, file: int) -> weakref.finalize[..., object]:
-    """Return a function that closes a descriptor once.  It is also called when the owner is gone, or after a fork."""
+    """Return a function that closes a descriptor once. It also runs when the owner is collected, and after a fork."""
     close = _closers[owner] = weakref.finalize(owner, os.close, file)
     close.atexit = False
     return close
@@ -139,5 +149,5 @@ def _close_all() -> None:
 
 
 _closers: weakref.WeakKeyDictionary[object, weakref.finalize[..., object]] = weakref.WeakKeyDictionary()
-if fcntl is not None:  # a forked child shares the locks of its parent, and would keep them as long as it lives
+if fcntl is not None:  # a forked child shares its parent's locks, and would hold them until it exits
     os.register_at_fork(after_in_child=_close_all)

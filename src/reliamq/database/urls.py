@@ -1,4 +1,4 @@
-"""Reads the URL of a database.  Errors say what is wrong and what to write instead, but never show the password."""
+"""Parses and validates database URLs. Errors explain the problem and the fix, but never show the password."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ DRIVERS = {
     "mysql": ("aiomysql", "pymysql"),
     "mariadb": ("aiomysql", "pymysql"),
 }
-"""The async and the synchronous driver of each database, for a URL that names no driver of the needed kind."""
+"""The default async and synchronous driver of each database, for a URL that names no driver of the required kind."""
 ASYNC_ONLY = {"aiosqlite", "asyncpg", "aiomysql", "asyncmy"}
 SYNC_ONLY = {"pysqlite", "psycopg2", "pg8000", "pymysql", "mysqldb"}
 
-FILES = {"sslrootcert", "sslcert", "sslkey", "ssl_ca", "ssl_cert", "ssl_key"}
-"""Parameters that name files.  When such a file is missing, a driver says that the server is missing."""
+FILE_PARAMETERS = {"sslrootcert", "sslcert", "sslkey", "ssl_ca", "ssl_cert", "ssl_key"}
+"""Parameters that name files. Drivers report a missing file as if the server were unreachable."""
 
 HOST_LIST = re.compile(r"(postgres(?:ql)?(?:\+\w+)?://(?:[^:/]*(?::[^@]*)?@)?+)([^/?@]*,[^/?@]*)([/?].*)?")
 HOST = re.compile(r"(?:\[(?P<ipv6>[^\]]+)\]|(?P<name>[^:\[\]]+))(?::(?P<port>\d+))?")
@@ -34,8 +34,8 @@ def parse_url(text: str) -> URL:
     """Parse a URL as SQLAlchemy does, and also libpq's spellings `postgres://` and `host1:port1,host2:port2`.
 
     Raises:
-        ArgumentError: The text is no URL.
-        ValueError: A host or a port is malformed.  The error may quote the password.
+        ArgumentError: The text is not a URL.
+        ValueError: A host or a port is malformed. The error may quote the password.
     """
     listed = HOST_LIST.fullmatch(text)
     url = make_url(text if listed is None else listed[1] + (listed[3] or ""))
@@ -68,35 +68,43 @@ def _host_parameters(hosts: str, *, needs_ports: bool) -> dict[str, str]:
 
 
 def read_url(text: str, *, is_async: bool) -> URL:
-    """Read a URL and choose its driver, async or not.  Raises ConfigurationError if the URL cannot be right."""
+    """Parse and validate a URL, and select an async or a synchronous driver for it.
+
+    Raises:
+        ConfigurationError: The URL is invalid.
+    """
     try:
         url = parse_url(text)
     except ArgumentError:
-        raise ConfigurationError("database is no SQLAlchemy URL; write something like sqlite:///app.db") from None
-    except ValueError:  # it says what it took for the port, which may be the password
+        raise ConfigurationError("database is not a SQLAlchemy URL; write something like sqlite:///app.db") from None
+    except ValueError:  # its message quotes the supposed port, which may be the password
         raise _unreadable(text) from None
+
     backend, _, driver = url.drivername.partition("+")
     if backend == "sqlite":
         _check_file(url)
     elif "@" in (url.host or "") or (url.username is None and "@" in (url.database or "")):
         raise _unreadable(text)
-    for name in FILES.intersection(url.query):
+
+    for name in FILE_PARAMETERS.intersection(url.query):
         path = str(url.query[name])
         if path != "system" and not os.path.isfile(path):
-            raise ConfigurationError(f"{shown(url)}: '{name}' must name a file; {path} is none")
+            raise ConfigurationError(f"{shown(url)}: '{name}' must name a file; {path} is not a file")
+
     if backend in ("mysql", "mariadb") and any(name.startswith("ssl") for name in url.query):
         driver = ""  # reliamq can enforce TLS only with its default drivers
     if backend in DRIVERS and (not driver or driver in (SYNC_ONLY if is_async else ASYNC_ONLY)):
         url = url.set(drivername=f"{backend}+{DRIVERS[backend][0 if is_async else 1]}")
+
     try:
         url.get_dialect()
     except NoSuchModuleError:
-        raise ConfigurationError(f"{shown(url)}: {_known(backend, driver)}") from None
+        raise ConfigurationError(f"{shown(url)}: {_suggest_scheme(backend, driver)}") from None
     return url
 
 
 def shown(url: URL) -> str:
-    """Return the URL of a database for an error message, without its secrets."""
+    """Describe a database for an error message, without the secrets in its URL."""
     # Parameters may be secret too
     hosts = url.query.get("host")
     if url.host is None and isinstance(hosts, str) and "," in hosts:
@@ -105,30 +113,31 @@ def shown(url: URL) -> str:
 
 
 def _unreadable(text: str) -> ConfigurationError:
-    """Return an error which says that a URL cannot be read, and does not show it."""
+    """Return the error for an unparsable URL, which does not show the URL."""
     return ConfigurationError(
-        f"database {text.partition('://')[0]}://: the URL cannot be read, and is not shown because it may be the "
-        "password that breaks it: in user and password percent-encode '@' as %40, ':' as %3A, '/' as %2F, and give "
-        "the port as a number"
+        f"database {text.partition('://')[0]}://: the URL cannot be read, and is not shown because the password may be "
+        "the cause: in user and password percent-encode '@' as %40, ':' as %3A, '/' as %2F, and give the port as a "
+        "number"
     )
 
 
-def _known(backend: str, driver: str) -> str:
+def _suggest_scheme(backend: str, driver: str) -> str:
     if backend == "psql":
         return "write postgresql:// instead"
     if backend in DRIVERS:
-        return f"there is no driver '{driver}' for it; write {backend}://, and a driver is chosen"
-    return f"there is no database '{backend}'; write one of {', '.join(f'{name}://' for name in DRIVERS)}"
+        return f"unknown driver '{driver}'; write {backend}:// to use the default driver"
+    return f"unknown database type '{backend}'; write one of {', '.join(f'{name}://' for name in DRIVERS)}"
 
 
 def _check_file(url: URL) -> None:
-    """Raise ConfigurationError if a SQLite URL has a host or its folder is missing."""
-    # SQLite itself would not say why it fails
+    """Raise ConfigurationError if a SQLite URL has a host, or its directory is missing."""
+    # SQLite's own error would not name the cause
     if url.host:
-        raise ConfigurationError(f"{shown(url)}: a file has three slashes; write sqlite:///{url.host}")
+        raise ConfigurationError(f"{shown(url)}: a file URL needs three slashes; write sqlite:///{url.host}")
+
     file = url.database or ":memory:"
     if file == ":memory:" or file.startswith("file:"):
         return
     folder = os.path.dirname(os.path.abspath(file))
     if not os.path.isdir(folder):
-        raise ConfigurationError(f"{shown(url)}: there is no folder {folder}; make it, or correct the path")
+        raise ConfigurationError(f"{shown(url)}: there is no folder {folder}; create it, or correct the path")

@@ -1,4 +1,4 @@
-"""Keeps a message while its caller waits, and decides what the caller is told (P2)."""
+"""The state of a message whose caller is waiting for a confirmation (P2)."""
 
 from __future__ import annotations
 
@@ -10,18 +10,29 @@ __all__ = ["InFlight"]
 
 
 class InFlight:
-    """A message on its way to the broker, while its caller waits for the outcome."""
+    """A message that is being published.
 
-    __slots__ = ("admitted", "doubt", "expires", "message", "outcome", "refused")
+    Attributes:
+        message: The message.
+        expires: The caller's deadline, in seconds on the monotonic clock.
+        outcome: The future that the caller awaits.
+        admitted: Whether the message is queued for sending, and counts toward the in-flight limits.
+        rejection: The result of the last attempt, if the broker rejected it.
+        doubt: The latest outcome that left the message in doubt.
+    """
+
+    __slots__ = ("admitted", "doubt", "expires", "message", "outcome", "rejection")
 
     def __init__(self, message: Message, expires: float, outcome: asyncio.Future[Confirmation]) -> None:
-        # expires: in monotonic seconds.  admitted: it was queued for sending, and waits for no room any more
-        self.message, self.expires, self.outcome, self.admitted = message, expires, outcome, False
-        self.refused: Rejection | None = None  # what its last sending ended in
-        self.doubt: InDoubt | None = None  # the latest outcome that left it in doubt
+        self.message = message
+        self.expires = expires
+        self.outcome = outcome
+        self.admitted = False
+        self.rejection: Rejection | None = None
+        self.doubt: InDoubt | None = None
 
     def conclude(self, outcome: Outcome) -> bool:
-        """Tell the caller the outcome if it is final, or return False if the message must be sent again."""
+        """Pass a final outcome to the caller and return True, or return False if the message must be retried."""
         if self.outcome.done():
             return True
         if isinstance(outcome, Confirmation):
@@ -30,15 +41,18 @@ class InFlight:
         if isinstance(outcome, InDoubt):
             self.doubt = outcome
             return False
-        self.refused = outcome
+
+        self.rejection = outcome
         if outcome.reason.judges_message:
             self.outcome.set_exception(self.error(outcome.detail))
         return outcome.reason.judges_message
 
-    def error(self, why: str) -> PublishError:
-        """Return Rejected if the message was tried and always rejected, else Unconfirmed with the reason `why`."""
-        topic, doubt = self.message.topic, self.doubt
-        if doubt is None and self.refused is not None:
-            return publish_error(topic, self.refused)
-        detail, cause = (why, None) if doubt is None else (f"{why}; {doubt.detail}", doubt.cause)
+    def error(self, reason: str) -> PublishError:
+        """Return `Rejected` if every attempt was rejected, and otherwise `Unconfirmed` with the given reason."""
+        topic = self.message.topic
+        doubt = self.doubt
+        if doubt is None and self.rejection is not None:
+            return publish_error(topic, self.rejection)
+
+        detail, cause = (reason, None) if doubt is None else (f"{reason}; {doubt.detail}", doubt.cause)
         return publish_error(topic, InDoubt(self.message.id, detail, cause))

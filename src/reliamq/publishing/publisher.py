@@ -1,8 +1,8 @@
-"""Publishes an application's messages.  Many callers share one batch, but each gets the outcome of its own message.
+"""Batches an application's messages, and gives each caller the outcome of its own message.
 
 By its deadline, a caller gets a confirmation or an exception: `Rejected` (certainly not stored) or `Unconfirmed`
-(perhaps stored) (P2).  Until then, a message that may be missing is sent again with the same id (P4).  Batches of one
-route, such as a partition, are sent one after another.  Different routes do not wait for each other (P5).
+(possibly stored) (P2). Until then, an unconfirmed message is retried with the same id (P4). The batches of one route,
+such as a partition, are sent sequentially. Different routes do not block each other (P5).
 """
 
 from __future__ import annotations
@@ -34,14 +34,18 @@ from reliamq.spi import (
 __all__ = ["ConfirmingPublisher"]
 
 EXPIRY_CHECK_SECONDS = 0.05
-GRACE_SECONDS = 1.0  # in which the publisher itself says that a message is late
+GRACE_SECONDS = 1.0  # gives the publisher's own event loop time to report an expired deadline
 EXPIRES = attrgetter("expires")
 
 
 class ConfirmingPublisher:
-    """Sends the messages of many callers through one publisher of a backend, as long as a task runs `run`.
+    """Sends the messages of many callers through one backend publisher, while a task is executing `run`.
 
-    max_messages, max_bytes: how much may be in flight at once (P6).
+    Args:
+        publisher: The backend's publisher.
+        batch: The maximum number of messages per batch.
+        max_messages: The maximum number of messages in flight (P6).
+        max_bytes: The maximum total size of the messages in flight (P6).
     """
 
     def __init__(
@@ -52,61 +56,81 @@ class ConfirmingPublisher:
         max_messages: int = 10_000,
         max_bytes: int = 64 * 1024 * 1024,
     ) -> None:
-        self._publisher, self._batch, self._max_messages, self._max_bytes = publisher, batch, max_messages, max_bytes
-        self._outstanding: dict[InFlight, None] = {}  # in the order of the calls
-        self._before_room: deque[InFlight] = deque()  # they wait until less is in flight
-        self._routes: dict[Hashable, deque[InFlight]] = {}  # each has a task that sends its messages
-        self._messages = self._bytes = 0  # in flight
+        self._publisher = publisher
+        self._batch = batch
+        self._max_messages = max_messages
+        self._max_bytes = max_bytes
+
+        self._outstanding: dict[InFlight, None] = {}  # in call order
+        self._blocked: deque[InFlight] = deque()  # held back by the in-flight limits
+        self._routes: dict[Hashable, deque[InFlight]] = {}  # each queue has a task that sends its messages
+        self._messages = 0  # in flight
+        self._bytes = 0  # in flight
+
         self._tasks: TaskGroup | None = None
         self._loop: asyncio.AbstractEventLoop | None = None  # the event loop of these tasks
-        self._closed, self._drained = False, asyncio.Event()
+        self._closed = False
+        self._drained = asyncio.Event()
 
     # --- callers ---------------------------------------------------------------------------------------------------
 
     def publish(self, message: Message, *, deadline: timedelta) -> Awaitable[Confirmation]:
-        """Send a message, and return an awaitable for its confirmation.  deadline: how long to wait for it.
+        """Queue a message for sending. Errors are raised either immediately or when the result is awaited.
 
-        Raises Rejected or Unconfirmed, at once or when awaited.
+        Args:
+            message: The message to publish.
+            deadline: How long to wait for the confirmation.
+
+        Returns:
+            An awaitable for the confirmation. Cancelling it withdraws the message, unless it was already sent.
+
+        Raises:
+            Rejected: The message is certainly not stored.
+            Unconfirmed: The message may or may not be stored.
         """
         if self._closed:
             raise Unconfirmed(message.topic, message.id, "the publisher is closed; the message was not sent")
-        loop = asyncio.get_running_loop()
-        if self._loop is not None and self._loop is not loop:  # another thread calls
-            return self._publish_from_outside(message, deadline, self._loop)
-        waiting = InFlight(message, time.monotonic() + deadline.total_seconds(), loop.create_future())
-        self._outstanding[waiting] = None
-        if self._before_room or not self._admit(waiting):
-            self._before_room.append(waiting)
-        return waiting.outcome  # if it is cancelled, the message is withdrawn, unless it was sent already
 
-    def _admit(self, waiting: InFlight) -> bool:
-        """Queue a message for sending, or return False if too much is in flight."""
-        size = self._bytes + waiting.message.size
+        loop = asyncio.get_running_loop()
+        if self._loop is not None and self._loop is not loop:
+            return self._publish_from_other_loop(message, deadline, self._loop)
+
+        pending = InFlight(message, time.monotonic() + deadline.total_seconds(), loop.create_future())
+        self._outstanding[pending] = None
+        if self._blocked or not self._admit(pending):
+            self._blocked.append(pending)
+        return pending.outcome
+
+    def _admit(self, pending: InFlight) -> bool:
+        """Queue a message on its route, or return False if that would exceed an in-flight limit."""
+        size = self._bytes + pending.message.size
         # If nothing is in flight, the message may have any size
         if self._messages and (self._messages >= self._max_messages or size > self._max_bytes):
             return False
-        waiting.admitted = True
+
+        pending.admitted = True
         self._messages += 1
         self._bytes = size
-        route = self._publisher.route(waiting.message)
+
+        route = self._publisher.route(pending.message)
         queue = self._routes.get(route)
         if queue is not None:
-            queue.append(waiting)
+            queue.append(pending)
             return True
-        self._routes[route] = deque((waiting,))
+        self._routes[route] = deque((pending,))
         if self._tasks is not None:
-            self._tasks.start_soon(self._work_off, route)
+            self._tasks.start_soon(self._send_route, route)
         return True
 
-    async def _publish_from_outside(
-        self, message: Message, deadline: timedelta, home: asyncio.AbstractEventLoop
+    async def _publish_from_other_loop(
+        self, message: Message, deadline: timedelta, publisher_loop: asyncio.AbstractEventLoop
     ) -> Confirmation:
-        """Publish in `home`, the event loop of the publisher, while the caller waits in its own event loop."""
+        """Publish in the publisher's event loop, while the caller waits in its own."""
 
         async def publish() -> Confirmation:
             return await self.publish(message, deadline=deadline)
 
-        outcome = asyncio.run_coroutine_threadsafe(publish(), home)
+        outcome = asyncio.run_coroutine_threadsafe(publish(), publisher_loop)
         with anyio.move_on_after(deadline.total_seconds() + GRACE_SECONDS):
             return await asyncio.wrap_future(outcome)
         raise Unconfirmed(
@@ -116,26 +140,29 @@ class ConfirmingPublisher:
             "such as TestClient blocks it, so use httpx.AsyncClient with httpx.ASGITransport",
         )
 
-    def _forget(self, those: Iterable[InFlight]) -> None:
-        """Forget messages whose callers have an outcome or left, and queue others that waited for room."""
-        for waiting in those:  # some may be forgotten already
-            if self._outstanding.pop(waiting, waiting) is None and waiting.admitted:
+    def _release(self, finished: Iterable[InFlight]) -> None:
+        """Stop tracking messages that are finished or cancelled, and admit blocked messages in their place."""
+        for pending in finished:  # some may already be released
+            if self._outstanding.pop(pending, pending) is None and pending.admitted:
                 self._messages -= 1
-                self._bytes -= waiting.message.size
-        while self._before_room and (self._before_room[0].outcome.done() or self._admit(self._before_room[0])):
-            self._before_room.popleft()
+                self._bytes -= pending.message.size
+
+        while self._blocked and (self._blocked[0].outcome.done() or self._admit(self._blocked[0])):
+            self._blocked.popleft()
+
         if self._closed and not self._outstanding:
             self._drained.set()
 
     async def drain(self, deadline: timedelta) -> Sequence[str]:
-        """Accept no more messages, wait for outstanding outcomes, and return the ids of messages that got none (P7)."""
+        """Stop accepting messages, wait for pending outcomes, and return the ids of the messages without one (P7)."""
         self._closed = True
-        self._forget(())
+        self._release(())
         with anyio.move_on_after(deadline.total_seconds()):
             await self._drained.wait()
-        left = [waiting.message.id for waiting in self._outstanding if not waiting.outcome.done()]
-        self._end(list(self._outstanding), "the publisher was closed before the broker confirmed")
-        return left
+
+        remaining = [pending.message.id for pending in self._outstanding if not pending.outcome.done()]
+        self._fail(list(self._outstanding), "the publisher was closed before the broker confirmed")
+        return remaining
 
     # --- sending ---------------------------------------------------------------------------------------------------
 
@@ -143,25 +170,28 @@ class ConfirmingPublisher:
         """Send messages until cancelled."""
         try:
             async with anyio.create_task_group() as tasks:
-                self._tasks, self._loop = tasks, asyncio.get_running_loop()
+                self._tasks = tasks
+                self._loop = asyncio.get_running_loop()
                 for route in self._routes:
-                    tasks.start_soon(self._work_off, route)
+                    tasks.start_soon(self._send_route, route)
                 tasks.start_soon(self._expire)
         finally:
-            self._closed, self._tasks = True, None
-            self._end(list(self._outstanding), "the publisher stopped before the broker confirmed")
+            self._closed = True
+            self._tasks = None
+            self._fail(list(self._outstanding), "the publisher stopped before the broker confirmed")
 
-    async def _work_off(self, route: Hashable) -> None:
-        """Send the waiting messages of one route, such as a partition, batch after batch, until none is left."""
-        queue, pause = self._routes[route], RetryDelay()
+    async def _send_route(self, route: Hashable) -> None:
+        """Send the queued messages of one route in batches, until its queue is empty."""
+        queue = self._routes[route]
+        delay = RetryDelay()
         while batch := self._take(queue):
-            again = await self._send(batch)
-            if again:
-                queue.extendleft(reversed(again))
-                await anyio.sleep(pause.longer())
+            retries = await self._send(batch)
+            if retries:
+                queue.extendleft(reversed(retries))
+                await anyio.sleep(delay.longer())
             else:
-                pause.reset()
-                # Callers who have their outcome publish again, and these messages fit into the next batch.
+                delay.reset()
+                # Yield, so that callers that were just confirmed can add their next message to the next batch
                 for _ in range(self._publisher.gathering_rounds):
                     await asyncio.sleep(0)
         del self._routes[route]
@@ -171,57 +201,59 @@ class ConfirmingPublisher:
         now = time.monotonic()
         while queue:
             batch = [queue.popleft() for _ in range(min(len(queue), self._batch))]
-            # After their deadline, callers could not hear whether their messages are stored
-            if self._end_late(batch, now):
-                batch = [waiting for waiting in batch if not waiting.outcome.done()]
+            # A message is not sent after its deadline, because its caller could not learn the outcome
+            if self._fail_expired(batch, now):
+                batch = [pending for pending in batch if not pending.outcome.done()]
             if batch:
                 return batch
         return []
 
     async def _send(self, batch: list[InFlight]) -> list[InFlight]:
-        """Send a batch, and return the messages that must be sent again, in order."""
+        """Send a batch, and return the messages to retry, in order."""
         deadline = max(map(EXPIRES, batch))
-        messages = [waiting.message for waiting in batch]
-        for waiting in batch:
-            waiting.refused = None  # it is sent again and may be stored
+        messages = [pending.message for pending in batch]
+        for pending in batch:
+            pending.rejection = None  # this attempt may store the message
+
         try:
             outcomes: Sequence[Outcome] = await self._publisher.send(messages, deadline=deadline)
         except BrokerUnavailable as error:
-            outcomes = [Rejection(one.id, RejectionReason.UNAVAILABLE, str(error), error) for one in messages]
-        except Exception as error:  # a fault of the backend, after which all messages are in doubt
+            outcomes = [Rejection(message.id, RejectionReason.UNAVAILABLE, str(error), error) for message in messages]
+        except Exception as error:  # an unexpected backend error leaves all messages in doubt
             outcomes = [InDoubt(message.id, f"the backend failed: {error!r}", error) for message in messages]
-            if len(batch) > 1:  # perhaps one message is the cause, so each is sent alone
-                for waiting, outcome in zip(batch, outcomes, strict=True):
-                    waiting.conclude(outcome)
-                return [left for waiting in batch for left in await self._send([waiting])]
-        again = [waiting for waiting, outcome in zip(batch, outcomes, strict=True) if not waiting.conclude(outcome)]
-        self._forget([waiting for waiting in batch if waiting.outcome.done()] if again else batch)
-        return again
+            if len(batch) > 1:  # a single message may be the cause, so send each separately
+                for pending, outcome in zip(batch, outcomes, strict=True):
+                    pending.conclude(outcome)
+                return [unsent for pending in batch for unsent in await self._send([pending])]
+
+        retries = [pending for pending, outcome in zip(batch, outcomes, strict=True) if not pending.conclude(outcome)]
+        self._release([pending for pending in batch if pending.outcome.done()] if retries else batch)
+        return retries
 
     async def _expire(self) -> None:
-        """Raise an error in each caller at its deadline."""
-        # One task for all costs less than a timer for each caller
+        """Fail each message that reaches its deadline."""
+        # One task for all messages is cheaper than a timer for each
         while True:
             await anyio.sleep(EXPIRY_CHECK_SECONDS)
-            if self._end_late(self._outstanding, time.monotonic()):
-                # Behind a route that is stuck, messages without a caller would pile up (P6).
-                for queue in (self._before_room, *self._routes.values()):
-                    left = [waiting for waiting in queue if not waiting.outcome.done()]
-                    if len(left) < len(queue):
+            if self._fail_expired(self._outstanding, time.monotonic()):
+                # Expired and cancelled messages would otherwise accumulate behind a stalled route (P6)
+                for queue in (self._blocked, *self._routes.values()):
+                    remaining = [pending for pending in queue if not pending.outcome.done()]
+                    if len(remaining) < len(queue):
                         queue.clear()
-                        queue.extend(left)
+                        queue.extend(remaining)
 
-    def _end_late(self, those: Iterable[InFlight], now: float) -> bool:
-        """Forget messages past their deadline or without a waiting caller, and return whether there were any."""
-        late = [waiting for waiting in those if waiting.expires <= now or waiting.outcome.done()]
-        if late:
-            self._end(late, "the broker did not confirm by the deadline")
-        return bool(late)
+    def _fail_expired(self, messages: Iterable[InFlight], now: float) -> bool:
+        """Release the messages that are expired or cancelled, and return whether there were any."""
+        expired = [pending for pending in messages if pending.expires <= now or pending.outcome.done()]
+        if expired:
+            self._fail(expired, "the broker did not confirm by the deadline")
+        return bool(expired)
 
-    def _end(self, those: Sequence[InFlight], why: str) -> None:
-        """Forget messages, and raise Rejected or Unconfirmed in callers who still wait.  why: the reason in words."""
-        for waiting in those:
-            if not waiting.outcome.done():
-                room = "" if waiting.admitted else f"; it was not sent, because {self._messages} others are in flight"
-                waiting.outcome.set_exception(waiting.error(why + room))
-        self._forget(those)
+    def _fail(self, messages: Sequence[InFlight], reason: str) -> None:
+        """Release messages, and raise `Rejected` or `Unconfirmed` in the callers that are still waiting."""
+        for pending in messages:
+            if not pending.outcome.done():
+                note = "" if pending.admitted else f"; it was not sent, because {self._messages} others are in flight"
+                pending.outcome.set_exception(pending.error(reason + note))
+        self._release(messages)

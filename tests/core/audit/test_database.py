@@ -93,7 +93,7 @@ async def test_what_a_service_says_to_be_safe_is_told_as_not_seen(postgresql_url
         findings = {one.setting: one for one in await audited(postgresql_url)}
 
     assert findings[setting].severity is Severity.UNSEEN
-    assert "reliamq cannot see" in findings[setting].why
+    assert "reliamq cannot verify" in findings[setting].why
 
 
 async def test_standbys_that_nobody_waits_for_are_a_risk(postgresql_url: str) -> None:

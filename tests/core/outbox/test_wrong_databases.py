@@ -62,10 +62,10 @@ async def refusal(url: str) -> str:
 @pytest.mark.parametrize(
     ("url", "said"),
     [
-        ("sqlite://app.db", "a file has three slashes; write sqlite:///app.db"),
+        ("sqlite://app.db", "a file URL needs three slashes; write sqlite:///app.db"),
         ("psql://ada:hunter2@host/app", "write postgresql:// instead"),
-        ("postgresql+pg://ada:hunter2@host/app", "there is no driver 'pg' for it; write postgresql://"),
-        ("oracel://ada:hunter2@host/app", "there is no database 'oracel'; write one of sqlite://, postgresql://"),
+        ("postgresql+pg://ada:hunter2@host/app", "unknown driver 'pg'; write postgresql://"),
+        ("oracel://ada:hunter2@host/app", "unknown database type 'oracel'; write one of sqlite://, postgresql://"),
         ("postgresql://ada:x@hunter2@host/app", "percent-encode '@' as %40"),
         ("postgresql://ada:x@host:hunter2/app", "the URL cannot be read, and is not shown"),
         ("postgresql://ada:x@one:1,two:hunter2/app", "the URL cannot be read, and is not shown"),
