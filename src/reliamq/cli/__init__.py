@@ -1,5 +1,10 @@
-"""The command line `reliamq`.  The module `commands` lists its commands.
+"""The `reliamq` command line. The `commands` module lists all commands.
 
-Exit codes: 0: all is well.  1: the command found something wrong, or the user said no.  2: arguments, input or settings
-are wrong, or a server cannot be reached.  75: a worker process asks to be started again later.  130: interrupted.
+Exit codes:
+
+- 0: Success.
+- 1: The command found a problem, or the user declined a prompt.
+- 2: The arguments, input or settings are invalid, or a server is unreachable.
+- 75: A worker process asks its supervisor to restart it later.
+- 130: Interrupted.
 """

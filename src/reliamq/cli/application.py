@@ -1,7 +1,7 @@
-"""Loads the application that a user names as `MODULE:APP`, or prints one line that says why it cannot be loaded.
+"""Loads the application that a user names as `MODULE:APP`, and sets up its logging.
 
-The line names the module, the error, and the place in the user's own code.  If the environment variable
-`RELIAMQ_TRACEBACK` is set, the whole traceback is printed too.
+A failed import is reported in one line, with the module, the error and its location in the user's code. Set
+`RELIAMQ_TRACEBACK` to print the full traceback as well.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from types import ModuleType
 from reliamq.app import Reliamq
 from reliamq.brokers import each_backend
 from reliamq.cli.arguments import LogFormat, LogLevel
-from reliamq.cli.terminal import TRACEBACK, refuse, say
+from reliamq.cli.terminal import TRACEBACK_VARIABLE, fail, print_notice
 from reliamq.settings import masked
 from reliamq.spi import ReliamqError
 from reliamq.telemetry import JsonFormatter, MessageFilter, TextFormatter
@@ -29,107 +29,124 @@ __all__ = ["check_topic", "load_app", "load_shared_app", "log_to_stderr"]
 
 
 def load_app(target: str) -> Reliamq:
-    """Import the application that `target` names, such as `orders:app`.  Exit with 2 if that fails."""
+    """Import the application that `target` names, such as `orders:app`. Exit with code 2 on failure."""
     module_name, _, attribute = target.partition(":")
-    _check_name(target, module_name, attribute)
+    _check_target(target, module_name, attribute)
+
     if "" not in sys.path:
         sys.path.insert(0, "")  # the working directory
-    module = _import(module_name)
+    module = _import_module(module_name)
+
     try:
-        app = attrgetter(attribute)(module)  # the attribute may have dots
+        app = attrgetter(attribute)(module)  # the attribute may be a dotted path
     except AttributeError:
-        refuse(f"module '{module_name}' has no '{attribute}'")
+        fail(f"module '{module_name}' has no '{attribute}'")
     if not isinstance(app, Reliamq):
-        refuse(f"'{attribute}' in module '{module_name}' is not a Reliamq, but of type {type(app).__name__}")
+        fail(f"'{attribute}' in module '{module_name}' is not a Reliamq, but of type {type(app).__name__}")
     return app
 
 
 def load_shared_app(target: str) -> Reliamq:
-    """Import an application as `load_app` does.  Exit with 2 unless several processes can use its broker."""
+    """Like `load_app`, but also exit with code 2 if a broker cannot be shared between processes."""
     app = load_app(target)
     try:
-        private = [one for one in each_backend(app.backend) if not one.capabilities.shared_between_processes]
+        in_memory = [
+            backend for backend in each_backend(app.backend) if not backend.capabilities.shared_between_processes
+        ]
     except ReliamqError as error:
-        refuse(str(error))
-    if private:
-        refuse(
-            f"{masked(private[0].url)} is in the memory of one process, and this command is another; "
+        fail(str(error))
+
+    if in_memory:
+        fail(
+            f"{masked(in_memory[0].url)} is in the memory of one process, so this command cannot reach it; "
             "use embedded:///file.db or a networked broker"
         )
     return app
 
 
 def check_topic(app: Reliamq, name: str) -> None:
-    """Exit with 2 if the application has no topic with this name."""
+    """Exit with code 2 if the application has no topic with this name."""
     if name not in app.topics:
-        refuse(f"the application has no topic '{name}'; it has {', '.join(app.topics) or 'none'}")
+        fail(f"the application has no topic '{name}'; it has {', '.join(app.topics) or 'none'}")
 
 
-def log_to_stderr(target: str, level: LogLevel | None, form: LogFormat | None) -> None:
-    """Print on stderr what reliamq and the application log, and the warnings of other packages.
+def log_to_stderr(target: str, level: LogLevel | None, log_format: LogFormat | None) -> None:
+    """Send the logs of reliamq and the application to stderr, along with the warnings of other packages.
 
-    If the application has set up logging itself, its handlers stay.  So it must be loaded already.
-    target: the application, as `MODULE:APP`.  level: if None, it is info, or what the application has set.
-    form: if None, it is text, or what the application has set.
+    Call this after loading the application. If the application has configured logging, its handlers are kept.
+
+    Args:
+        target: The application, as `MODULE:APP`.
+        level: The log level. None keeps the application's configuration, or uses info if there is none.
+        log_format: The log format. None keeps the application's configuration, or uses text if there is none.
     """
     enable_loggers()
     root = logging.getLogger()
-    if not root.handlers:  # it has not
-        logging.basicConfig(level=logging.WARNING)  # clients of brokers log every heartbeat
-        level, form = level or LogLevel.INFO, form or LogFormat.TEXT
+    if not root.handlers:
+        logging.basicConfig(level=logging.WARNING)  # broker clients log every heartbeat at lower levels
+        level = level or LogLevel.INFO
+        log_format = log_format or LogFormat.TEXT
+
     for handler in root.handlers:
         handler.addFilter(MessageFilter())
-        if form is not None and isinstance(handler, logging.StreamHandler):
-            handler.setFormatter(JsonFormatter() if form is LogFormat.JSON else TextFormatter())
-    if form is not None and not any(isinstance(handler, logging.StreamHandler) for handler in root.handlers):
-        say("--log-format has no effect, because the application's root logger has no StreamHandler")
-    if form is LogFormat.JSON:
+        if log_format is not None and isinstance(handler, logging.StreamHandler):
+            handler.setFormatter(JsonFormatter() if log_format is LogFormat.JSON else TextFormatter())
+
+    if log_format is not None and not any(isinstance(handler, logging.StreamHandler) for handler in root.handlers):
+        print_notice("--log-format has no effect, because the application's root logger has no StreamHandler")
+    if log_format is LogFormat.JSON:
         logging.captureWarnings(True)
+
     if level is not None:
-        for name in ("reliamq", target.partition(":")[0].partition(".")[0]):
+        package = target.partition(":")[0].partition(".")[0]
+        for name in ("reliamq", package):
             logging.getLogger(name).setLevel(level.upper())
 
 
-def _check_name(target: str, module_name: str, attribute: str) -> None:
-    """Exit with 2 if `target` is not `MODULE:APP`.  module_name, attribute: its text before and after the colon."""
+def _check_target(target: str, module_name: str, attribute: str) -> None:
+    """Exit with code 2 if `target` is not `MODULE:APP`, and suggest a correction if it looks like a file path."""
     module = module_name.removesuffix(".py").replace("\\", "/").strip("./").replace("/", ".")
     if not all(part.isidentifier() for part in f"{module}.{attribute or 'app'}".split(".")):
-        refuse(f"'{target}' is not MODULE:APP; write something like orders:app")
+        fail(f"'{target}' is not MODULE:APP; write something like orders:app")
     if module != module_name or not attribute:
-        refuse(f"'{target}' is not MODULE:APP; write {module}:{attribute or 'app'}")
+        fail(f"'{target}' is not MODULE:APP; write {module}:{attribute or 'app'}")
 
 
-def _import(name: str) -> ModuleType:
+def _import_module(name: str) -> ModuleType:
     try:
         return importlib.import_module(name)
     except KeyboardInterrupt:
         raise
-    except BaseException as error:  # an import runs any code, and its SystemExit must not end this process in silence
-        if os.environ.get(TRACEBACK):
+    except BaseException as error:  # an import runs arbitrary code, whose SystemExit must not end the command silently
+        if os.environ.get(TRACEBACK_VARIABLE):
             traceback.print_exc()
         if isinstance(error, ModuleNotFoundError) and error.name and f"{name}.".startswith(f"{error.name}."):
-            refuse(f"there is no module '{error.name}' here or among what is installed")
-        refuse(f"module '{name}' cannot be imported: {_fault(error)}")
+            fail(f"there is no module '{error.name}' in the working directory or the installed packages")
+        fail(f"module '{name}' cannot be imported: {_describe_import_error(error)}")
 
 
-def _fault(error: BaseException) -> str:
-    more = "" if os.environ.get(TRACEBACK) else f"; set {TRACEBACK}=1 for the traceback"
-    where = _where(error)
-    at = f" ({where})" if where else ""
-    said = " ".join(str(error.msg if isinstance(error, SyntaxError) else error).split())
-    return f"{type(error).__name__}: {said}{at}{more}"
+def _describe_import_error(error: BaseException) -> str:
+    message = " ".join(str(error.msg if isinstance(error, SyntaxError) else error).split())
+    description = f"{type(error).__name__}: {message}"
+
+    if location := _location_in_user_code(error):
+        description += f" ({location})"
+    if not os.environ.get(TRACEBACK_VARIABLE):
+        description += f"; set {TRACEBACK_VARIABLE}=1 for the traceback"
+    return description
 
 
-def _where(error: BaseException) -> str | None:
-    """Return the file and line of the user's own code at which an error happened, or None if it was elsewhere."""
+def _location_in_user_code(error: BaseException) -> str | None:
+    """Return the innermost file and line of the user's code in an error's traceback, if there is one."""
     if isinstance(error, SyntaxError) and error.filename:
         return f"{error.filename}:{error.lineno}"
-    frames = [frame for frame in traceback.extract_tb(error.__traceback__) if _is_the_users(frame.filename)]
+
+    frames = [frame for frame in traceback.extract_tb(error.__traceback__) if _is_user_code(frame.filename)]
     return f"{frames[-1].filename}:{frames[-1].lineno}" if frames else None
 
 
-def _is_the_users(file: str) -> bool:
-    """Return whether a file is the user's own, and not part of Python, of an installed package or of reliamq."""
+def _is_user_code(file: str) -> bool:
+    """Return whether a file is outside the standard library, the installed packages and reliamq."""
     paths = sysconfig.get_paths()
-    others = {"<", *(f"{paths[name]}{os.sep}" for name in ("stdlib", "purelib", "platlib"))}
-    return not file.startswith((*others, f"{Path(__file__).parent.parent}{os.sep}"))
+    library_prefixes = {"<", *(f"{paths[name]}{os.sep}" for name in ("stdlib", "purelib", "platlib"))}
+    return not file.startswith((*library_prefixes, f"{Path(__file__).parent.parent}{os.sep}"))

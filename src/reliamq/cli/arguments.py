@@ -1,4 +1,4 @@
-"""Defines arguments that several commands have.  This file imports only Typer, so that help comes at once."""
+"""Arguments and options that several commands share. Only Typer is imported here, so that `--help` is fast."""
 
 from __future__ import annotations
 
@@ -7,12 +7,28 @@ from typing import Annotated
 
 import typer
 
-__all__ = ["App", "HealthFile", "HealthPort", "Ids", "Json", "Limit", "LogFormat", "LogFormatOption", "LogLevel"]
-__all__ += ["LogLevelOption", "MetricsPort", "Reveal", "Target", "TenantName", "Yes", "command_group"]
+__all__ = [
+    "App",
+    "HealthFile",
+    "HealthPort",
+    "Ids",
+    "Json",
+    "Limit",
+    "LogFormat",
+    "LogFormatOption",
+    "LogLevel",
+    "LogLevelOption",
+    "MetricsPort",
+    "Reveal",
+    "Target",
+    "TenantName",
+    "Yes",
+    "command_group",
+]
 
 
 class LogLevel(StrEnum):
-    """How severe a log message must be to be printed."""
+    """The values of `--log-level`."""
 
     DEBUG = "debug"
     INFO = "info"
@@ -21,40 +37,46 @@ class LogLevel(StrEnum):
 
 
 class LogFormat(StrEnum):
-    """How a line of the log is written."""
+    """The values of `--log-format`."""
 
     TEXT = "text"
     JSON = "json"
 
 
-Target = Annotated[str, typer.Argument(metavar="MODULE:APP", help="Where the application is, such as orders:app.")]
+Target = Annotated[str, typer.Argument(metavar="MODULE:APP", help="The application to load, such as orders:app.")]
 LogLevelOption = Annotated[
     LogLevel | None,
     typer.Option(
-        "--log-level", case_sensitive=False, help="Of reliamq and the application.  Without it: info, or as it says."
+        "--log-level",
+        case_sensitive=False,
+        help="Log level of reliamq and the application. Default: the application's own, or info.",
     ),
 ]
 LogFormatOption = Annotated[
     LogFormat | None,
-    typer.Option("--log-format", case_sensitive=False, help="Without it: text, or as the application says."),
+    typer.Option("--log-format", case_sensitive=False, help="Log format. Default: the application's own, or text."),
 ]
 Reveal = Annotated[
     bool, typer.Option("--reveal", help="Show the body even if its topic is sensitive or unknown to the application.")
 ]
 MetricsPort = Annotated[
     str | None,
-    typer.Option(metavar="[HOST:]PORT", help="Serve /metrics for Prometheus.  Without HOST: only on this machine."),
+    typer.Option(metavar="[HOST:]PORT", help="Serve /metrics for Prometheus. HOST defaults to 127.0.0.1."),
 ]
 HealthPort = Annotated[
-    str | None, typer.Option(metavar="[HOST:]PORT", help="Serve /livez and /readyz.  It may be the port of --metrics.")
+    str | None, typer.Option(metavar="[HOST:]PORT", help="Serve /livez and /readyz. May share the port of --metrics.")
 ]
-HealthFile = Annotated[str | None, typer.Option(metavar="FILE", help="Keep this file up to date for reliamq health.")]
-App = Annotated[str, typer.Option(metavar="MODULE:APP", help="The application.")]
-Ids = Annotated[list[str] | None, typer.Argument(metavar="[MESSAGE_ID]...", help="Which ones; all must be there.")]
+HealthFile = Annotated[
+    str | None, typer.Option(metavar="FILE", help="Write the health to this file, for 'reliamq health'.")
+]
+App = Annotated[str, typer.Option(metavar="MODULE:APP", help="The application to load, such as orders:app.")]
+Ids = Annotated[
+    list[str] | None, typer.Argument(metavar="[MESSAGE_ID]...", help="Message ids. All of them must exist.")
+]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
-Limit = Annotated[int, typer.Option(min=1, help="At most so many.")]
-TenantName = Annotated[str | None, typer.Option("--tenant", help="Which tenant, if the application has tenants.")]
-Yes = Annotated[bool, typer.Option("--yes", help="Do not ask.")]
+Limit = Annotated[int, typer.Option(min=1, help="Maximum number of results.")]
+TenantName = Annotated[str | None, typer.Option("--tenant", help="The tenant, if the application has tenants.")]
+Yes = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")]
 
 
 def command_group(help: str | None = None) -> typer.Typer:
@@ -62,6 +84,6 @@ def command_group(help: str | None = None) -> typer.Typer:
         help=help,
         no_args_is_help=True,
         add_completion=False,
-        rich_markup_mode=None,  # loading Rich takes longer than all the rest of --help
-        pretty_exceptions_show_locals=False,  # locals hold secrets
+        rich_markup_mode=None,  # importing Rich takes longer than the rest of --help
+        pretty_exceptions_show_locals=False,  # locals may contain secrets
     )

@@ -1,4 +1,4 @@
-"""`reliamq asyncapi`: prints the AsyncAPI document of an application, or what breaks since an older one."""
+"""`reliamq asyncapi`: prints the AsyncAPI document of an application, or the breaking changes since an older one."""
 
 from __future__ import annotations
 
@@ -11,35 +11,37 @@ import typer
 from reliamq.asyncapi import breaking_changes, document_of
 from reliamq.cli.application import load_app
 from reliamq.cli.arguments import Target
-from reliamq.cli.terminal import plain, refuse, say
+from reliamq.cli.terminal import escape_controls, fail, print_notice
 
 __all__ = ["asyncapi"]
 
 
 def asyncapi(
     target: Target,
-    diff: Annotated[Path | None, typer.Option(metavar="OLD", help="Say what breaks since this document.")] = None,
-    title: Annotated[str | None, typer.Option(help="Of the application.  Without it: its module.")] = None,
-    api_version: Annotated[str, typer.Option(help="Of the application.")] = "1",
+    diff: Annotated[
+        Path | None, typer.Option(metavar="OLD", help="List the breaking changes since this document.")
+    ] = None,
+    title: Annotated[str | None, typer.Option(help="Title of the document. Default: the application's module.")] = None,
+    api_version: Annotated[str, typer.Option(help="Version of the application's API.")] = "1",
 ) -> None:
-    """Print the application's topics and messages as an AsyncAPI 3 document in JSON.  No broker is asked.
+    """Print the application's topics and messages as an AsyncAPI 3 document in JSON. No broker is contacted.
 
-    With --diff, print each change that breaks consumers instead.  Exit code 1 if there is one.
+    With --diff, print each change that breaks consumers instead. Exit code 1: there is a breaking change.
     """
     document = document_of(load_app(target), title=title or target.partition(":")[0], version=api_version)
     if diff is None:
         typer.echo(json.dumps(document, indent=2))
     elif changes := _changes_since(diff, document):
-        typer.echo(plain("\n".join(changes)))
+        typer.echo(escape_controls("\n".join(changes)))
         raise typer.Exit(1)
     else:
-        say(f"nothing breaks since {diff}")
+        print_notice(f"no breaking changes since {diff}")
 
 
 def _changes_since(file: Path, document: dict[str, Any]) -> list[str]:
     try:
-        return breaking_changes(json.loads(file.read_bytes()), document)  # from bytes, it reads UTF-16 too
+        return breaking_changes(json.loads(file.read_bytes()), document)  # given bytes, json also detects UTF-16
     except OSError as error:
-        refuse(f"{file} cannot be read: {error.strerror}")
+        fail(f"{file} cannot be read: {error.strerror}")
     except (ValueError, RecursionError) as error:
-        refuse(f"{file}: {error}; give a file with the JSON that this command printed for the older version")
+        fail(f"{file}: {error}; pass the JSON that this command printed for the older version")

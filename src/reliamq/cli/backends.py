@@ -1,4 +1,4 @@
-"""`reliamq backends`: lists the installed backends and what each can do."""
+"""`reliamq backends`: lists the installed backends and their capabilities."""
 
 from __future__ import annotations
 
@@ -18,33 +18,36 @@ __all__ = ["backends"]
 
 
 def backends(as_json: Json = False) -> None:
-    """List the installed backends.  Exit code 1 if one of them is broken."""
-    found = installed_backends()
-    described = [_describe(one) for one in found]
+    """List the installed backends and their capabilities. Exit code 1: a backend is broken."""
+    installed = installed_backends()
+    descriptions = [_describe(backend) for backend in installed]
+
     if as_json:
-        typer.echo(json.dumps(described))
+        typer.echo(json.dumps(descriptions))
     else:
-        print_records(("backend", "from", "scheme", "what it can do"), [row for one in described for row in _rows(one)])
-    raise typer.Exit(1 if any(one.fault and not one.extra_missing for one in found) else 0)
+        rows = [row for description in descriptions for row in _table_rows(description)]
+        print_records(("backend", "package", "scheme", "capabilities"), rows)
+    raise typer.Exit(1 if any(backend.fault and not backend.extra_missing for backend in installed) else 0)
 
 
 def _describe(backend: InstalledBackend) -> dict[str, Any]:
     schemes = {
-        scheme: {name: _plain(value) for name, value in asdict(capabilities).items() if value is not None}
+        scheme: {name: _json_value(value) for name, value in asdict(capabilities).items() if value is not None}
         for scheme, capabilities in backend.schemes.items()
     }
     return {"name": backend.name, "distribution": backend.distribution, "fault": backend.fault, "schemes": schemes}
 
 
-def _plain(value: object) -> object:
+def _json_value(value: object) -> object:
     return value.name.lower() if isinstance(value, Enum) else value
 
 
-def _rows(backend: dict[str, Any]) -> Iterator[dict[str, str]]:
-    """Yield a row of the table for each URL scheme of a backend, or one that says why the backend cannot be used."""
+def _table_rows(backend: dict[str, Any]) -> Iterator[dict[str, str]]:
+    """Yield a row for each URL scheme of a backend, or a row that explains why the backend is unusable."""
     names = {"name": backend["name"], "distribution": backend["distribution"]}
     if backend["fault"]:
-        yield {**names, "scheme": "", "can": backend["fault"]}
+        yield {**names, "scheme": "", "capabilities": backend["fault"]}
+
     for scheme, capabilities in backend["schemes"].items():
-        can = "\n".join(f"{name.replace('_', ' ')}: {value}" for name, value in capabilities.items())
-        yield {**names, "scheme": f"{scheme}://", "can": can}
+        text = "\n".join(f"{name.replace('_', ' ')}: {value}" for name, value in capabilities.items())
+        yield {**names, "scheme": f"{scheme}://", "capabilities": text}

@@ -1,4 +1,4 @@
-"""Lists all commands.  A command is imported only when somebody calls it or asks for its help."""
+"""The table of commands. A command's module is imported only when the command is run or its help is shown."""
 
 from __future__ import annotations
 
@@ -13,54 +13,55 @@ from reliamq.cli.arguments import command_group
 __all__ = ["COMMANDS", "all_commands", "command"]
 
 COMMANDS = {
-    "run": ("reliamq.cli.run:run", "Consume for every handler of the application."),
-    "relay": ("reliamq.cli.relay:relay", "Send what the outbox holds, until a signal."),
-    "publish": ("reliamq.cli.publish:publish", "Publish the lines of a file."),
-    "status": ("reliamq.cli.status:status", "Show what waits in each group and in the outbox."),
-    "pause": ("reliamq.cli.pause:pause", "Let all workers of a group take no more messages."),
-    "resume": ("reliamq.cli.pause:resume", "Let a paused group go on."),
-    "health": ("reliamq.cli.health:health", "Say whether a worker or relay lives, for a probe."),
-    "audit": ("reliamq.cli.audit:audit", "Read the live settings and say what loses messages."),
-    "dead-letters": ("reliamq.cli.dead_letters:commands", "Messages that were given up: show, replay, drop them."),
-    "outbox": ("reliamq.cli.outbox:commands", "The outbox table: what waits, what is parked, sending again."),
-    "ui": ("reliamq.cli.ui:ui", "Serve the operators' page."),
-    "adopt": ("reliamq.cli.adopt:adopt", "Let reliamq trim a topic that existed before it."),
-    "asyncapi": ("reliamq.cli.asyncapi:asyncapi", "Describe topics and messages, or say what breaks consumers."),
+    "run": ("reliamq.cli.run:run", "Run the application's handlers in worker processes."),
+    "relay": ("reliamq.cli.relay:relay", "Relay messages from the outbox to the broker."),
+    "publish": ("reliamq.cli.publish:publish", "Publish each line of a file as a message."),
+    "status": ("reliamq.cli.status:status", "Show consumer lag and the outbox backlog."),
+    "pause": ("reliamq.cli.pause:pause", "Pause a consumer group on all workers."),
+    "resume": ("reliamq.cli.pause:resume", "Resume a paused consumer group."),
+    "health": ("reliamq.cli.health:health", "Probe the liveness or readiness of a worker or relay."),
+    "audit": ("reliamq.cli.audit:audit", "Report live settings that can lose messages."),
+    "dead-letters": ("reliamq.cli.dead_letters:commands", "Inspect, replay and drop dead letters."),
+    "outbox": ("reliamq.cli.outbox:commands", "Inspect the outbox; requeue, purge or replay rows."),
+    "ui": ("reliamq.cli.ui:ui", "Serve the dashboard."),
+    "adopt": ("reliamq.cli.adopt:adopt", "Let reliamq trim a topic that it did not create."),
+    "asyncapi": ("reliamq.cli.asyncapi:asyncapi", "Print the AsyncAPI document, or its breaking changes."),
     "backends": ("reliamq.cli.backends:backends", "List the installed backends."),
     "prove": ("reliamq.cli.prove:prove", "Kill processes under load, and count every message."),
 }
-"""For the name of each command: where its function is, and its line of help."""
+"""The import path and the one-line help of each command."""
 
 
 def command(name: str) -> typer.Typer:
     """Import the command with this name."""
-    found = resolve_name(COMMANDS[name][0])
-    if isinstance(found, typer.Typer):
-        return found
-    alone = command_group()
-    alone.command(name)(found)
-    return alone
+    implementation = resolve_name(COMMANDS[name][0])
+    if isinstance(implementation, typer.Typer):
+        return implementation
+
+    wrapper = command_group()
+    wrapper.command(name)(implementation)
+    return wrapper
 
 
-class _Commands(TyperGroup):
-    """The group of all commands, which imports only the command that is called."""
+class _LazyGroup(TyperGroup):
+    """The top-level command group, which imports only the command that is run."""
 
     def __init__(self, **attributes: Any) -> None:
         super().__init__(**attributes)
-        self.commands = {name: TyperCommand(name, help=line) for name, (_, line) in COMMANDS.items()}
+        self.commands = {name: TyperCommand(name, help=summary) for name, (_, summary) in COMMANDS.items()}
 
     def resolve_command(self, ctx: Any, args: list[str]) -> tuple[str | None, Any, list[str]]:
-        """Import the command that `args` name.  Return its name, the command, and its own arguments."""
-        # A shell needs the command itself to complete its options
-        name, named, rest = super().resolve_command(ctx, args)
-        return name, named and typer.main.get_command(command(str(name))), rest
+        """Import the command that `args` name, and return its name, the command and the remaining arguments."""
+        # Shell completion needs the real command, because the placeholder has no options
+        name, placeholder, rest = super().resolve_command(ctx, args)
+        return name, placeholder and typer.main.get_command(command(str(name))), rest
 
 
 all_commands = typer.Typer(
     name="reliamq",
-    cls=_Commands,
+    cls=_LazyGroup,
     no_args_is_help=True,
-    rich_markup_mode=None,  # loading Rich takes longer than all the rest of --help
+    rich_markup_mode=None,  # importing Rich takes longer than the rest of --help
 )
 
 

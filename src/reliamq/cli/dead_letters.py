@@ -15,8 +15,16 @@ import typer
 from reliamq.app import Reliamq
 from reliamq.cli.application import check_topic, load_shared_app
 from reliamq.cli.arguments import App, Ids, Json, Limit, Reveal, Yes, command_group
-from reliamq.cli.serving import run_async
-from reliamq.cli.terminal import ask, check_choice, print_message, print_records, refuse, say, whole_message
+from reliamq.cli.runner import run_async
+from reliamq.cli.terminal import (
+    confirm,
+    fail,
+    message_fields,
+    print_message,
+    print_notice,
+    print_records,
+    require_ids_or_all,
+)
 from reliamq.operations.failures import DeadLetterMatches, DeadLetterQueue, ProgressCallback
 from reliamq.spi import DeadLetterRecord
 
@@ -67,13 +75,13 @@ def replay(
 
     A dead letter is deleted once the broker has confirmed its replay.
     """
-    check_choice(ids, select_all)
+    require_ids_or_all(ids, select_all)
     application = load_shared_app(app)
 
     async def replay_selected() -> int:
         records = await _select(application, topic, group, ids)
         if select_all and records:
-            ask(f"Replay {len(records)} messages?", yes, only_people=True)
+            confirm(f"Replay {len(records)} messages?", yes, interactive_only=True)
 
         progress = _progress_printer(len(records))
         return await DeadLetterQueue(application).replay(records, together=select_all, progress=progress)
@@ -91,13 +99,13 @@ def drop(
     yes: Yes = False,
 ) -> None:
     """Delete dead letters permanently."""
-    check_choice(ids, select_all)
+    require_ids_or_all(ids, select_all)
     application = load_shared_app(app)
 
     async def drop_selected() -> int:
         records = await _select(application, topic, group, ids)
         if records:
-            ask(f"Permanently delete {len(records)} dead letters?", yes, only_people=True)
+            confirm(f"Permanently delete {len(records)} dead letters?", yes, interactive_only=True)
 
         return await DeadLetterQueue(application).drop(records, progress=_progress_printer(len(records)))
 
@@ -112,7 +120,7 @@ def _progress_printer(total: int) -> ProgressCallback:
         nonlocal printed_at
         if time.monotonic() - printed_at >= PROGRESS_INTERVAL_SECONDS:
             printed_at = time.monotonic()
-            say(f"{done} of {total}")
+            print_notice(f"{done} of {total}")
 
     return print_progress
 
@@ -132,12 +140,14 @@ def _check_matches(
 ) -> None:
     """Report the dead letters that a search skipped. Exit with code 2 if an id, topic or group is unknown."""
     for (other_topic, other_group), count in matches.skipped.items():
-        say(f"skipped {count} not owned by this application; select with --topic {other_topic} --group {other_group}")
+        print_notice(
+            f"skipped {count} not owned by this application; select with --topic {other_topic} --group {other_group}"
+        )
 
     found_ids = {record.message.id for record in matches.records}
     missing = [message_id for message_id in ids or () if message_id not in found_ids]
     if missing:
-        refuse(f"there is no dead letter with id {', '.join(missing)}; nothing was done")
+        fail(f"there is no dead letter with id {', '.join(missing)}; nothing was done")
 
     if not matches.records and not matches.skipped:  # a misspelled name must not look like an empty queue
         _check_names(app, topic, group)
@@ -149,7 +159,7 @@ def _check_names(app: Reliamq, topic: str | None, group: str | None) -> None:
 
     groups = {declared.name for spec in app.specs() if topic in (None, spec.name) for declared in spec.groups}
     if group is not None and group not in groups:
-        refuse(f"there is no group '{group}'; the application has {', '.join(sorted(groups)) or 'none'}")
+        fail(f"there is no group '{group}'; the application has {', '.join(sorted(groups)) or 'none'}")
 
 
 def _summary(record: DeadLetterRecord) -> dict[str, Any]:
@@ -168,6 +178,6 @@ def _details(record: DeadLetterRecord, app: Reliamq, reveal: bool) -> dict[str, 
         **_summary(record),
         "handler": record.handler,
         "position": record.position,
-        **whole_message(record.message, app.topics, reveal=reveal),
+        **message_fields(record.message, app.topics, reveal=reveal),
         "traceback": record.traceback.splitlines(),
     }

@@ -1,4 +1,4 @@
-"""Defines the help and the arguments of `reliamq health`.  `main` runs ordinary calls without loading Typer."""
+"""`reliamq health`: its help and arguments. `main` runs ordinary calls directly, without importing Typer."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ __all__ = ["health"]
 
 
 def health(
-    file: Annotated[str, typer.Argument(metavar="FILE", help="What run or relay was given as --health-file.")],
-    ready: Annotated[bool, typer.Option("--ready", help="Ask whether it is ready, and not only alive.")] = False,
+    file: Annotated[str, typer.Argument(metavar="FILE", help="The --health-file of 'reliamq run' or 'reliamq relay'.")],
+    ready: Annotated[bool, typer.Option("--ready", help="Check readiness instead of liveness.")] = False,
 ) -> None:
-    """Say whether a running worker or relay lives, for an exec probe.  The exit code is 1 if it does not."""
+    """Check the liveness of a running worker or relay, as an exec probe. Exit code 1: the check failed."""
     raise typer.Exit(probe(file, ready=ready))

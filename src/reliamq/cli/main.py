@@ -1,4 +1,4 @@
-"""Starts the program `reliamq`, and loads only what its command needs, so that it starts quickly."""
+"""The entry point of the `reliamq` program. To start quickly, it imports only what the command needs."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ __all__ = ["main"]
 
 
 def main() -> None:
-    """Run the command that the program's arguments name."""
+    """Run the command in `sys.argv`."""
     try:
         _run(*sys.argv[1:])
-    except KeyboardInterrupt:  # while something was being imported
+    except KeyboardInterrupt:  # during an import
         sys.exit(130)
 
 
@@ -21,15 +21,17 @@ def _run(name: str = "", *rest: str) -> None:
 
         sys.stdout.write(f"reliamq {version('reliamq')}\n")
         return
-    files = [one for one in rest if one != "--ready"]
+
+    files = [argument for argument in rest if argument != "--ready"]
     if name == "health" and len(files) == 1 and not files[0].startswith("-"):
         from reliamq.cli.probe import probe
 
         sys.exit(probe(files[0], ready="--ready" in rest))
+
     from reliamq.cli.commands import COMMANDS, all_commands, command
 
     if name in COMMANDS:
-        # If it were called through `all_commands`, Typer would load pydantic to read the options of that group
+        # Bypass `all_commands`, because Typer would import pydantic to parse that group's options
         command(name)(list(rest), prog_name=f"reliamq {name}")
     else:
         all_commands()

@@ -15,17 +15,17 @@ from pydantic import TypeAdapter
 from reliamq.app import Reliamq
 from reliamq.cli.application import check_topic, load_app
 from reliamq.cli.arguments import App, Ids, Json, Limit, Reveal, TenantName, Yes, command_group
-from reliamq.cli.serving import run_async
+from reliamq.cli.runner import run_async
 from reliamq.cli.terminal import (
-    REFUSED,
-    ask,
-    check_choice,
-    plain,
+    EXIT_ERROR,
+    confirm,
+    escape_controls,
+    fail,
+    message_fields,
     print_message,
+    print_notice,
     print_records,
-    refuse,
-    say,
-    whole_message,
+    require_ids_or_all,
 )
 from reliamq.operations.failures import ParkedMessages
 from reliamq.runtime.errors import summarize_error
@@ -90,10 +90,10 @@ def _print_tenants(by_tenant: Mapping[str, Counts | Exception], as_json: bool) -
         typer.echo(json.dumps({name: _counts_as_json(counts) for name, counts in by_tenant.items()}))
     else:
         lines = [f"{name}: {_format_counts(counts)}" for name, counts in by_tenant.items()]
-        typer.echo(plain("\n".join(lines)) or "no tenant is listed")
+        typer.echo(escape_controls("\n".join(lines)) or "no tenant is listed")
 
     if any(isinstance(counts, Exception) for counts in by_tenant.values()):
-        raise typer.Exit(REFUSED)
+        raise typer.Exit(EXIT_ERROR)
 
 
 def _counts_as_json(counts: Counts | Exception) -> dict[str, object]:
@@ -133,7 +133,7 @@ def parked(app: App, limit: Limit = 100, as_json: Json = False, tenant: TenantNa
 @commands.command()
 def requeue(app: App, ids: Ids = None, select_all: SelectAll = False, tenant: TenantName = None) -> None:
     """Return parked rows to the relay, with a fresh attempt count. If any id is not parked, nothing is requeued."""
-    check_choice(ids, select_all)
+    require_ids_or_all(ids, select_all)
     outbox = ParkedMessages(load_app(app), tenant)
     selection = _select(outbox, ids or None)
 
@@ -150,7 +150,7 @@ def show(message_id: str, app: App, tenant: TenantName = None, reveal: Reveal = 
         _fail_not_parked([message_id])
 
     for parked_row in rows:
-        fields = whole_message(parked_row.row.message, application.topics, reveal=reveal)
+        fields = message_fields(parked_row.row.message, application.topics, reveal=reveal)
         print_message({**_summary(parked_row), "attempts": parked_row.row.attempts, **fields})
 
 
@@ -159,11 +159,11 @@ def purge(
     app: App, ids: Ids = None, select_all: SelectAll = False, yes: Yes = False, tenant: TenantName = None
 ) -> None:
     """Delete parked rows permanently, without sending them. If any id is not parked, nothing is deleted."""
-    check_choice(ids, select_all)
+    require_ids_or_all(ids, select_all)
     outbox = ParkedMessages(load_app(app), tenant)
     selection = _select(outbox, ids or None)
     if selection.counts:
-        ask(f"Remove {selection.counts.total()} messages that were never sent?", yes)
+        confirm(f"Remove {selection.counts.total()} messages that were never sent?", yes)
 
     removed = run_async(lambda: outbox.drop_selected(ids or None, selection))
     typer.echo(f"{removed} removed")
@@ -177,12 +177,14 @@ def _select(outbox: ParkedMessages, ids: Sequence[str] | None) -> Selection:
 
     if skipped:
         topics = ", ".join(skipped)
-        say(f"skipped {skipped.total()} in topics that this application does not declare ({topics}); select by id")
+        print_notice(
+            f"skipped {skipped.total()} in topics that this application does not declare ({topics}); select by id"
+        )
     return selection
 
 
 def _fail_not_parked(ids: Sequence[str]) -> NoReturn:
-    refuse(f"there is no parked row with id {', '.join(ids)}; nothing was done")
+    fail(f"there is no parked row with id {', '.join(ids)}; nothing was done")
 
 
 def _summary(parked_row: ParkedRow) -> dict[str, object]:
@@ -229,7 +231,7 @@ def replay(
         async with application.outbox_store(tenant=tenant) as store:
             return await store.replay(since=window.since, until=window.until, topic=topic)
 
-    ask(f"Send {window.rows} rows again?", yes)
+    confirm(f"Send {window.rows} rows again?", yes)
     typer.echo(f"{run_async(replay_window)} replayed")
 
 
@@ -238,11 +240,11 @@ def _print_window(app: Reliamq, window: KeptWindow, topic: str | None) -> None:
         check_topic(app, topic)
 
     if window.since < window.complete_from:
-        say(f"rows sent before {_format_time(window.complete_from)} have expired (outbox.keep)")
+        print_notice(f"rows sent before {_format_time(window.complete_from)} have expired (outbox.keep)")
     if window.oldest_sent_at is None:
-        say("no sent rows are retained")
+        print_notice("no sent rows are retained")
     elif window.since < window.oldest_sent_at:
-        say(f"the oldest retained row was sent at {_format_time(window.oldest_sent_at)}")
+        print_notice(f"the oldest retained row was sent at {_format_time(window.oldest_sent_at)}")
 
     if window.rows:
         rows = [
@@ -267,11 +269,11 @@ def _parse_time(option: str, text: str) -> datetime | timedelta:
             parsed = TypeAdapter[timedelta](Duration).validate_python(text)
 
     if parsed is None:
-        refuse(f"{option} {text}: must be {TIME_FORMATS}")
+        fail(f"{option} {text}: must be {TIME_FORMATS}")
     if isinstance(parsed, datetime) and parsed.tzinfo is None:
-        refuse(f"{option} {text}: a timestamp needs a time zone, such as 2026-11-25T10:00:00Z")
+        fail(f"{option} {text}: a timestamp needs a time zone, such as 2026-11-25T10:00:00Z")
     if isinstance(parsed, timedelta) and parsed <= timedelta(0):
-        refuse(f"{option} {text}: must be in the past")
+        fail(f"{option} {text}: must be in the past")
     return parsed
 
 

@@ -1,4 +1,4 @@
-"""`reliamq prove`: places test orders, kills the processes that it started for them, and counts every message."""
+"""`reliamq prove`: places test orders, kills its own processes under load, and accounts for every message."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ import typer
 from rich.console import Console
 from rich.live import Live
 
-from reliamq.cli.failures import what_failed
-from reliamq.cli.terminal import refuse
+from reliamq.cli.errors import describe_error
+from reliamq.cli.terminal import fail
 from reliamq.proving.bodies import copy_bodies
 from reliamq.proving.brokers import BrokerKiller
 from reliamq.proving.plan import Plan, Rule
@@ -27,10 +27,10 @@ from reliamq.proving.showing import print_introduction, print_result, progress_s
 
 __all__ = ["exit_code", "prove"]
 
-WRONG = 1
-INTERRUPTED = 130
+EXIT_VIOLATION = 1
+EXIT_INTERRUPTED = 130
 DEFAULT_SECONDS = 10.0
-DEFAULT_BROKER_PAUSE = 5.0
+DEFAULT_BROKER_KILL_INTERVAL = 5.0
 
 
 def prove(
@@ -44,23 +44,23 @@ def prove(
         float | None,
         typer.Option(
             min=0.1,
-            help="How long orders are placed; longer where 5 kills take longer.",
+            help="How long to place orders; extended if 5 kills take longer.",
             show_default=f"{DEFAULT_SECONDS:.0f}",
         ),
     ] = None,
     messages: Annotated[
         int | None,
-        typer.Option(min=1, help="Orders to place instead, however long it takes; one in twenty is rolled back."),
+        typer.Option(min=1, help="Number of orders to place, instead of --seconds; one in twenty is rolled back."),
     ] = None,
-    keys: Annotated[int, typer.Option(min=1, help="Accounts that they are spread over.")] = 100,
+    keys: Annotated[int, typer.Option(min=1, help="Number of accounts (message keys) in the orders.")] = 100,
     input: Annotated[
         Path | None,
-        typer.Option(help="Your own bodies instead: one JSON object a line; '-' for standard input.", allow_dash=True),
+        typer.Option(help="Use your own bodies: one JSON object per line; '-' for standard input.", allow_dash=True),
     ] = None,
     applications: Annotated[int, typer.Option(min=1, help="Processes that place orders.")] = 2,
     relays: Annotated[int, typer.Option(min=1, help="Processes that relay the outbox.")] = 2,
     workers: Annotated[int, typer.Option(min=1, help="Processes that apply effects.")] = 2,
-    kill_every: Annotated[float, typer.Option(min=0, help="Seconds between two kills of processes; 0: none.")] = 0.5,
+    kill_every: Annotated[float, typer.Option(min=0, help="Seconds between process kills; 0 disables them.")] = 0.5,
     kill_broker: Annotated[
         str | None,
         typer.Option(
@@ -73,42 +73,46 @@ def prove(
         float | None,
         typer.Option(
             min=0.1,
-            help="Seconds from when all brokers are whole to the next kill of one.",
-            show_default=f"{DEFAULT_BROKER_PAUSE:.0f}",
+            help="Seconds from the recovery of all brokers to the next broker kill.",
+            show_default=f"{DEFAULT_BROKER_KILL_INTERVAL:.0f}",
         ),
     ] = None,
-    seed: Annotated[int, typer.Option(help="Chooses accounts and victims.")] = 1,
+    seed: Annotated[int, typer.Option(help="Random seed for the accounts and the processes to kill.")] = 1,
     deadline: Annotated[
         float | None,
         typer.Option(
             min=0,
-            help="Seconds without an effect after which the rest is lost, counted from when all brokers are whole.",
-            show_default="60; 10 where a rule is broken and the broker is a file",
+            help="Seconds without progress, after all brokers have recovered, until missing messages count as lost.",
+            show_default="60; 10 with --break on the embedded default broker",
         ),
     ] = None,
-    report: Annotated[Path | None, typer.Option(help="Write a page about it to this HTML file.")] = None,
+    report: Annotated[Path | None, typer.Option(help="Write an HTML report to this file.")] = None,
     as_json: Annotated[bool, typer.Option("--json", help="End with one line of JSON.")] = False,
     broken: Annotated[
-        Rule | None, typer.Option("--break", help="Break this rule on purpose; it must be caught.")
+        Rule | None, typer.Option("--break", help="Break this rule on purpose, to show that the violation is detected.")
     ] = None,
 ) -> None:
-    """Start processes that place, send and handle test orders, kill some of them, and count every message at the end.
+    """Start processes that place, relay and handle test orders, kill some of them, and account for every message.
 
-    Exit code 0: no message was lost, doubled or reordered, and no order that was rolled back took effect.
+    Exit code 0: no message was lost, duplicated or reordered, and no rolled-back order took effect.
 
-    Exit code 1: at least one of these faults was found, or orders were not placed, or a process ended by itself.
+    Exit code 1: one of these violations was found, orders were not placed, or a process exited unexpectedly.
 
-    Exit code 2: bad arguments or an unreachable server.
+    Exit code 2: invalid arguments or an unreachable server.
 
-    Exit code 130: Ctrl-C or SIGTERM, and nothing was wrong so far.  Messages that were on their way are not judged.
+    Exit code 130: Ctrl-C or SIGTERM, with no violation so far. Messages in flight are not checked.
     """
     if sum(value is not None for value in (seconds, messages, input)) > 1:
-        refuse("--seconds, --messages and --input: give one; with --input each of its lines is an order")
+        fail("--seconds, --messages and --input: give only one; with --input, each line is an order")
     if kill_broker is None and kill_broker_every is not None:
-        refuse("--kill-broker-every: give --kill-broker, or there is nothing to kill brokers with")
-    with _clear_ends(), tempfile.TemporaryDirectory(prefix="reliamq-prove-") as name:
+        fail("--kill-broker-every: requires --kill-broker")
+    if deadline is None:
+        deadline = 60 if broken is None or broker is not None else 10
+
+    with _exit_on_known_errors(), tempfile.TemporaryDirectory(prefix="reliamq-prove-") as name:
         if report is not None:
-            report.open("a").close()  # a path that cannot be written is told before anything runs
+            report.open("a").close()  # fail early if the path is not writable
+
         folder = Path(name)
         bodies = None if input is None else folder / "bodies.ndjson"
         plan = Plan(
@@ -122,14 +126,15 @@ def prove(
             seed=seed,
             seconds=seconds or DEFAULT_SECONDS,
             kill_every=kill_every,
-            deadline=deadline if deadline is not None else 60 if broken is None or broker is not None else 10,
+            deadline=deadline,
             broken=broken,
             bodies=bodies,
         )
-        brokers = BrokerKiller(kill_broker, every=kill_broker_every or DEFAULT_BROKER_PAUSE, seed=seed)
+        brokers = BrokerKiller(kill_broker, every=kill_broker_every or DEFAULT_BROKER_KILL_INTERVAL, seed=seed)
         console = Console(stderr=as_json)
         result = _run(plan, brokers, console)
-        print_result(result, console)  # before the page, which may fail
+
+        print_result(result, console)  # before the report, because writing that may fail
         if as_json:
             typer.echo(result_json(result))
         if report is not None:
@@ -140,30 +145,31 @@ def prove(
 
 def _run(plan: Plan, brokers: BrokerKiller, console: Console) -> Result:
     live = Live(console=console, refresh_per_second=8, transient=True)
-    with closing(Fleet(plan)) as fleet, live:  # the fleet before the display has its thread, because it forks
+    with closing(Fleet(plan)) as fleet, live:  # the fleet forks, so it must start before the display's thread
         anyio.run(prepare, plan, brokers)
         print_introduction(plan, console)
         return run(plan, fleet, brokers, progress_shower(live, plan))
 
 
 def exit_code(result: Result) -> int:
-    """Return the exit code for a result, as `prove` explains it."""
+    """Return the exit code for a result, as documented in `prove`."""
     if not result.holds:
-        return WRONG
-    return INTERRUPTED if result.interrupted else 0
+        return EXIT_VIOLATION
+    return EXIT_INTERRUPTED if result.interrupted else 0
 
 
 @contextmanager
-def _clear_ends() -> Iterator[None]:
-    """If the `with` block fails with a known error, or is interrupted, print one line that says so, and exit."""
-    before = signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that temporary files are removed
+def _exit_on_known_errors() -> Iterator[None]:
+    """Turn a known error or an interrupt in the `with` block into a one-line message and an exit code."""
+    previous_handler = signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that temporary files are removed
     try:
         yield
     except KeyboardInterrupt:
-        refuse("interrupted before there was anything to judge", INTERRUPTED)
+        fail("interrupted before there was anything to check", EXIT_INTERRUPTED)
     except Exception as error:
-        if (why := what_failed(error)) is None:
+        reason = describe_error(error)
+        if reason is None:
             raise
-        refuse(why)
+        fail(reason)
     finally:
-        signal.signal(signal.SIGTERM, before)
+        signal.signal(signal.SIGTERM, previous_handler)

@@ -1,6 +1,6 @@
-"""`reliamq publish`: publishes each line of a file as a message, and names the lines that are not confirmed.
+"""`reliamq publish`: publishes each line of a file as a message, and reports the lines that are not confirmed.
 
-The file is read once, from its beginning to its end, so it may be a pipe.
+The file is read once and sequentially, so it may be a pipe.
 """
 
 from __future__ import annotations
@@ -31,8 +31,8 @@ from reliamq.brokers import Brokers
 from reliamq.cli.application import check_topic, load_shared_app
 from reliamq.cli.arguments import TenantName
 from reliamq.cli.line_checks import parse_line
-from reliamq.cli.serving import keep_reporting, run_async
-from reliamq.cli.terminal import REFUSED, refuse, say
+from reliamq.cli.runner import report_periodically, run_async
+from reliamq.cli.terminal import EXIT_ERROR, fail, print_notice
 from reliamq.runtime.tasks import background_tasks
 from reliamq.runtime.text import visible
 from reliamq.spi import ConfigurationError, PublishError, Unconfirmed
@@ -43,13 +43,13 @@ from reliamq.topics.topic import new_message_id
 __all__ = ["publish"]
 
 STDIN = Path("-")
-NOT_CONFIRMED = 1
-INTERRUPTED = 130
-SHOWN = 20
-"""So many faults of one kind are shown.  Further faults are only counted."""
-WRITTEN_LONGER = 10
-"""A line may be this many times as long as the topic's largest message, because spaces and escapes are not sent."""
-FORMS = (
+EXIT_UNCONFIRMED = 1
+EXIT_INTERRUPTED = 130
+MAX_ERRORS_SHOWN = 20
+"""The number of errors of each kind that are printed. Further errors are only counted."""
+LINE_LENGTH_FACTOR = 10
+"""A line may be this many times the topic's message size limit, because whitespace and escapes are not sent."""
+OTHER_FORMATS = (
     (rb"\x1f\x8b", "gzip", "gunzip -c"),
     (rb"BZh", "bzip2", "bunzip2 -c"),
     (rb"\x28\xb5\x2f\xfd", "zstd", "zstd -dc"),
@@ -60,48 +60,54 @@ FORMS = (
     (rb"[^\n]*\}\r+\{", "lines that end with a carriage return only", "tr '\\r' '\\n' <"),
     (rb"[^{]*[,;\t][^{]*\Z", "CSV", "mlr --icsv --ojsonl cat"),
 )
-"""How a file in another form begins, the name of the form, and the command that turns it into lines of JSON."""
+"""For each unsupported format: a pattern for the start of the file, its name, and a command that converts it."""
 
 
 def publish(
     topic: Annotated[str, typer.Argument(help="Name of the topic.")],
-    file: Annotated[Path, typer.Option(help="One JSON object a line; '-' for standard input.", allow_dash=True)],
-    app: Annotated[str, typer.Option(metavar="MODULE:APP", help="The application that has the topic.")],
-    message_type: Annotated[str | None, typer.Option("--type", help="Where the topic has several types.")] = None,
-    concurrency: Annotated[int, typer.Option(min=1, help="Messages that wait for their confirm at once.")] = 256,
-    id_field: Annotated[str | None, typer.Option(help="A field that is unique: its value is the message's id.")] = None,
+    file: Annotated[Path, typer.Option(help="One JSON object per line; '-' for standard input.", allow_dash=True)],
+    app: Annotated[str, typer.Option(metavar="MODULE:APP", help="The application that declares the topic.")],
+    message_type: Annotated[
+        str | None, typer.Option("--type", help="The message type, if the topic has several.")
+    ] = None,
+    concurrency: Annotated[int, typer.Option(min=1, help="Maximum number of unconfirmed messages in flight.")] = 256,
+    id_field: Annotated[str | None, typer.Option(help="A unique field whose value becomes the message id.")] = None,
     run_id: Annotated[
-        str | None, typer.Option(help="Go on with this run: lines that it stored keep their ids.")
+        str | None, typer.Option(help="Start or resume this run. Within a run, a line always gets the same id.")
     ] = None,
     tenant: TenantName = None,
     allow_unknown_fields: Annotated[
-        bool, typer.Option("--allow-unknown-fields", help="Drop fields that the model lacks; do not refuse the line.")
+        bool,
+        typer.Option("--allow-unknown-fields", help="Drop fields that the model lacks, instead of rejecting the line."),
     ] = False,
 ) -> None:
-    """Publish each line of a file as a message.  If a line is wrong, the other lines are still published.
+    """Publish each line of a file as a message. An invalid line does not stop the other lines.
 
     Exit code 1: the broker did not confirm every message.
 
-    Exit code 2: a line is no message of the topic, an argument is wrong, or the broker cannot be reached.
+    Exit code 2: a line or an argument is invalid, or the broker is unreachable.
 
     Exit code 130: Ctrl-C or SIGTERM.
     """
     application = load_shared_app(app)
     check_topic(application, topic)
-    the_topic = application.topics[topic]
-    _check_type(the_topic, message_type, id_field)
+    declared = application.topics[topic]
+    _check_type_options(declared, message_type, id_field)
     if tenant is not None:
         run_async(lambda: _check_tenant(application, tenant))
-    with _open(file) as lines:
-        _check_form(the_topic, file, lines, app)
+
+    with _open_input(file) as lines:
+        _check_format(declared, file, lines, app)
         run = _Run(
-            the_topic, str(file), message_type, id_field, run_id or new_message_id(), tenant, allow_unknown_fields
+            declared, str(file), message_type, id_field, run_id or new_message_id(), tenant, allow_unknown_fields
         )
-        signal.signal(signal.SIGINT, signal.default_int_handler)  # a script's background jobs ignore it
+
+        signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell script's background jobs ignore SIGINT
         signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
-        with suppress(KeyboardInterrupt):  # the run knows how far it came
-            run_async(lambda: _publish(application, run, lines, concurrency))
-    run.conclude()
+        with suppress(KeyboardInterrupt):  # `finish` reports the interruption
+            run_async(lambda: _publish_lines(application, run, lines, concurrency))
+
+    run.finish()
 
 
 async def _check_tenant(app: Reliamq, name: str) -> None:
@@ -109,75 +115,74 @@ async def _check_tenant(app: Reliamq, name: str) -> None:
         raise ConfigurationError(f"--tenant {name}: the application has no such tenant")
 
 
-def _check_type(topic: Topic[Any], message_type: str | None, id_field: str | None) -> None:
+def _check_type_options(topic: Topic[Any], message_type: str | None, id_field: str | None) -> None:
     models = {type_name(model): model for model in topic.models}
     if message_type is None and len(models) > 1:
-        refuse(f"topic '{topic.name}' has several types, name one with --type: {', '.join(models)}")
+        fail(f"topic '{topic.name}' has several types, name one with --type: {', '.join(models)}")
     if message_type is not None and message_type not in models:
-        refuse(f"--type {message_type}: topic '{topic.name}' has {', '.join(models)}")
+        fail(f"--type {message_type}: topic '{topic.name}' has {', '.join(models)}")
+
     fields = models[message_type or next(iter(models))].model_fields
     if id_field is not None and id_field not in fields:
-        refuse(f"--id-field {id_field}: messages of topic '{topic.name}' have {', '.join(fields)}")
+        fail(f"--id-field {id_field}: messages of topic '{topic.name}' have {', '.join(fields)}")
 
 
-def _open(file: Path) -> AbstractContextManager[BufferedReader]:
+def _open_input(file: Path) -> AbstractContextManager[BufferedReader]:
     if file == STDIN:
         return nullcontext(cast(BufferedReader, sys.stdin.buffer))
     try:
         return file.open("rb")
     except OSError as error:
-        refuse(f"--file {file}: {error.strerror}")
+        fail(f"--file {file}: {error.strerror}")
 
 
-def _check_form(topic: Topic[Any], file: Path, lines: BufferedReader, app: str) -> None:
-    """Exit with 2 if a file begins like another form, such as CSV, and show a command that converts and publishes it.
-
-    app: the application, as `MODULE:APP`, for that command.
-    """
-    if any(issubclass(model, RootModel) for model in topic.models):  # such a message need not be an object
+def _check_format(topic: Topic[Any], file: Path, lines: BufferedReader, target: str) -> None:
+    """Exit with code 2 if the file is in another format, such as CSV, and suggest a command that converts it."""
+    if any(issubclass(model, RootModel) for model in topic.models):  # such a message does not have to be an object
         return
+
     start = lines.peek().removeprefix(codecs.BOM_UTF8)
-    for pattern, form, command in FORMS:
+    for pattern, format_name, command in OTHER_FORMATS:
         if re.match(pattern, start, re.DOTALL):
-            name = "" if file == STDIN else f" {quote(str(file))}"
-            convert = command.removesuffix(" <") if file == STDIN else command
-            again = f"{convert}{name} | reliamq publish {topic.name} --app {app} --file -"
-            refuse(f"--file {file}: holds {form}, not one JSON object a line; try {again}")
+            convert = command.removesuffix(" <") if file == STDIN else f"{command} {quote(str(file))}"
+            suggestion = f"{convert} | reliamq publish {topic.name} --app {target} --file -"
+            fail(f"--file {file}: contains {format_name}, not one JSON object per line; try {suggestion}")
 
 
-async def _publish(app: Reliamq, run: _Run, lines: BufferedReader, concurrency: int) -> None:
-    free = anyio.Semaphore(concurrency)
+async def _publish_lines(app: Reliamq, run: _Run, lines: BufferedReader, concurrency: int) -> None:
+    slots = anyio.Semaphore(concurrency)
 
-    async def work(number: int, line: bytes) -> None:
+    async def publish_line(number: int, line: bytes) -> None:
         try:
             await run.publish(app, number, line)
         finally:
-            free.release()
+            slots.release()
 
-    await _reach_broker(app, run.topic)
-    async with app, background_tasks(keep_reporting(run.report)), anyio.create_task_group() as tasks:
-        async for number, line in _numbered(lines, run.longest):
-            await free.acquire()
-            run.line, run.begun = number, run.begun + 1
-            tasks.start_soon(work, number, line)  # tasks begin in this order, which keeps that of each key
-        run.is_read = True
+    await _check_broker(app, run.topic)
+    async with app, background_tasks(report_periodically(run.report)), anyio.create_task_group() as tasks:
+        async for number, line in _read_lines(lines, run.line_limit):
+            await slots.acquire()
+            run.last_line = number
+            run.started += 1
+            tasks.start_soon(publish_line, number, line)  # tasks start in this order, which keeps each key in order
+        run.reached_end = True
 
 
-async def _reach_broker(app: Reliamq, topic: Topic[Any]) -> None:
-    """Raise BrokerUnavailable if the topic's broker is away, because an application with several opens all the same."""
+async def _check_broker(app: Reliamq, topic: Topic[Any]) -> None:
+    """Raise BrokerUnavailable if the topic's broker is down, because an application with several opens regardless."""
     if isinstance(app.backend, Brokers):
         async with app.backend.routes.of(topic.name).backend.storage():
             pass
 
 
-async def _numbered(lines: BufferedReader, longest: int) -> AsyncIterator[tuple[int, bytes]]:
-    """Yield each line that is not empty, with its number.  Of a line over `longest` bytes, yield only so many."""
+async def _read_lines(lines: BufferedReader, limit: int) -> AsyncIterator[tuple[int, bytes]]:
+    """Yield each non-empty line with its number, truncated to `limit` bytes."""
     is_file = stat.S_ISREG(os.fstat(lines.fileno()).st_mode)
 
     async def read() -> bytes:
         if is_file:
-            return lines.readline(longest)
-        return await anyio.to_thread.run_sync(lines.readline, longest, abandon_on_cancel=True)  # a pipe may let us wait
+            return lines.readline(limit)
+        return await anyio.to_thread.run_sync(lines.readline, limit, abandon_on_cancel=True)  # a pipe may block
 
     number = 0
     while line := await read():
@@ -185,18 +190,21 @@ async def _numbered(lines: BufferedReader, longest: int) -> AsyncIterator[tuple[
         text = line.removeprefix(codecs.BOM_UTF8).strip()
         if text:
             yield number, text
-        while len(line) == longest and not line.endswith(b"\n"):
+        while len(line) == limit and not line.endswith(b"\n"):  # skip the rest of a truncated line
             line = await read()
 
 
 @dataclass(slots=True)
 class _Run:
-    """Publishes the lines of a file, and counts what became of them.
+    """Publishes the lines of a file, and counts their outcomes.
 
-    id: names this run.  The ids of its messages are made from it if there is no `id_field`.
-    line: the number of the last line that was read.  begun: how many lines were read, without empty ones.
-    known: how many messages the broker had already, by their ids.
-    wrong: how many of these lines are no message of the topic.
+    Attributes:
+        id: Identifies the run. Without an `id_field`, the message ids are derived from it.
+        last_line: The number of the last line that was read.
+        reached_end: Whether the whole file was read.
+        started: The number of non-empty lines that were read.
+        duplicates: The number of confirmed messages whose ids the broker had already stored.
+        invalid: The number of lines that are not a valid message of the topic.
     """
 
     topic: Topic[Any]
@@ -206,73 +214,80 @@ class _Run:
     id: str
     tenant: str | None = None
     allow_unknown_fields: bool = False
-    line: int = 0
-    is_read: bool = False
-    begun: int = 0
+    last_line: int = 0
+    reached_end: bool = False
+    started: int = 0
     confirmed: int = 0
-    known: int = 0
-    wrong: int = 0
+    duplicates: int = 0
+    invalid: int = 0
     unconfirmed: int = 0
 
     @property
-    def longest(self) -> int:
-        """The length in bytes at which a line is too long to be published."""
-        return self.topic.max_message_bytes * WRITTEN_LONGER
+    def line_limit(self) -> int:
+        """The length in bytes at which a line is too long to publish."""
+        return self.topic.max_message_bytes * LINE_LENGTH_FACTOR
 
     async def publish(self, app: Reliamq, number: int, line: bytes) -> None:
-        """Publish one line, or print what is wrong with it.  number: the number of the line in the file."""
+        """Publish the line with this number, or print why it failed."""
         try:
-            if len(line) >= self.longest:
+            if len(line) >= self.line_limit:
                 limit = self.topic.max_message_bytes
-                raise ValueError(f"it is far over the topic's limit of {limit} bytes, max_message_bytes")
-            line.decode()  # pydantic's error would not name the encoding
+                raise ValueError(f"the line is far over the topic's limit of {limit} bytes, max_message_bytes")
+            line.decode()  # pydantic's error would not mention the encoding
             parse = partial(self.topic.parse, message_type=self.message_type)
             model = parse_line(line, parse, allow_unknown_fields=self.allow_unknown_fields)
-            message = self.topic.message(model, id=self._id_of(model, number, line), tenant=self.tenant)
+            message = self.topic.message(model, id=self._message_id(model, number, line), tenant=self.tenant)
         except (PublishError, ValueError) as error:
-            self.wrong += 1
-            self._show(self.wrong, number, f"{error} (not sent)")
+            self.invalid += 1
+            self._print_error(self.invalid, number, f"{error} (not sent)")
             return
+
         try:
             confirmation = await app.publish(message)
         except PublishError as error:
             self.unconfirmed += 1
-            certain = "may be stored; repeat it with the same id" if isinstance(error, Unconfirmed) else "not stored"
-            self._show(self.unconfirmed, number, f"{error} ({certain})")
+            outcome = "may be stored; retry it with the same id" if isinstance(error, Unconfirmed) else "not stored"
+            self._print_error(self.unconfirmed, number, f"{error} ({outcome})")
         else:
             self.confirmed += 1
-            self.known += confirmation.duplicate
+            self.duplicates += confirmation.duplicate
 
-    def _id_of(self, model: Any, number: int, line: bytes) -> str:
+    def _message_id(self, model: Any, number: int, line: bytes) -> str:
         if self.id_field is None:
             return str(uuid5(NAMESPACE_URL, f"{self.id} {Path(self.file).name} {number} {line!r}"))
-        if (value := getattr(model, self.id_field)) is None:  # else all such messages would have one id
+
+        value = getattr(model, self.id_field)
+        if value is None:  # otherwise all such messages would share one id
             raise ValueError(f"field '{self.id_field}': the id is missing")
         return str(value)
 
-    def _show(self, count: int, number: int, fault: str) -> None:
-        if count <= SHOWN:
-            typer.echo(visible(f"{self.file}, line {number}: {fault}"), err=True)
-        if count == SHOWN:
-            say("more of this kind are only counted")
+    def _print_error(self, count: int, number: int, error: str) -> None:
+        if count <= MAX_ERRORS_SHOWN:
+            typer.echo(visible(f"{self.file}, line {number}: {error}"), err=True)
+        if count == MAX_ERRORS_SHOWN:
+            print_notice("further errors of this kind are only counted")
 
     def report(self) -> None:
-        say(f"line {self.line}: {self.confirmed} confirmed, {self.wrong + self.unconfirmed} not")
+        print_notice(f"line {self.last_line}: {self.confirmed} confirmed, {self.invalid + self.unconfirmed} not")
 
-    def conclude(self) -> None:
-        """Print how many lines were confirmed, and exit with the code that `publish` explains."""
-        doubt = self.begun - self.confirmed - self.wrong - self.unconfirmed
-        interrupted = doubt > 0 or not self.is_read
+    def finish(self) -> None:
+        """Print the totals, and exit with the code documented in `publish`."""
+        in_flight = self.started - self.confirmed - self.invalid - self.unconfirmed
+        interrupted = in_flight > 0 or not self.reached_end
         if interrupted:
-            say(f"interrupted at line {self.line}; {doubt} messages were on their way and may be stored")
-        elif not self.begun:
-            refuse(f"--file {self.file}: holds no line")
-        if self.id_field is None and (interrupted or self.begun > self.confirmed > 0 or self.unconfirmed):
-            say(f"to repeat it without doubling what is stored, add --run-id {self.id}")
-        if self.known:
-            say(f"{self.known} of the confirmed messages were stored before, by their ids, and are not stored again")
-        typer.echo(f"{self.confirmed} confirmed, {self.begun - self.confirmed} not")
+            print_notice(f"interrupted at line {self.last_line}; {in_flight} messages were in flight and may be stored")
+        elif not self.started:
+            fail(f"--file {self.file}: contains no lines")
+
+        if self.id_field is None and (interrupted or self.started > self.confirmed > 0 or self.unconfirmed):
+            print_notice(f"to retry without duplicating the stored messages, add --run-id {self.id}")
+        if self.duplicates:
+            print_notice(f"{self.duplicates} of the confirmed messages were stored before, and were deduplicated by id")
+        typer.echo(f"{self.confirmed} confirmed, {self.started - self.confirmed} not")
+
         if interrupted:
             sys.stdout.flush()
-            os._exit(INTERRUPTED)  # Python would wait for the thread that reads the pipe
-        raise typer.Exit(NOT_CONFIRMED if self.unconfirmed else REFUSED if self.wrong else 0)
+            os._exit(EXIT_INTERRUPTED)  # a normal exit would wait for the thread that reads the pipe
+        if self.unconfirmed:
+            raise typer.Exit(EXIT_UNCONFIRMED)
+        raise typer.Exit(EXIT_ERROR if self.invalid else 0)

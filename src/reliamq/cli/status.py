@@ -1,26 +1,27 @@
-"""Defines `reliamq status`, which shows the backlog of each group and of the outbox."""
+"""`reliamq status`: shows the lag of each consumer group and the backlog of the outbox."""
 
 from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Annotated
 
-import anyio
 import typer
 from pydantic import TypeAdapter
 
 from reliamq.app import Paused, Reliamq, Status
 from reliamq.cli.application import load_shared_app
 from reliamq.cli.arguments import Json, Target
-from reliamq.cli.serving import run_async
-from reliamq.cli.terminal import plain, refuse, say
+from reliamq.cli.runner import run_async
+from reliamq.cli.terminal import escape_controls, fail, print_notice
 from reliamq.monitoring.status import asking_all
 from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.polling import poll
 from reliamq.settings.durations import Duration
 from reliamq.spi import GroupStatus, OutboxStatus
 
@@ -32,179 +33,216 @@ NO_RELAY = (
     "outbox: no relay is running, or the relays are behind or cannot reach the broker; "
     "'reliamq relay MODULE:APP' starts one"
 )
-COLUMNS = ("topic", "group", "unfinished", "oldest", "retrying", "dead", "members")
-NAMES = 2  # this many columns at the left hold names; the other columns hold numbers
+COLUMNS = ("topic", "group", "lag", "oldest", "retrying", "dead", "consumers")
+NAME_COLUMNS = 2  # the first columns hold names and are left-aligned; the others hold numbers
 
 
 def status(
     target: Target,
-    watch: Annotated[bool, typer.Option("--watch", help="Ask again every two seconds, until Ctrl-C.")] = False,
+    watch: Annotated[bool, typer.Option("--watch", help="Refresh every two seconds, until Ctrl-C.")] = False,
     as_json: Json = False,
     max_age: Annotated[
-        str | None, typer.Option(metavar="TIME", help="Exit code 1 if a message has waited longer, such as 5m.")
+        str | None, typer.Option(metavar="TIME", help="Exit with code 1 if a pending message is older, such as 5m.")
     ] = None,
 ) -> None:
-    """Show what each group has not finished, how old it is and who works on it, and what waits in the outbox.
+    """Show the lag, the oldest message and the consumers of each group, and the backlog of the outbox.
 
-    A number with ~ is an estimate, and ? is unknown.  This changes nothing.
+    A number with ~ is an estimate, and ? means unknown. This command is read-only.
     """
-    limit, app = None if max_age is None else _seconds(max_age), load_shared_app(target)
+    limit = None if max_age is None else _parse_max_age(max_age)
+    app = load_shared_app(target)
 
-    def show(found: Status) -> bool:
-        typer.echo(json.dumps(_for_json(found)) if as_json else plain("\n".join(_lines(found))))
-        too_old = [] if limit is None else list(_too_old(found, limit))
-        for line in too_old:
-            say(line)
-        return bool(too_old)
+    def show(snapshot: Status) -> bool:
+        """Print the status, and return whether it violates --max-age."""
+        typer.echo(json.dumps(_as_json(snapshot)) if as_json else escape_controls("\n".join(_format_status(snapshot))))
+
+        violations = [] if limit is None else list(_age_violations(snapshot, limit))
+        for violation in violations:
+            print_notice(violation)
+        return bool(violations)
 
     if watch:
-        run_async(lambda: _watch(app, show, clears=sys.stdout.isatty() and not as_json))
+        run_async(lambda: _watch(app, show, clear_screen=sys.stdout.isatty() and not as_json))
     raise typer.Exit(1 if show(run_async(app.status)) else 0)
 
 
-async def _watch(app: Reliamq, show: Callable[[Status], object], *, clears: bool) -> None:
-    """Show the status repeatedly, and continue after an outage.  clears: whether to clear the screen each time."""
-    from reliamq.cli.failures import what_passes
+async def _watch(app: Reliamq, show: Callable[[Status], object], *, clear_screen: bool) -> None:
+    """Show the status until cancelled, and reconnect after a transient error."""
+    from reliamq.cli.errors import describe_transient_error
 
-    while True:
-        try:
-            async with asking_all(app.backend, app.specs(), app.settings, app.tenants) as ask:
-                while found := await ask():
-                    if clears:
-                        typer.echo("\x1b[H\x1b[2J", nl=False)
-                    show(found)
-                    await anyio.sleep(WATCH_SECONDS)
-        except Exception as error:
-            if isinstance(error, BrokenPipeError) or (why := what_passes(error)) is None:
-                raise
-            say(f"{why}; trying again")
-            await anyio.sleep(WATCH_SECONDS)
+    async def refresh(read: Callable[[], Awaitable[Status]]) -> None:
+        snapshot = await read()
+        if clear_screen:
+            typer.echo("\x1b[H\x1b[2J", nl=False)
+        show(snapshot)
+
+    async def connect_and_refresh() -> None:
+        async with asking_all(app.backend, app.specs(), app.settings, app.tenants) as read:
+            await poll(partial(refresh, read), WATCH_SECONDS)
+
+    def report_error(error: Exception) -> None:
+        reason = None if isinstance(error, BrokenPipeError) else describe_transient_error(error)
+        if reason is None:
+            raise error
+        print_notice(f"{reason}; retrying")
+
+    await poll(connect_and_refresh, WATCH_SECONDS, report_error)
 
 
-def _seconds(text: str) -> float:
+def _parse_max_age(text: str) -> float:
     seconds = -1.0
     with suppress(ValueError):
         seconds = TypeAdapter[timedelta](Duration).validate_python(text).total_seconds()
     if seconds < 0:
-        refuse(f"--max-age {text}: must be a length of time, such as 90s, 5m or 2h")
+        fail(f"--max-age {text}: must be a duration, such as 90s, 5m or 2h")
     return seconds
 
 
-def _too_old(found: Status, limit: float) -> Iterator[str]:
-    """Yield a sentence for each group or outbox that has, or may have, a message older than `limit` seconds."""
-    for one in found.groups or ():
-        where = f"topic '{one.topic}', group '{one.group}'"
-        if (one.oldest_seconds or 0) > limit:
-            yield f"{where}: the oldest message has waited for {_age(one.oldest_seconds or 0)}"
-        elif "oldest_seconds" in one.estimates:
-            yield f"{where}: the broker does not tell how old some messages are, so they may be too old"
-    if found.groups is None:
-        yield "the backend does not tell how old messages are, so they may be too old"
-    for name in found.away:
-        yield f"broker '{name}' does not tell how old messages are, so they may be too old"
-    of_tenants = [(f"the outbox of tenant '{name}'", rows) for name, rows in (found.tenants or {}).items()]
-    for whose, rows in [("the outbox", found.outbox)] if found.tenants is None else of_tenants:
-        if isinstance(rows, Exception):
-            yield f"{whose}: its database does not answer, so its rows may be too old"
-        elif rows is not None and (age := rows.oldest_seconds or 0) > limit:
-            yield f"{whose}: the oldest row has waited for {_age(age)}"
+def _age_violations(snapshot: Status, limit: float) -> Iterator[str]:
+    """Yield a line for each group or outbox that has, or may have, a message older than `limit` seconds."""
+    for group in snapshot.groups or ():
+        subject = f"topic '{group.topic}', group '{group.group}'"
+        age = group.oldest_seconds or 0
+        if age > limit:
+            yield f"{subject}: the oldest message has waited for {_format_age(age)}"
+        elif "oldest_seconds" in group.estimates:
+            yield f"{subject}: the broker does not report the age of some messages, so they may be too old"
+
+    if snapshot.groups is None:
+        yield "the backend does not report the age of messages, so they may be too old"
+    for name in snapshot.away:
+        yield f"broker '{name}' did not report the age of its messages, so they may be too old"
+
+    outboxes: Mapping[str, OutboxStatus | Exception | None] = {"the outbox": snapshot.outbox}
+    if snapshot.tenants is not None:
+        outboxes = {f"the outbox of tenant '{name}'": outbox for name, outbox in snapshot.tenants.items()}
+    for subject, outbox in outboxes.items():
+        if isinstance(outbox, Exception):
+            yield f"{subject}: its database is unavailable, so its rows may be too old"
+        elif outbox is not None and (age := outbox.oldest_seconds or 0) > limit:
+            yield f"{subject}: the oldest row has waited for {_format_age(age)}"
 
 
-def _for_json(found: Status) -> dict[str, object]:
-    groups = [{**asdict(one), "estimates": sorted(one.estimates)} for one in found.groups or ()]
-    tenants = {name: _rows_for_json(rows) for name, rows in (found.tenants or {}).items()}
-    return {
+# --- JSON output ---
+
+
+def _as_json(snapshot: Status) -> dict[str, object]:
+    groups = [{**asdict(group), "estimates": sorted(group.estimates)} for group in snapshot.groups or ()]
+    document: dict[str, object] = {
         "time": datetime.now(UTC).isoformat(timespec="seconds"),
-        "groups": None if found.groups is None else groups,
-        "undeclared": [{"topic": topic, "group": group} for topic, group in found.undeclared],
-        "outbox": found.outbox and _rows_for_json(found.outbox),
-        **({} if found.tenants is None else {"tenants": tenants}),
-        **({"away": {name: summarize_error(error) for name, error in found.away.items()}} if found.away else {}),
-        **({} if found.paused == {} else {"paused": found.paused and _pauses_for_json(found.paused)}),
+        "groups": None if snapshot.groups is None else groups,
+        "undeclared": [{"topic": topic, "group": group} for topic, group in snapshot.undeclared],
+        "outbox": snapshot.outbox and _outbox_as_json(snapshot.outbox),
+    }
+
+    if snapshot.tenants is not None:
+        document["tenants"] = {name: _outbox_as_json(outbox) for name, outbox in snapshot.tenants.items()}
+    if snapshot.away:
+        document["away"] = {name: summarize_error(error) for name, error in snapshot.away.items()}
+    if snapshot.paused != {}:  # None means unknown, and is printed as null
+        document["paused"] = snapshot.paused and _pauses_as_json(snapshot.paused)
+    return document
+
+
+def _pauses_as_json(paused: Mapping[str, Paused]) -> dict[str, object]:
+    return {
+        group: {"since": pause.since.isoformat(timespec="seconds"), "by": pause.by} for group, pause in paused.items()
     }
 
 
-def _pauses_for_json(paused: Mapping[str, Paused]) -> dict[str, object]:
-    return {group: {"since": one.since.isoformat(timespec="seconds"), "by": one.by} for group, one in paused.items()}
+def _outbox_as_json(outbox: OutboxStatus | Exception) -> dict[str, object]:
+    if isinstance(outbox, Exception):
+        return {"error": summarize_error(outbox)}
+    return {name: getattr(outbox, name) for name in ("waiting", "oldest_seconds", "retrying", "parked")}
 
 
-def _rows_for_json(rows: OutboxStatus | Exception) -> dict[str, object]:
-    if isinstance(rows, Exception):
-        return {"error": summarize_error(rows)}
-    return {name: getattr(rows, name) for name in ("waiting", "oldest_seconds", "retrying", "parked")}
+# --- Text output ---
 
 
-# --- for people -------------------------------------------------------------------------------------------------------
-
-
-def _lines(found: Status) -> Iterator[str]:
-    if found.groups:
-        yield from _table([COLUMNS, *map(_row, found.groups)])
-        members = [(one, member) for one in found.groups for member in one.members if member.shares]
-        yield from [""] * bool(members)
-        for one, member in members:
-            yield f"{one.topic}/{one.group}: {member.name} has shares {' '.join(map(str, member.shares))}"
-    elif found.groups is None:
-        yield "groups: this backend does not tell what they have not finished"
-    elif not found.undeclared and not found.away:
+def _format_status(snapshot: Status) -> Iterator[str]:
+    if snapshot.groups:
+        yield from _format_table([COLUMNS, *map(_group_row, snapshot.groups)])
+        yield from _format_assignments(snapshot.groups)
+    elif snapshot.groups is None:
+        yield "groups: this backend does not report consumer lag"
+    elif not snapshot.undeclared and not snapshot.away:
         yield "groups: the application has none"
-    for name, error in found.away.items():
-        yield f"broker {name}: its groups are left out: {summarize_error(error)}"
-    for topic, group in found.undeclared:
-        yield f"{topic}/{group}: not declared on the broker; the first start of the application does that"
-    yield from _pauses(found.paused)
-    if found.outbox is not None:
-        yield from ("", f"outbox: {_outbox(found.outbox)}")
-        if _seems_unattended(found.outbox):
+
+    for name, error in snapshot.away.items():
+        yield f"broker {name}: its groups are omitted: {summarize_error(error)}"
+    for topic, group in snapshot.undeclared:
+        yield f"{topic}/{group}: not declared on the broker; the application declares it at its first start"
+    yield from _format_pauses(snapshot.paused)
+
+    if snapshot.outbox is not None:
+        yield ""
+        yield f"outbox: {_format_outbox(snapshot.outbox)}"
+        if _seems_unattended(snapshot.outbox):
             yield NO_RELAY
-    for name, rows in (found.tenants or {}).items():
-        if isinstance(rows, Exception):
-            yield f"tenant {name}: not counted: {summarize_error(rows)}"
-        elif rows.waiting or rows.parked:
-            yield f"tenant {name}: {_outbox(rows)}"
+
+    for name, outbox in (snapshot.tenants or {}).items():
+        if isinstance(outbox, Exception):
+            yield f"tenant {name}: not counted: {summarize_error(outbox)}"
+        elif outbox.waiting or outbox.parked:
+            yield f"tenant {name}: {_format_outbox(outbox)}"
 
 
-def _pauses(paused: Mapping[str, Paused] | None) -> Iterator[str]:
+def _format_assignments(groups: Sequence[GroupStatus]) -> list[str]:
+    """Return an empty line and the partitions of each consumer, or nothing if no partition is assigned."""
+    lines = [
+        f"{group.topic}/{group.group}: {member.name} has partitions {' '.join(map(str, member.shares))}"
+        for group in groups
+        for member in group.members
+        if member.shares
+    ]
+    return ["", *lines] if lines else []
+
+
+def _format_pauses(paused: Mapping[str, Paused] | None) -> Iterator[str]:
     if paused is None:
-        yield "groups may be paused: the database does not tell"
-    for group, one in (paused or {}).items():
-        yield f"group {group}: paused by {one.by} since {one.since:%Y-%m-%d %H:%M:%S} UTC"
+        yield "groups may be paused: cannot read the pauses from the database"
+    for group, pause in (paused or {}).items():
+        yield f"group {group}: paused by {pause.by} since {pause.since:%Y-%m-%d %H:%M:%S} UTC"
 
 
-def _row(one: GroupStatus) -> tuple[str, ...]:
-    def cell(name: str, value: object, unknown: str = "?") -> str:
-        is_estimate = name in one.estimates
-        return ("?" if is_estimate else unknown) if value is None else f"{'~' * is_estimate}{value}"
+def _group_row(group: GroupStatus) -> tuple[str, ...]:
+    def cell(name: str, value: object, missing: str = "?") -> str:
+        if name in group.estimates:
+            return "?" if value is None else f"~{value}"
+        return missing if value is None else str(value)
 
     return (
-        *(one.topic, one.group),
-        cell("unfinished", f"{one.unfinished:,}"),
-        cell("oldest_seconds", None if one.oldest_seconds is None else _age(one.oldest_seconds), "-"),
-        cell("retrying", f"{one.retrying:,}"),
-        cell("dead_letters", None if one.dead_letters is None else f"{one.dead_letters:,}"),
-        cell("members", len(one.members)),
+        group.topic,
+        group.group,
+        cell("unfinished", f"{group.unfinished:,}"),
+        cell("oldest_seconds", None if group.oldest_seconds is None else _format_age(group.oldest_seconds), "-"),
+        cell("retrying", f"{group.retrying:,}"),
+        cell("dead_letters", None if group.dead_letters is None else f"{group.dead_letters:,}"),
+        cell("members", len(group.members)),
     )
 
 
-def _table(rows: list[tuple[str, ...]]) -> Iterator[str]:
+def _format_table(rows: list[tuple[str, ...]]) -> Iterator[str]:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
         cells = enumerate(zip(row, widths, strict=True))
-        yield "  ".join(text.ljust(width) if place < NAMES else text.rjust(width) for place, (text, width) in cells)
+        yield "  ".join(
+            text.ljust(width) if index < NAME_COLUMNS else text.rjust(width) for index, (text, width) in cells
+        )
 
 
-def _outbox(rows: OutboxStatus) -> str:
-    age = "" if rows.oldest_seconds is None else f", the oldest for {_age(rows.oldest_seconds)}"
-    retrying = f", {rows.retrying:,} of them rejected before" if rows.retrying else ""
-    return f"{rows.waiting:,} waiting{age}{retrying}; {rows.parked:,} parked"
+def _format_outbox(outbox: OutboxStatus) -> str:
+    age = "" if outbox.oldest_seconds is None else f", the oldest for {_format_age(outbox.oldest_seconds)}"
+    retrying = f", {outbox.retrying:,} of them rejected before" if outbox.retrying else ""
+    return f"{outbox.waiting:,} pending{age}{retrying}; {outbox.parked:,} parked"
 
 
-def _seems_unattended(rows: OutboxStatus) -> bool:
+def _seems_unattended(outbox: OutboxStatus) -> bool:
     """Return whether rows are old although no relay has tried to send one. Relays do not register anywhere."""
-    return not rows.retrying and (rows.oldest_seconds or 0) >= UNATTENDED_SECONDS
+    return not outbox.retrying and (outbox.oldest_seconds or 0) >= UNATTENDED_SECONDS
 
 
-def _age(seconds: float) -> str:
+def _format_age(seconds: float) -> str:
     """Format a duration as in the settings, using the largest unit that fits at least twice: `90s`, but `2m`."""
     for unit, length in (("d", 86_400), ("h", 3_600), ("m", 60)):
         if seconds >= 2 * length:

@@ -1,6 +1,7 @@
-"""Keeps worker processes running: starts a dead one again after a pause, which grows, and passes signals on.
+"""Supervises worker processes: restarts dead ones with exponential backoff, and forwards signals.
 
-Workers share no memory or connection with the supervisor.  If it serves health or metrics, each has a pipe to it.
+Workers share no memory or connections with the supervisor. If it serves health or metrics, each worker reports to it
+through a pipe.
 """
 
 from __future__ import annotations
@@ -18,9 +19,9 @@ from dataclasses import dataclass, field
 from types import FrameType
 
 from reliamq.cli.arguments import LogFormat, LogLevel
-from reliamq.cli.reports import Board
-from reliamq.cli.serving import PAUSES, STEADY_SECONDS, TRY_AGAIN
-from reliamq.cli.terminal import REFUSED
+from reliamq.cli.reports import ReportCollector
+from reliamq.cli.runner import EXIT_TEMPFAIL, RESTART_BACKOFF, STABLE_SECONDS
+from reliamq.cli.terminal import EXIT_ERROR
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.spi import WORKER_NUMBER
 from reliamq.telemetry import names
@@ -29,127 +30,149 @@ from reliamq.telemetry.registry import tally
 __all__ = ["Supervisor", "worker_command", "worker_program"]
 
 logger = logging.getLogger("reliamq.run")
-LOOK_EVERY = 0.1
+
+POLL_SECONDS = 0.1
 ESCALATION = (signal.SIGTERM, signal.SIGINT, signal.SIGKILL)
-"""The first signal lets handlers finish, the second cancels them.  After the third the supervisor kills the workers."""
+"""What workers are sent for the first, second and third signal: finish the handlers, cancel them, and die."""
 worker_program: ContextVar[Sequence[str]] = ContextVar("worker_program", default=("-m", "reliamq.cli.worker_process"))
-"""The arguments with which Python starts a worker.  Django replaces them, so that workers run through `manage.py`."""
+"""The Python arguments that start a worker. The Django command replaces them, to run workers through `manage.py`."""
 
 
-def worker_command(target: str, level: LogLevel | None, form: LogFormat | None, *, counts: bool) -> list[str]:
-    """Return the command that starts one worker process.
-
-    target: the application, as `MODULE:APP`.  level, form: of its log.  counts: whether it keeps numbers for metrics.
-    """
-    options = [level and f"--log-level={level}", form and f"--log-format={form}", "--counts" * counts]
+def worker_command(
+    target: str, level: LogLevel | None, log_format: LogFormat | None, *, collect_metrics: bool
+) -> list[str]:
+    """Return the command line that starts one worker process for `target`, which is `MODULE:APP`."""
     command = [sys.executable, *worker_program.get(), target, f"--supervisor={os.getpid()}"]
-    return [*command, *filter(None, options)]
+    if level:
+        command.append(f"--log-level={level}")
+    if log_format:
+        command.append(f"--log-format={log_format}")
+    if collect_metrics:
+        command.append("--counts")
+    return command
 
 
 @dataclass(slots=True)
-class _Place:
-    """One of the workers that shall run.  When its process ends, a new process takes its place.
+class _Slot:
+    """One of the requested workers. When its process exits, a new process fills the slot.
 
-    number: from 0; each of its processes finds it in the environment, as `RELIAMQ_WORKER_NUMBER`.
-    told: how many signals its process was sent.
-    started_at, start_at: when its process was started, and when to start the next one, in monotonic seconds.
+    Attributes:
+        number: The index of the slot, from 0. Its processes get it as `RELIAMQ_WORKER_NUMBER`.
+        signals_sent: How many signals the current process was sent.
+        started_at: When the current process was started, on the monotonic clock.
+        restart_at: When to start the next process, on the monotonic clock.
     """
 
     number: int
     process: subprocess.Popen[bytes] | None = None
-    told: int = 0
+    signals_sent: int = 0
     started_at: float = 0.0
-    start_at: float = 0.0
-    pause: RetryDelay = field(default_factory=lambda: RetryDelay(**PAUSES))
+    restart_at: float = 0.0
+    backoff: RetryDelay = field(default_factory=lambda: RetryDelay(**RESTART_BACKOFF))
 
     def __str__(self) -> str:
         return f"worker {self.number + 1}"
 
-    def rest(self) -> float:
-        """Let the next process wait, longer each time, and return for how many seconds."""
-        seconds = self.pause.longer()
-        self.start_at = time.monotonic() + seconds
-        return seconds
+    def schedule_restart(self) -> float:
+        """Delay the next process, longer each time, and return the delay in seconds."""
+        delay = self.backoff.longer()
+        self.restart_at = time.monotonic() + delay
+        return delay
 
 
 class Supervisor:
     """Keeps worker processes running until a signal stops them.
 
-    command: starts one.  workers: how many there are.  board: gets their reports; None: they send none.
+    Args:
+        command: Starts one worker.
+        workers: The number of workers.
+        collector: Receives the workers' reports. Without it, they send none.
     """
 
-    def __init__(self, command: list[str], workers: int, board: Board | None = None) -> None:
-        self._command, self._board = command, board
-        self._places = [_Place(number) for number in range(workers)]
-        self._signals = 0
-        self._refused = False
-        self._ran_well = False
+    def __init__(self, command: list[str], workers: int, collector: ReportCollector | None = None) -> None:
+        self._command = command
+        self._collector = collector
+        self._slots = [_Slot(number) for number in range(workers)]
+        self._signals_received = 0
+        self._is_misconfigured = False
+        self._has_run_stably = False
 
     def run(self) -> int:
-        """Keep the workers running until a signal or a wrong setting has ended them all.  Return the exit code."""
+        """Supervise until a signal or an invalid configuration has stopped all workers. Return the exit code."""
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, self._on_signal)
         tally.count(names.RESTARTS, number=0)
-        while True:
-            for place in self._places:
-                self._look_at(place)
-                self._tell(place)
-            if self._refused and not self._signals:
-                self._signals = 1
-            if self._signals and not any(place.process for place in self._places):
-                return REFUSED if self._refused else 0
-            time.sleep(LOOK_EVERY)
 
-    def _look_at(self, place: _Place) -> None:
-        if place.process is None:
-            if not self._signals and not self._refused and time.monotonic() >= place.start_at:
-                self._start(place)
+        while True:
+            for slot in self._slots:
+                self._check(slot)
+                self._forward_signal(slot)
+
+            if self._is_misconfigured and not self._signals_received:
+                self._signals_received = 1  # stop the other workers gracefully
+            if self._signals_received and not any(slot.process for slot in self._slots):
+                return EXIT_ERROR if self._is_misconfigured else 0
+            time.sleep(POLL_SECONDS)
+
+    def _check(self, slot: _Slot) -> None:
+        """Start a process in an empty slot when it is due, or handle the exit of the slot's process."""
+        if slot.process is None:
+            if not self._signals_received and not self._is_misconfigured and time.monotonic() >= slot.restart_at:
+                self._start(slot)
             return
-        code = place.process.poll()
+
+        code = slot.process.poll()
         if code is None:
             return
-        pid, place.process = place.process.pid, None
-        if self._board is not None:
-            self._board.note_end(str(place))
-        steady = time.monotonic() - place.started_at > STEADY_SECONDS
-        self._ran_well |= steady and code not in (TRY_AGAIN, REFUSED)
-        # A wrong configuration stops all workers.  If one ran well, it was changed just now, and the others go on
-        if code == REFUSED and not self._ran_well:
-            self._refused = True
-        elif not self._signals:
-            if steady:
-                place.pause.reset()
+
+        pid = slot.process.pid
+        slot.process = None
+        if self._collector is not None:
+            self._collector.mark_exited(str(slot))
+
+        was_stable = time.monotonic() - slot.started_at > STABLE_SECONDS
+        self._has_run_stably |= was_stable and code not in (EXIT_TEMPFAIL, EXIT_ERROR)
+
+        # An invalid configuration stops all workers, unless one has run stably before. In that case the configuration
+        # was changed after the start, and the other workers keep running
+        if code == EXIT_ERROR and not self._has_run_stably:
+            self._is_misconfigured = True
+        elif not self._signals_received:
+            if was_stable:
+                slot.backoff.reset()
             tally.count(names.RESTARTS)
-            logger.error("worker %d %s; starting again in %.1f s", pid, _how(code), place.rest())
+            logger.error("worker %d %s; restarting in %.1f s", pid, _describe_exit(code), slot.schedule_restart())
 
-    def _start(self, place: _Place) -> None:
+    def _start(self, slot: _Slot) -> None:
         try:
-            place.process = self._spawn(place)
-        except OSError as error:  # no memory, or too many processes
-            logger.error("a worker cannot be started: %s; trying again in %.1f s", error, place.rest())
+            slot.process = self._spawn(slot)
+        except OSError as error:  # out of memory, or too many processes
+            logger.error("a worker cannot be started: %s; retrying in %.1f s", error, slot.schedule_restart())
             return
-        place.started_at, place.told = time.monotonic(), 0
-        logger.info("worker %d started", place.process.pid)
 
-    def _spawn(self, place: _Place) -> subprocess.Popen[bytes]:
-        environment = {**os.environ, WORKER_NUMBER: str(place.number)}
+        slot.started_at = time.monotonic()
+        slot.signals_sent = 0
+        logger.info("worker %d started", slot.process.pid)
+
+    def _spawn(self, slot: _Slot) -> subprocess.Popen[bytes]:
+        environment = {**os.environ, WORKER_NUMBER: str(slot.number)}
         with ExitStack() as stack:
-            pipes = [] if self._board is None else [stack.enter_context(self._board.pipe_for(str(place)))]
+            pipes = [] if self._collector is None else [stack.enter_context(self._collector.pipe_for(str(slot)))]
             command = [*self._command, *(f"--reports={pipe}" for pipe in pipes)]
-            # A process group of its own: a Ctrl-C in the terminal reaches the supervisor alone, which hands it on once.
+            # With a new session, Ctrl-C in the terminal reaches only the supervisor, which forwards it once
             return subprocess.Popen(command, env=environment, start_new_session=True, pass_fds=pipes)  # noqa: S603  # our own
 
     def _on_signal(self, _number: int, _frame: FrameType | None) -> None:
-        self._signals += 1  # `run` passes it on, so that a worker that is just starting gets it too
+        self._signals_received += 1  # `run` forwards it, so that it also reaches a worker that is being started
 
-    def _tell(self, place: _Place) -> None:
-        """If a worker has not been sent all signals that the supervisor got, send it the next one."""
-        if place.told < self._signals and place.process is not None and place.process.poll() is None:
-            place.process.send_signal(ESCALATION[min(place.told, len(ESCALATION) - 1)])
-            place.told += 1
+    def _forward_signal(self, slot: _Slot) -> None:
+        """Send a worker the next signal of the escalation, if it has had fewer signals than the supervisor."""
+        if slot.signals_sent < self._signals_received and slot.process is not None and slot.process.poll() is None:
+            slot.process.send_signal(ESCALATION[min(slot.signals_sent, len(ESCALATION) - 1)])
+            slot.signals_sent += 1
 
 
-def _how(code: int) -> str:
-    if code == TRY_AGAIN:
-        return "could not reach all of broker and database"
-    return f"was killed by signal {-code}" if code < 0 else f"ended with {code}"
+def _describe_exit(code: int) -> str:
+    if code == EXIT_TEMPFAIL:
+        return "could not reach the broker or the database"
+    return f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"

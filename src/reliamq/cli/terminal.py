@@ -1,4 +1,4 @@
-"""Prints what commands say and ask: results on stdout, everything else on stderr."""
+"""Terminal output and prompts. Results go to stdout, and everything else to stderr."""
 
 from __future__ import annotations
 
@@ -16,88 +16,100 @@ if TYPE_CHECKING:
     from reliamq.topics import Topic
 
 __all__ = [
-    "REFUSED",
-    "TRACEBACK",
-    "ask",
-    "check_choice",
-    "plain",
+    "EXIT_ERROR",
+    "TRACEBACK_VARIABLE",
+    "confirm",
+    "escape_controls",
+    "fail",
+    "message_fields",
     "print_message",
+    "print_notice",
     "print_records",
-    "refuse",
-    "say",
-    "whole_message",
+    "require_ids_or_all",
 ]
 
-REFUSED = 2
-"""The exit code for bad arguments, input, configuration or an unreachable server."""
-TRACEBACK = "RELIAMQ_TRACEBACK"
-"""The variable of the environment that asks for whole tracebacks."""
+EXIT_ERROR = 2
+"""The exit code for invalid arguments, input or configuration, and for an unreachable server."""
+TRACEBACK_VARIABLE = "RELIAMQ_TRACEBACK"
+"""The environment variable that enables full tracebacks."""
 
 
-def say(text: str) -> None:
-    """Print `reliamq:` and a text on stderr."""
-    typer.echo(plain(f"reliamq: {text}"), err=True)
+def print_notice(text: str) -> None:
+    """Print a line on stderr, with the prefix `reliamq:`."""
+    typer.echo(escape_controls(f"reliamq: {text}"), err=True)
 
 
-def refuse(text: str, code: int = REFUSED) -> NoReturn:
-    """Print why the command cannot go on, and exit.  code: the exit code."""
-    say(text)
+def fail(text: str, code: int = EXIT_ERROR) -> NoReturn:
+    """Print an error message, and exit with `code`."""
+    print_notice(text)
     raise typer.Exit(code)
 
 
-def ask(question: str, yes: bool, *, only_people: bool = False) -> None:
-    """Ask the user before messages are sent again or removed, and exit with 1 unless the answer is yes.
+def confirm(question: str, yes: bool, *, interactive_only: bool = False) -> None:
+    """Ask for confirmation, and exit with code 1 if the user declines.
 
-    yes: the user gave `--yes`, so nothing is asked.  only_people: ask only at a terminal; a script just goes on.
+    Args:
+        question: The prompt.
+        yes: The value of `--yes`, which skips the prompt.
+        interactive_only: Also skip the prompt if stdin is not a terminal.
     """
-    if not yes and (sys.stdin.isatty() or not only_people):
+    if not yes and (sys.stdin.isatty() or not interactive_only):
         typer.confirm(question, abort=True)
 
 
-def check_choice(ids: Sequence[str] | None, everything: bool) -> None:
-    """Exit with 2 if the user gave both message ids and `--all`, or neither."""
-    if bool(ids) == everything:
-        refuse("name message ids, or say --all")
+def require_ids_or_all(ids: Sequence[str] | None, select_all: bool) -> None:
+    """Exit with code 2 if the user passed both message ids and `--all`, or neither."""
+    if bool(ids) == select_all:
+        fail("pass either message ids or --all")
 
 
-def plain(text: str) -> str:
-    """Return a text with its control characters written out, so that they cannot steer the terminal."""
+def escape_controls(text: str) -> str:
+    """Escape all control characters except newlines and tabs, to prevent terminal escape injection."""
     return visible(text, keep="\n\t")
 
 
 def print_records(columns: Sequence[str], records: Sequence[Mapping[str, object]], as_json: bool = False) -> None:
-    """Print a table on a terminal.  Into a pipe or file, print a line for each record, its values separated by tabs.
+    """Print records as a table on a terminal, or as tab-separated lines to a pipe or file.
 
-    columns: the titles in the table, in the order of a record's values.  as_json: print the records as JSON instead.
+    Args:
+        columns: The column titles, in the order of a record's values.
+        records: The records.
+        as_json: Print the records as JSON instead.
     """
     if as_json:
         typer.echo(json.dumps(records))
         return
-    from rich.console import Console  # here, because few commands need it
+
+    # Imported here, because Rich is slow to load and few commands need it
+    from rich.console import Console
     from rich.table import Table
     from rich.text import Text
 
-    console, table = Console(), Table()
-    rows = [[plain(str(value)) for value in record.values()] for record in records]
+    console = Console()
+    rows = [[escape_controls(str(value)) for value in record.values()] for record in records]
     if not console.is_terminal:
         for row in rows:
             typer.echo("\t".join(" ".join(value.split()) for value in row))
         return
+
+    table = Table()
     for index, column in enumerate(columns):
-        table.add_column(column, overflow="fold", no_wrap=index == 0)  # people copy ids from the first column
+        table.add_column(column, overflow="fold", no_wrap=index == 0)  # users copy ids from the first column
     for row in rows:
-        table.add_row(*map(Text, row))  # as text, so that Rich reads no markup in it
+        table.add_row(*map(Text, row))  # `Text` keeps Rich from interpreting markup
     console.print(table)
 
 
 def print_message(fields: Mapping[str, object]) -> None:
-    """Print as JSON the fields from `whole_message` and any others, and explain a hidden body."""
+    """Print the result of `message_fields` and any other fields as JSON, and explain a hidden body."""
     typer.echo(json.dumps(fields, indent=2))
     if fields["body"] is None:
-        say("the body is hidden because its topic is sensitive or unknown to the application; --reveal shows it")
+        print_notice(
+            "the body is hidden because its topic is sensitive or unknown to the application; --reveal shows it"
+        )
 
 
-def whole_message(message: Message, topics: Mapping[str, Topic[Any]], *, reveal: bool) -> dict[str, object]:
+def message_fields(message: Message, topics: Mapping[str, Topic[Any]], *, reveal: bool) -> dict[str, object]:
     """Return the fields of a message for JSON, without its id and topic, which the callers add.
 
     Args:
@@ -105,7 +117,7 @@ def whole_message(message: Message, topics: Mapping[str, Topic[Any]], *, reveal:
         topics: The topics of the application. The body is None if its topic is sensitive, or is not among them.
         reveal: Return the body in any case.
     """
-    from reliamq.telemetry.traceparent import trace_id_of  # here, because few commands need it
+    from reliamq.telemetry.traceparent import trace_id_of  # imported here, because few commands need it
 
     topic = topics.get(message.topic)
     shows_body = reveal or (topic is not None and not topic.sensitive)

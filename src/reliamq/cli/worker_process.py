@@ -1,4 +1,4 @@
-"""Runs one worker: `python -m reliamq.cli.worker_process MODULE:APP`, which `reliamq run` starts."""
+"""The worker process that `reliamq run` starts: `python -m reliamq.cli.worker_process MODULE:APP`."""
 
 from __future__ import annotations
 
@@ -23,14 +23,14 @@ from reliamq.app import Reliamq
 from reliamq.cli.application import load_shared_app, log_to_stderr
 from reliamq.cli.arguments import LogFormatOption, LogLevelOption
 from reliamq.cli.reports import reporting_to
-from reliamq.cli.serving import STEADY_SECONDS, TRY_AGAIN, run_async, serve
-from reliamq.cli.terminal import REFUSED
+from reliamq.cli.runner import EXIT_TEMPFAIL, STABLE_SECONDS, run_async, serve
+from reliamq.cli.terminal import EXIT_ERROR
 from reliamq.runtime.tasks import background_tasks
 from reliamq.telemetry.health import BEAT_SECONDS, SILENT_SECONDS
 from reliamq.telemetry.registry import tally
 
 PR_SET_PDEATHSIG = 1
-THREAD_SECONDS = 1.0
+THREAD_GRACE_SECONDS = 1.0
 
 logger = logging.getLogger("reliamq.cli")
 
@@ -43,29 +43,38 @@ def main(
     reports: int | None = None,
     counts: bool = False,
 ) -> None:
-    """Run the handlers until a signal stops them.  Exit code 75: broker or database cannot be reached yet; try again.
+    """Run the handlers until a signal stops them. Exit code 75: the broker or the database is unavailable.
 
-    supervisor: its process id; on Linux the worker stops when that process is killed.  0: there is no supervisor.
-    reports: the descriptor of the pipe for reports to the supervisor.  counts: whether they have numbers for metrics.
+    Args:
+        target: The application, as `MODULE:APP`.
+        supervisor: The supervisor's process id, or 0 without one. On Linux, the worker stops if its parent is killed.
+        log_level: As for `reliamq run`.
+        log_format: As for `reliamq run`.
+        reports: The file descriptor of the pipe for reports to the supervisor.
+        counts: Include metrics in the reports.
     """
-    if sys.platform == "linux":  # which then stops the worker when its supervisor is killed
+    if sys.platform == "linux":
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
-        if supervisor and os.getppid() != supervisor:  # it was killed before the line above
+        if supervisor and os.getppid() != supervisor:  # the supervisor was killed before the prctl call
             return
-        _, most = resource.getrlimit(resource.RLIMIT_NOFILE)
-        with suppress(ValueError, OSError):  # each group on a topic has some five connections
-            resource.setrlimit(resource.RLIMIT_NOFILE, (most, most))
+
+        _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+        with suppress(ValueError, OSError):  # each group needs about five connections per topic
+            resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+
     if reports is not None:
         os.set_inheritable(reports, False)
+
     app = load_shared_app(target)
     log_to_stderr(target, log_level, log_format)
     tally.wanted |= counts
-    code, began = 0, math.inf
+    code = 0
+    started_at = math.inf
 
     async def work(stop: anyio.Event) -> None:
-        nonlocal began
-        began = time.monotonic()
-        asyncio.get_running_loop().set_default_executor(_Threads())
+        nonlocal started_at
+        started_at = time.monotonic()
+        asyncio.get_running_loop().set_default_executor(_NonBlockingExecutor())
         async with background_tasks(stop_if_not_live(stop)) if supervisor else nullcontext():
             await app.run_worker(stop)
 
@@ -78,14 +87,15 @@ def main(
 
     try:
         with nullcontext() if reports is None else reporting_to(reports, app.health):
-            run_async(lambda: serve(app, work), unavailable=TRY_AGAIN, uvloop=app.settings.uvloop)
-    except typer.Exit as refused:
-        ran_well = time.monotonic() - began > STEADY_SECONDS  # then the configuration was right when it started
-        code = 1 if ran_well and refused.exit_code == REFUSED else refused.exit_code
+            run_async(lambda: serve(app, work), unavailable=EXIT_TEMPFAIL, uvloop=app.settings.uvloop)
+    except typer.Exit as failure:
+        was_stable = time.monotonic() - started_at > STABLE_SECONDS  # then the configuration was valid at startup
+        code = 1 if was_stable and failure.exit_code == EXIT_ERROR else failure.exit_code
     except Exception:
         logger.exception("the worker failed")
         code = 1
-    _leave_threads_behind(code)
+
+    _exit_despite_threads(code)
     raise typer.Exit(code)
 
 
@@ -95,33 +105,33 @@ async def _wait_until_not_live(app: Reliamq) -> str:
         began = time.monotonic()
         await anyio.sleep(BEAT_SECONDS)
 
-        # Just after the event loop was blocked, that is still reported, but needs no restart
+        # A blocked event loop is still reported just after it recovers, but that needs no restart
         was_blocked = time.monotonic() - began > SILENT_SECONDS / 4
         if not was_blocked and (reasons := app.health().not_live):
             return "; ".join(reasons)
 
 
-class _Threads(ThreadPoolExecutor):
-    """The threads of `asyncio.to_thread`.  The event loop does not wait for them when it ends."""
+class _NonBlockingExecutor(ThreadPoolExecutor):
+    """The executor for `asyncio.to_thread`. The event loop does not wait for its threads at shutdown."""
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         super().shutdown(wait=False, cancel_futures=cancel_futures)
 
 
-def _leave_threads_behind(code: int) -> None:
-    """End the process with the exit code `code` if a thread still runs in a second, for example in a handler."""
+def _exit_despite_threads(code: int) -> None:
+    """Force the process to exit with `code` if a thread, such as a sync handler's, is still running in a second."""
 
-    # Python waits for such threads before it ends, and they cannot be stopped.  The handler's delivery was released,
-    # and its transaction, if it has one, ends with the process
-    def leave() -> None:
-        logger.warning("ended while a plain handler, or another function, was still running in thread")
+    # Python joins such threads at exit, and they cannot be stopped. The handler's delivery has been released, and its
+    # transaction, if any, ends with the process
+    def force_exit() -> None:
+        logger.warning("exiting while a sync handler or another function is still running in a thread")
         logging.shutdown()
         os._exit(code)
 
-    timer = threading.Timer(THREAD_SECONDS, leave)
+    timer = threading.Timer(THREAD_GRACE_SECONDS, force_exit)
     timer.daemon = True
     timer.start()
-    atexit.register(timer.cancel)  # called when no thread is left
+    atexit.register(timer.cancel)  # runs once all threads have finished
 
 
 if __name__ == "__main__":

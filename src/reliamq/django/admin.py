@@ -17,7 +17,7 @@ from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
 from django.urls import path
 
-from reliamq.cli.terminal import plain, whole_message
+from reliamq.cli.terminal import escape_controls, message_fields
 from reliamq.django import failures
 from reliamq.django.failures import PAGE_SIZE, Entry, OperationFailed, run_operation
 from reliamq.django.models import DeadLetter, ParkedRow
@@ -126,14 +126,14 @@ class _FailuresAdmin(admin.ModelAdmin):
     def _log(self, request: HttpRequest, selected: Sequence[Entry[Any]], flag: int, change: str) -> None:
         content_type = get_content_type_for_model(self.model)
         for entry in selected:
-            name = plain(" ".join(filter(None, [entry.message.id, entry.message.topic, entry.group])))
+            name = escape_controls(" ".join(filter(None, [entry.message.id, entry.message.topic, entry.group])))
             LogEntry.objects.create(
                 user_id=request.user.pk,
                 content_type=content_type,
-                object_id=plain(entry.message.id),
+                object_id=escape_controls(entry.message.id),
                 object_repr=name[:200],
                 action_flag=flag,
-                change_message=plain(change),
+                change_message=escape_controls(change),
             )
 
     def _render(self, request: HttpRequest, entries: Sequence[Entry[Any]], **extra: object) -> HttpResponse:
@@ -153,7 +153,7 @@ class _FailuresAdmin(admin.ModelAdmin):
 
 
 def _build_row(entry: Entry[Any]) -> dict[str, object]:
-    details = {**whole_message(entry.message, app.topics, reveal=False), "traceback": entry.traceback}
+    details = {**message_fields(entry.message, app.topics, reveal=False), "traceback": entry.traceback}
     return {
         "id": _display_text(entry.message.id),
         "topic": _display_text(entry.message.topic),
@@ -167,7 +167,7 @@ def _build_row(entry: Entry[Any]) -> dict[str, object]:
 def _display_text(value: object) -> str:
     text = str(value)
     suffix = " … (the 'show' command prints the full text)" if len(text) > MAX_TEXT_LENGTH else ""
-    return plain(text[:MAX_TEXT_LENGTH]) + suffix
+    return escape_controls(text[:MAX_TEXT_LENGTH]) + suffix
 
 
 @admin.register(ParkedRow)

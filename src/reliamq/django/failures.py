@@ -11,7 +11,7 @@ from typing import Any, Generic, TypeVar
 import anyio
 
 from reliamq.app import Reliamq
-from reliamq.cli.failures import what_failed
+from reliamq.cli.errors import describe_error
 from reliamq.django.project import app
 from reliamq.operations.failures import DeadLetterQueue, ParkedMessages
 from reliamq.spi import DeadLetterRecord, Message, ParkedRow, TopicSpec
@@ -69,7 +69,7 @@ def run_operation(operation: Callable[[], Awaitable[T]]) -> T:
     try:
         return anyio.run(_run_with_timeout, operation)
     except Exception as error:
-        reason = what_failed(error)
+        reason = describe_error(error)
         if reason is None:
             raise
         raise OperationFailed(reason) from error

@@ -142,4 +142,4 @@ def test_a_topic_that_is_declared_as_foreign_cannot_be_adopted(
 
     done = CliRunner().invoke(command, ["invoices:app", "theirs"])
 
-    assert (done.exit_code, "is declared as foreign" in done.output) == (2, True)
+    assert (done.exit_code, "is declared as external" in done.output) == (2, True)

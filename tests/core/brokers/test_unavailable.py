@@ -188,12 +188,12 @@ def test_the_commands_work_on_the_other_brokers_and_name_the_one_that_is_away(tm
     status = json.loads(run("status shop:app --json")[1])
     assert ([one["unfinished"] for one in status["groups"]], list(status["away"])) == ([1], ["legacy"])
     for line, code, said in [
-        ("status shop:app --max-age 1h", 1, "broker legacy: its groups are left out"),
+        ("status shop:app --max-age 1h", 1, "broker legacy: its groups are omitted"),
         ("audit shop:app", 0, "broker 'legacy': durability is not told"),
         ("audit", 0, "broker 'legacy': durability is not told"),
         ("dead-letters list --app shop:app", 0, "broker 'legacy' are left out"),
         ("dead-letters list --app shop:app --topic far", 2, "broker 'legacy'"),
-        ("relay shop:without_topics", 2, "has no topics"),
+        ("relay shop:without_topics", 2, "declares no topics"),
     ]:
         done = run(line)
         assert (done[0], said in done[1]) == (code, True), done

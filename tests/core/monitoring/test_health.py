@@ -49,7 +49,7 @@ def test_a_worker_process_that_stands_still_is_not_live(service: Service) -> Non
         wait_until(lambda: run.says("/readyz"))
         os.kill(run.workers[0], signal.SIGSTOP)
         try:
-            wait_until(lambda: "worker 1: it has stood still" in run.get("/livez").text)
+            wait_until(lambda: "worker 1: it has sent no heartbeat" in run.get("/livez").text)
         finally:
             os.kill(run.workers[0], signal.SIGCONT)
         wait_until(lambda: run.says("/livez"))
@@ -224,7 +224,7 @@ def test_a_probe_loads_next_to_nothing_and_says_why_it_fails(tmp_path: Path) -> 
 
     assert [one.returncode for one in done] == [1] * 4
     for one, why in zip(
-        done, ["No such file", "last written 6", "is no health file", "is no health file"], strict=True
+        done, ["No such file", "last written 6", "is not a health file", "is not a health file"], strict=True
     ):
         assert why in one.stdout
     assert done[0].stderr.split() == ["reliamq", "reliamq.cli", "reliamq.cli.main", "reliamq.cli.probe"]
@@ -239,7 +239,7 @@ def test_a_port_or_a_file_that_cannot_be_had_ends_the_start(service: Service, co
             "--metrics=70000": "--metrics 70000: must be a port",
             "--health=http": "--health http: must be a port",
             "--health-file=no/such/folder": "--health-file no/such/folder: No such file",
-            "--health-file=mine": "is no health file; it was left as it is",
+            "--health-file=mine": "is not a health file; it was left unchanged",
         }
         for option, why in refusals.items():
             done = service.reliamq(command, TARGET, option)

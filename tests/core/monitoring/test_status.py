@@ -36,11 +36,11 @@ def test_the_status_shows_groups_beside_the_outbox_and_says_what_is_too_old(serv
 
     assert (young.returncode, young.stderr) == (0, "")
     assert young.stdout.splitlines()[:3] == [
-        "topic  group  unfinished  oldest  retrying  dead  members",
-        "jobs   g               3     10m         0     0       ~0",
+        "topic  group  lag  oldest  retrying  dead  consumers",
+        "jobs   g        3     10m         0     0         ~0",
         "",
     ]
-    assert young.stdout.splitlines()[3].startswith("outbox: 1 waiting, the oldest for ")
+    assert young.stdout.splitlines()[3].startswith("outbox: 1 pending, the oldest for ")
     assert (old.returncode, old.stderr) == (
         1,
         "reliamq: topic 'jobs', group 'g': the oldest message has waited for 10m\n",
@@ -70,7 +70,7 @@ def test_before_the_first_start_the_status_says_so_and_creates_nothing(service: 
 def test_an_age_that_is_none_is_refused(service: Service, age: str) -> None:
     done = service.reliamq("status", TARGET, f"--max-age={age}")
 
-    assert (done.returncode, "must be a length of time" in done.stderr) == (2, True)
+    assert (done.returncode, "must be a duration" in done.stderr) == (2, True)
 
 
 def test_a_broker_that_is_away_is_no_empty_backlog(tmp_path: Path) -> None:

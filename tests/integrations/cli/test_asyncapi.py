@@ -244,7 +244,7 @@ def test_the_commands_of_the_manual_name_what_its_change_breaks(tmp_path: Path) 
     ("content", "why"),
     [
         (None, "cannot be read: No such file"),
-        ("asyncapi: 3.0.0", "give a file with the JSON"),
+        ("asyncapi: 3.0.0", "pass the JSON"),
         ("[]", "is not a document"),
     ],
 )

@@ -35,7 +35,7 @@ def park(question, yes):
     with contextlib.closing(sqlite3.connect("database.db")) as database, database:
         database.execute("UPDATE reliamq_outbox SET parked_at = ? WHERE parked_at IS NULL", [time.time() + 1])
 
-reliamq.cli.outbox.ask = park
+reliamq.cli.outbox.confirm = park
 """
 REPORT_PEAK = """
 import atexit, pathlib, tracemalloc

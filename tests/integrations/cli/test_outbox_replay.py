@@ -154,7 +154,7 @@ def test_nothing_in_the_window_is_said_without_asking(run: Run, sent: Sent) -> N
             ["--since", "yesterday"],
             "--since yesterday: must be a duration before now, such as 2h, or a timestamp, such as 2026-",
         ),
-        (["--since", "10:00"], "--since 10:00: must be how long ago"),
+        (["--since", "10:00"], "--since 10:00: must be a duration before now"),
         (["--since", "2026-11-25T10:00:00"], "a timestamp needs a time zone, such as 2026-11-25T10:00:00Z"),
         (["--since", "2h", "--until", "0s"], "--until 0s: must be in the past"),
         (["--since", "-PT2H"], "--since -PT2H: must be in the past"),

@@ -14,7 +14,7 @@ import anyio
 import pytest
 
 from reliamq import Reliamq, Settings
-from reliamq.cli.serving import run_async
+from reliamq.cli.runner import run_async
 from tests.integrations.cli import RELIAMQ
 from tests.integrations.cli.conftest import Run
 from tests.integrations.cli.test_run import wait_until
@@ -59,7 +59,9 @@ def test_a_file_in_another_form_is_refused_once_with_the_command_that_mends_it(
 
     (line,) = done.stderr.splitlines()
     assert (done.returncode, done.stdout) == (2, "")
-    assert line.startswith(f"reliamq: --file file: holds {form}, not one JSON object a line; try {command} | reliamq")
+    assert line.startswith(
+        f"reliamq: --file file: contains {form}, not one JSON object per line; try {command} | reliamq"
+    )
 
 
 def test_line_ends_of_windows_and_a_byte_order_mark_are_read(run: Run, folder: Path) -> None:
@@ -97,7 +99,10 @@ def test_a_line_far_over_the_limit_is_not_read_whole_and_stops_no_other(run: Run
     done = run(*PUBLISH, "file")
 
     assert (done.returncode, done.stdout) == (2, "2 confirmed, 1 not\n")
-    assert "file, line 2: it is far over the topic's limit of 1000 bytes, max_message_bytes (not sent)" in done.stderr
+    assert (
+        "file, line 2: the line is far over the topic's limit of 1000 bytes, max_message_bytes (not sent)"
+        in done.stderr
+    )
     assert stored(folder) == [1, 3]
 
 

@@ -67,7 +67,7 @@ def test_a_message_that_kills_its_process_ends_as_a_dead_letter_and_its_neighbou
         return json.loads(run("dead-letters", "list", "--app", "orders:app", "--json").stdout)  # type: ignore[no-any-return]
 
     with running_worker(folder):
-        wait_until(lambda: log_of(folder).count("starting again") >= 3, seconds=90)  # its attempts
+        wait_until(lambda: log_of(folder).count("restarting") >= 3, seconds=90)  # its attempts
         wait_until(lambda: set(handled(folder)) == set(range(50)))
         wait_until(lambda: bool(dead()))
 
@@ -188,7 +188,7 @@ def test_a_thread_that_overruns_the_stop_deadline_does_not_hold_up_the_end(
         process.send_signal(signal.SIGTERM)
         assert process.wait(10) == 0
 
-    assert "still running in thread" in log_of(tmp_path)
+    assert "still running in a thread" in log_of(tmp_path)
 
 
 def log_of(folder: Path) -> str:
@@ -201,7 +201,7 @@ def test_a_broker_that_is_away_at_the_start_is_tried_again_until_it_is_there(run
     (folder / "reliamq.toml").write_text('broker = "embedded:///later/broker.db"\ndatabase = "sqlite:///database.db"\n')
     (folder / "one.ndjson").write_text('{"number": 7}\n')
     with running_worker(folder):
-        wait_until(lambda: log_of(folder).count("could not reach all of broker and database; starting again") >= 2)
+        wait_until(lambda: log_of(folder).count("could not reach the broker or the database; restarting") >= 2)
         (folder / "later").mkdir()
         assert run("publish", "orders", "--app", "orders:app", "--file", "one.ndjson").returncode == 0
         wait_until(lambda: handled(folder) == [7])
@@ -213,7 +213,7 @@ def test_a_database_that_is_away_at_the_start_is_tried_again(folder: Path) -> No
         f'broker = "embedded:///broker.db"\ndatabase = "postgresql://{NOWHERE}/nobody"\n'
     )
     with running_worker(folder):
-        wait_until(lambda: log_of(folder).count("could not reach all of broker and database; starting again") >= 2)
+        wait_until(lambda: log_of(folder).count("could not reach the broker or the database; restarting") >= 2)
 
 
 @pytest.mark.slow
@@ -298,7 +298,7 @@ def test_a_relay_whose_database_is_away_at_the_start_tries_again_until_a_signal(
         f'broker = "embedded:///broker.db"\ndatabase = "postgresql://{NOWHERE}/nobody"\n'
     )
     with running_worker(folder, command="relay") as process:
-        wait_until(lambda: log_of(folder).count("; trying again in") >= 2)
+        wait_until(lambda: log_of(folder).count("; retrying in") >= 2)
         process.send_signal(signal.SIGTERM)
         assert process.wait(20) == 0
 
@@ -308,7 +308,7 @@ def test_a_broker_that_falls_short_from_the_first_start_ends_all_with_exit_code_
     with running_worker(folder, workers=2) as process:
         assert process.wait(90) == 2
     assert "required replicated" in log_of(folder)
-    assert "starting again" not in log_of(folder)
+    assert "restarting" not in log_of(folder)
 
 
 @pytest.mark.parametrize("command", ["run", "relay", "publish"])
@@ -390,7 +390,7 @@ def test_a_worker_that_cannot_be_started_for_lack_of_memory_ends_no_other(tmp_pa
     )
     done = subprocess.run([sys.executable, "-c", supervise], cwd=tmp_path, timeout=100, capture_output=True, text=True)
     assert done.returncode == 0
-    assert "a worker cannot be started: no memory; trying again in" in done.stderr
+    assert "a worker cannot be started: no memory; retrying in" in done.stderr
 
 
 def test_a_refusal_after_workers_have_run_well_does_not_stop_those_that_run(tmp_path: Path) -> None:
@@ -399,12 +399,12 @@ def test_a_refusal_after_workers_have_run_well_does_not_stop_those_that_run(tmp_
     worker += "; time.sleep(0.5); sys.exit(2 if again else 1)"
     supervise = (
         "import sys, logging; logging.basicConfig(level='INFO'); from reliamq.cli import supervisor\n"
-        f"supervisor.STEADY_SECONDS = 0.3\nsupervisor.Supervisor([sys.executable, '-c', {worker!r}], 1).run()\n"
+        f"supervisor.STABLE_SECONDS = 0.3\nsupervisor.Supervisor([sys.executable, '-c', {worker!r}], 1).run()\n"
     )
     with (tmp_path / "log").open("wb") as log:
         process = subprocess.Popen([sys.executable, "-c", supervise], cwd=tmp_path, stderr=log)
     try:
-        wait_until(lambda: "ended with 2; starting again" in (tmp_path / "log").read_text())
+        wait_until(lambda: "exited with code 2; restarting" in (tmp_path / "log").read_text())
     finally:
         process.terminate()
         process.wait(20)

@@ -99,7 +99,7 @@ WRONG = {
     "--kill-broker true": "'true list' named no broker",
     "--kill-broker ''": "the command is empty",
     '--kill-broker "\'"': "cannot be read: No closing quotation",
-    "--kill-broker-every 3": "give --kill-broker, or there is nothing to kill brokers with",
+    "--kill-broker-every 3": "requires --kill-broker",
     "--kill-broker 'echo 1'": "is a file and no broker; give --broker",
 }
 

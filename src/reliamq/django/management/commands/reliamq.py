@@ -16,7 +16,7 @@ from django.core.management.base import BaseCommand, DjangoHelpFormatter, System
 
 from reliamq.cli.commands import COMMANDS, command
 from reliamq.cli.supervisor import worker_program
-from reliamq.cli.terminal import REFUSED
+from reliamq.cli.terminal import EXIT_ERROR
 from reliamq.spi import WORKER_NUMBER
 
 __all__ = ["Command"]
@@ -60,7 +60,7 @@ class Command(BaseCommand):
         try:
             super().check(*arguments, **options)
         except SystemCheckError as error:
-            error.returncode = REFUSED
+            error.returncode = EXIT_ERROR
             raise
 
     def handle(self, *_: object, name: str, arguments: Sequence[str], **options: object) -> None:

@@ -1,0 +1,175 @@
+"""Runs the async part of a command until it returns or a signal stops it.
+
+The first SIGTERM or SIGINT lets running handlers finish, and a later SIGINT cancels them. A cancelled worker releases
+its deliveries. The deliveries of a killed worker are redelivered when their leases expire.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import logging
+import os
+import signal
+import time
+import traceback
+from collections.abc import Awaitable, Callable
+from contextlib import AsyncExitStack
+from importlib.util import find_spec
+from typing import TypeVar
+
+import anyio
+from anyio.abc import TaskStatus
+
+from reliamq.app import Reliamq
+from reliamq.cli.terminal import EXIT_ERROR, TRACEBACK_VARIABLE, fail
+from reliamq.runtime.backoff import RetryDelay
+from reliamq.runtime.polling import poll
+
+__all__ = ["EXIT_TEMPFAIL", "RESTART_BACKOFF", "STABLE_SECONDS", "report_periodically", "run_async", "serve"]
+
+logger = logging.getLogger("reliamq.cli")
+T = TypeVar("T")
+Work = Callable[[anyio.Event], Awaitable[None]]
+
+EXIT_TEMPFAIL = 75  # EX_TEMPFAIL in sysexits.h
+REPORT_INTERVAL_SECONDS = 10.0
+STABLE_SECONDS = 10.0
+"""A failure after this long is not a startup failure."""
+RESTART_BACKOFF = {"first": 1.0, "ceiling": 30.0}
+"""The bounds of the delay between two starts, in seconds."""
+
+
+def run_async(function: Callable[[], Awaitable[T]], *, unavailable: int = EXIT_ERROR, uvloop: bool = False) -> T:
+    """Run an async function and return its result. On a known error, print one line and exit.
+
+    Args:
+        function: The function to run in a new event loop.
+        unavailable: The exit code if a broker or database is unavailable. Other known errors exit with code 2.
+        uvloop: Use uvloop if it is installed.
+    """
+    use_uvloop = uvloop and find_spec("uvloop") is not None
+    if use_uvloop:
+        logger.info("the event loop is uvloop; the setting uvloop = false turns it off")
+
+    try:
+        return anyio.run(function, backend_options={"use_uvloop": use_uvloop})
+    except asyncio.CancelledError:  # asyncio raises this for Ctrl-C if anyio cancelled the task at the same time
+        raise KeyboardInterrupt from None
+    except Exception as error:
+        from reliamq.cli.errors import describe_error, describe_transient_error  # loads SQLAlchemy
+
+        reason = describe_error(error)
+        if reason is None:
+            raise
+        if os.environ.get(TRACEBACK_VARIABLE):
+            traceback.print_exception(error)
+        fail(reason, EXIT_ERROR if describe_transient_error(error) is None else unavailable)
+
+
+async def report_periodically(report: Callable[[], None]) -> None:
+    """Call `report` every ten seconds, until cancelled."""
+
+    async def step() -> None:
+        report()
+
+    await poll(step, REPORT_INTERVAL_SECONDS, initial_delay=REPORT_INTERVAL_SECONDS)
+
+
+async def serve(
+    app: Reliamq, work: Work, describe_transient: Callable[[Exception], str | None] = lambda error: None
+) -> None:
+    """Open the application and run `work`, with graceful shutdown on signals.
+
+    Args:
+        app: The application.
+        work: Receives an event that is set when a signal requests shutdown.
+        describe_transient: Returns a description of an error after which to reopen the application and retry, or None
+            to raise the error.
+    """
+    backoff = RetryDelay(**RESTART_BACKOFF)
+    async with anyio.create_task_group() as tasks:
+        shutdown = _Shutdown(tasks.cancel_scope)
+        await tasks.start(shutdown.handle_signals)
+
+        while not shutdown.stop.is_set():
+            started_at = time.monotonic()
+            try:
+                await _open_and_run(app, work, shutdown)
+                break
+            except Exception as error:
+                reason = describe_transient(error)
+                if reason is None:
+                    raise
+
+            if shutdown.stop.is_set():
+                logger.warning("stopped while waiting: %s", reason)
+                break
+
+            if time.monotonic() - started_at > STABLE_SECONDS:
+                backoff.reset()
+            delay = backoff.longer()
+            logger.error("%s; retrying in %.1f s", reason, delay)
+            with anyio.move_on_after(delay):
+                await shutdown.stop.wait()
+
+        tasks.cancel_scope.cancel()
+
+
+async def _open_and_run(app: Reliamq, work: Work, shutdown: _Shutdown) -> None:
+    async with AsyncExitStack() as stack:
+        if not await shutdown.open_unless_stopped(stack.enter_async_context(app)):
+            return
+
+        # Imported code is never freed, and rescanning it in every collection takes a fifth of a busy relay's time
+        # (https://docs.python.org/3/library/gc.html#gc.freeze)
+        gc.collect()
+        gc.freeze()
+        try:
+            await work(shutdown.stop)
+        finally:  # all deliveries are settled or released
+            shutdown.log_duration()
+
+
+class _Shutdown:
+    """Handles signals: the first SIGTERM or SIGINT sets `stop`, and a later SIGINT cancels `scope`."""
+
+    def __init__(self, scope: anyio.CancelScope) -> None:
+        self.stop = anyio.Event()
+        self._scope = scope
+        self._stopping_since = 0.0
+        self._open_timeout: asyncio.Timeout | None = None
+
+    def log_duration(self) -> None:
+        """Log how long the shutdown took, if a signal requested it."""
+        if self.stop.is_set():
+            logger.info("stopped after %.1f s", time.monotonic() - self._stopping_since)
+
+    async def open_unless_stopped(self, opening: Awaitable[object]) -> bool:
+        """Await `opening`, and cancel it if a signal arrives. Return whether the application is open."""
+        try:
+            # A timeout cancels only once. A cancel scope would also cancel the cleanup of what is already open
+            async with asyncio.timeout(None) as self._open_timeout:
+                await opening
+        except TimeoutError:
+            if not self.stop.is_set():
+                raise
+            return False
+        finally:
+            self._open_timeout = None
+        return True
+
+    async def handle_signals(self, *, task_status: TaskStatus[None]) -> None:
+        """Receive signals until cancelled."""
+        with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
+            task_status.started()  # until here a signal kills the process, so nothing may be open yet
+            async for number in signals:
+                if not self.stop.is_set():
+                    self.stop.set()
+                    self._stopping_since = time.monotonic()
+                    logger.info("stopping: work in progress may finish; the next SIGINT cancels it")
+                    if self._open_timeout is not None:
+                        self._open_timeout.reschedule(0)  # expire now
+                # A second SIGTERM is ignored: systemd signals both a worker and its supervisor, which forwards it
+                elif number == signal.SIGINT:
+                    self._scope.cancel()
