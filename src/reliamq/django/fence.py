@@ -1,7 +1,7 @@
-"""Keeps a handler from ending its transaction, which reliamq commits together with the processed id.
+"""Prevents a Django handler from ending its transaction, which reliamq commits together with the processed id.
 
-An `atomic()` that an earlier handler left open in a generator ends when Python collects the generator.  Django then
-ends the innermost block of the thread that happens to run, and that may be the transaction of another message.
+An `atomic()` that an earlier handler left open in a generator exits when Python garbage-collects the generator. Django
+then ends the innermost block of whichever thread is running, and that may be the transaction of another message.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ ENDED = "the transaction was rolled back by the end of an atomic() that a handle
 
 @contextmanager
 def fenced(connection: Any) -> Iterator[None]:
-    """Let nothing commit on a connection during the block, which runs inside the outermost `atomic()`."""
+    """Prevent commits on a connection during the block, which must run inside the outermost `atomic()`."""
     check = partial(_check_statement, connection.atomic_blocks[0])
-    scripts = _refusing_commits_of_sqlite(connection) if connection.vendor == "sqlite" else nullcontext()
-    with connection.execute_wrapper(check), scripts, _rolling_back_for_commits(connection):
+    scripts = _deny_sqlite_commits(connection) if connection.vendor == "sqlite" else nullcontext()
+    with connection.execute_wrapper(check), scripts, _replace_commit_with_rollback(connection):
         yield
 
 
 def _check_statement(block: object, run: Callable[..., object], sql: object, *more: Any) -> object:
-    """Run a statement, or raise TransactionRequired if it would end the transaction of `block`, or run outside."""
+    """Run a statement. Raise TransactionRequired if it would end the transaction of `block`, or run outside it."""
     connection = more[-1]["connection"]
     if block not in connection.atomic_blocks:
         raise TransactionRequired(ENDED)
@@ -43,8 +43,8 @@ def _check_statement(block: object, run: Callable[..., object], sql: object, *mo
 
 
 @contextmanager
-def _rolling_back_for_commits(connection: Any) -> Iterator[None]:
-    # An exception would not do, because `atomic()` then turns autocommit on, at which MySQL and SQLite commit
+def _replace_commit_with_rollback(connection: Any) -> Iterator[None]:
+    # Raising would not work: `atomic()` then turns autocommit back on, which makes MySQL and SQLite commit
     connection.commit = connection.rollback
     try:
         yield
@@ -53,10 +53,10 @@ def _rolling_back_for_commits(connection: Any) -> Iterator[None]:
 
 
 @contextmanager
-def _refusing_commits_of_sqlite(connection: Any) -> Iterator[None]:
-    """Make SQLite itself refuse to commit, because `executescript` commits first, and Django does not see that."""
+def _deny_sqlite_commits(connection: Any) -> Iterator[None]:
+    """Make SQLite itself reject commits, because `executescript` commits first without Django noticing."""
     driver = connection.connection
-    driver.set_authorizer(_all_but_commit)
+    driver.set_authorizer(_authorize_all_but_commit)
     try:
         yield
     finally:
@@ -64,5 +64,5 @@ def _refusing_commits_of_sqlite(connection: Any) -> Iterator[None]:
             driver.set_authorizer(None)
 
 
-def _all_but_commit(action: int, what: str | None, *_: object) -> int:
+def _authorize_all_but_commit(action: int, what: str | None, *_: object) -> int:
     return sqlite3.SQLITE_DENY if (action, what) == (sqlite3.SQLITE_TRANSACTION, "COMMIT") else sqlite3.SQLITE_OK

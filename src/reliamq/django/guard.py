@@ -1,7 +1,6 @@
-"""Guards `effects="transaction"` in Django: the handler runs in `transaction.atomic()`, with its processed id (I1).
+"""The transaction driver for Django: a handler runs in `transaction.atomic()`, with its processed id (I1).
 
-Threads, time limits and the removal of old ids are those of `reliamq.idempotency.TransactionGuard`, and so is
-the row of a processed id.  Only the transaction is Django's.
+Threads, retries, the inbox table and its cleanup are those of `reliamq.idempotency.TransactionGuard`.
 """
 
 from __future__ import annotations
@@ -27,8 +26,9 @@ from reliamq.django.connections import follow_primary, fresh_connections, give_u
 from reliamq.django.fence import ADVICE, ENDED, fenced
 from reliamq.django.statements import count_changed_rows, execute
 from reliamq.idempotency import TransactionGuard, is_conflict, run_cleaning
-from reliamq.idempotency.inbox import ROLLED_BACK, touching
+from reliamq.idempotency.drivers import ID_DISAPPEARED, Transaction, TransactionDriver
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE
+from reliamq.idempotency.statements import BuildInsert, touch_id
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, EffectBusy, ProcessedId, TransactionRequired
 from reliamq.stores.leases import database_of
@@ -41,11 +41,19 @@ logger = logging.getLogger("reliamq.django")
 
 @asynccontextmanager
 async def open_guard(settings: Settings, alias: str, longest: timedelta) -> AsyncIterator[AtomicGuard]:
-    """Open the guard, and remove old processed ids meanwhile (I5).  longest: the longest timeout of its handlers."""
+    """Open the guard, and delete expired processed ids while it is open (I5).
+
+    Args:
+        settings: The application's settings.
+        alias: The entry of `DATABASES` that has reliamq's tables.
+        longest: The longest timeout of the guarded handlers.
+    """
     if not connections[alias].settings_dict["AUTOCOMMIT"]:
         raise ConfigurationError(f"DATABASES['{alias}'] has AUTOCOMMIT off, so no effect would commit; turn it on")
+
     follow_primary(connections[alias])
     url = database_of(settings, 'effects="transaction"')
+
     async with open_engine(url) as engine, anyio.create_task_group() as tasks:
         guard = AtomicGuard(engine, alias, settings, longest)
         with otel.quiet():
@@ -55,7 +63,7 @@ async def open_guard(settings: Settings, alias: str, longest: timedelta) -> Asyn
 
 
 class AtomicGuard(TransactionGuard):
-    """Runs plain functions in Django's transactions on the database `alias`.  engine: removes old ids there."""
+    """Runs plain `def` handlers in Django transactions on the database `alias`. `engine` is only for maintenance."""
 
     def __init__(self, engine: AsyncEngine, alias: str, settings: Settings, longest: timedelta) -> None:
         super().__init__(
@@ -66,99 +74,97 @@ class AtomicGuard(TransactionGuard):
             idle=min(longest, LONGEST_IDLE) + FOR_THREADS,
             tables=settings.tables,
         )
+        self._driver = DjangoDriver(alias, self.marking)
+
+
+class DjangoDriver(TransactionDriver):
+    """Runs each transaction in `atomic()`, on the current thread's connection."""
+
+    def __init__(self, alias: str, build_insert: BuildInsert) -> None:
         self._alias = alias
+        self._build_insert = build_insert
+
+    @contextmanager
+    def open(self, identity: ProcessedId) -> Iterator[Transaction]:
+        connection = connections[self._alias]
+        with fresh_connections(), ExitStack() as atomic:
+            yield _AtomicTransaction(connection, identity, *self._build_insert(identity, connection.vendor), atomic)
 
     def is_conflict(self, error: Exception) -> bool:
-        """Return whether an error is one of Django, and means that another transaction was faster (I4)."""
         return isinstance(error, Error) and _is_conflict(error)
 
-    def transact(self, identity: ProcessedId, effect: Callable[[Any], None]) -> bool:
-        """Commit the effect with its processed id in `atomic()`, or return False if the id was there before."""
-        connection = connections[self._alias]
-        with fresh_connections():
-            return _Transaction(connection, identity, *self.marking(identity, connection.vendor)).run(effect)
+
+class _Duplicate(Exception):
+    """The processed id already exists."""
 
 
-class _ProcessedBefore(Exception):
-    """The processed id is there already."""
+@dataclass
+class _AtomicTransaction(Transaction):
+    """One outermost `atomic()` block.
 
-
-@dataclass(slots=True)
-class _Transaction:
-    """Runs one transaction of a handler.  marking: inserts the processed id.  values: its parameters."""
+    Attributes:
+        insert: The statement that inserts the processed id.
+        values: Its parameters.
+        atomic: Holds the open block. Closing it commits, and an exception that passes through it rolls back.
+        is_handled: The handler has returned, and the transaction was still intact.
+        is_committed: Django has reported the commit, and its replication is confirmed.
+    """
 
     connection: Any
     identity: ProcessedId
-    marking: Insert
+    insert: Insert
     values: Mapping[str, object]
+    atomic: ExitStack
     is_handled: bool = False
     is_committed: bool = False
     was_wait_cancelled: Callable[[], bool] = field(default=lambda: False)
 
-    def run(self, effect: Callable[[None], None]) -> bool:
-        """Commit the effect with its processed id and return True, or return False if the id was there before."""
+    @property
+    def resource(self) -> None:
+        return None
+
+    def begin(self) -> bool:
         try:
-            with self._marked():
-                self._handle(effect)
-            self._check_committed()
-        except _ProcessedBefore:
-            self._confirm_replication()
+            self.atomic.enter_context(self._atomic_with_id())
+        except _Duplicate:
             return False
-        except Exception as error:
-            if self.is_committed:  # another attempt would find the id, and would not run the callbacks either
-                logger.exception("message %s is applied, but an on_commit callback failed", self.values["message_id"])
-            elif not self._has_committed_despite(error):
-                raise
+
+        self.connection.on_commit(self._note_commit)  # runs before the handler's callbacks
         return True
 
-    @contextmanager
-    def _marked(self) -> Iterator[None]:
-        """Run the block in a transaction that has inserted the processed id.  Raises _ProcessedBefore, EffectBusy."""
-        with _outages_count_no_attempt(self.connection), ExitStack() as beginning:
-            self.connection.ensure_connection()
-            limit_orphaned_transactions(self.connection)
-            self.was_wait_cancelled = beginning.enter_context(watch_for_cancelled_wait(self.connection.connection))
-            beginning.enter_context(transaction.atomic(using=self.connection.alias, durable=True))
-            beginning.enter_context(fenced(self.connection))
-            # As the first statement it takes SQLite's write lock, for which a transaction that has read cannot wait.
-            # It waits for another worker that handles the same message, and fails if that worker commits
-            execute(self.connection, self.marking, **self.values)
-            begun = beginning.pop_all()
-        with begun:
-            yield
-
-    def _handle(self, effect: Callable[[None], None]) -> None:
-        self.connection.on_commit(self._note_commit)  # before the callbacks of the handler
-        effect(None)
-        # In these cases `atomic()` would end without an error, and without a commit
-        if self.connection.needs_rollback or self.connection.savepoint_ids or not self._is_still_marked():
-            raise TransactionRequired(
-                "the transaction cannot commit: the handler marked it for rollback, caught an error of the database, "
-                f"or left an atomic() open. {ADVICE}"
-            )
-        self.is_handled = True
-
-    def _note_commit(self) -> None:
-        if self.is_handled and self.was_wait_cancelled():  # the callbacks must not act on what a failover can undo
-            try:
-                self._confirm_replication()
-            except EffectBusy as error:
-                logger.warning("no on_commit callback of message %s ran: %s", self.identity.message_id, error)
+    def commit(self) -> None:
+        try:
+            with self.atomic:
+                self._check_intact()
+                self.is_handled = True
+        except Exception:
+            if not self.is_committed:
                 raise
-        self.is_committed = self.is_handled  # if the transaction has ended too early, Django calls this at once
+            # A retry would find the processed id, and would not run the callbacks either
+            logger.exception("message %s is applied, but an on_commit callback failed", self.identity.message_id)
 
-    def _confirm_replication(self) -> None:
-        """Wait until a synchronous standby, if there is one, has the processed id that is visible on the primary.
+        if not self.is_committed:
+            raise TransactionRequired(ENDED)
 
-        Raises:
-            EffectBusy: That could not be confirmed, or the processed id is gone, for example after a failover.
-        """
+    def is_commit_unknown(self, error: Exception) -> bool:
+        return self.is_handled and isinstance(error, OperationalError | InterfaceError) and not _is_conflict(error)
+
+    def find_commit(self) -> bool:
+        give_up(self.connection)
+        try:
+            with self._atomic_with_id():  # waits while the database is still busy with the commit
+                self.connection.set_rollback(True)
+        except _Duplicate:
+            return True
+        return False
+
+    def confirm_replication(self) -> None:
         connection = self.connection
         if connection.vendor == "sqlite":
             return
 
-        statement, key = touching(cast(Table, self.marking.table), self.identity, connection.vendor)
-        with _outages_count_no_attempt(connection):
+        statement, key = touch_id(cast(Table, self.insert.table), self.identity, connection.vendor)
+        with _translate_errors(connection):
             connection.ensure_connection()
             with watch_for_cancelled_wait(connection.connection) as was_cancelled:
                 with transaction.atomic(using=connection.alias, durable=True):
@@ -168,58 +174,78 @@ class _Transaction:
                     raise EffectBusy(OUTAGE_PAUSE, str(UnreplicatedCommit()))
 
         if not is_stored:
-            raise EffectBusy(OUTAGE_PAUSE, ROLLED_BACK)
+            raise EffectBusy(OUTAGE_PAUSE, ID_DISAPPEARED)
 
-    def _check_committed(self) -> None:
-        if not self.is_committed:
-            raise TransactionRequired(ENDED)
+    def report_recovered_commit(self, error: Exception) -> None:
+        logger.warning("message %s is applied, but no on_commit callback ran: %s", self.identity.message_id, error)
 
-    def _is_still_marked(self) -> bool:
-        # Django does not know of errors that were caught around a cursor.  After some of them MySQL and SQLite have
-        # rolled back, and after any of them PostgreSQL refuses this query
+    @contextmanager
+    def _atomic_with_id(self) -> Iterator[None]:
+        """Run the block in a fenced transaction that has inserted the processed id. Raises _Duplicate or EffectBusy."""
+        with _translate_errors(self.connection), ExitStack() as beginning:
+            self.connection.ensure_connection()
+            limit_orphaned_transactions(self.connection)
+            self.was_wait_cancelled = beginning.enter_context(watch_for_cancelled_wait(self.connection.connection))
+            beginning.enter_context(transaction.atomic(using=self.connection.alias, durable=True))
+            beginning.enter_context(fenced(self.connection))
+
+            # The insert comes first to take SQLite's write lock, for which a transaction that has read cannot wait.
+            # It waits for another worker that handles the same message, and fails if that worker commits.
+            execute(self.connection, self.insert, **self.values)
+            begun = beginning.pop_all()
+
+        with begun:
+            yield
+
+    def _check_intact(self) -> None:
+        # In these cases, `atomic()` would exit without an error and without a commit
+        if self.connection.needs_rollback or self.connection.savepoint_ids or not self._has_processed_id():
+            raise TransactionRequired(
+                "the transaction cannot commit: the handler marked it for rollback, caught a database error, "
+                f"or left an atomic() open. {ADVICE}"
+            )
+
+    def _has_processed_id(self) -> bool:
+        # Django does not know about errors that were caught around a raw cursor. MySQL and SQLite roll back after some
+        # of them, and PostgreSQL rejects this query after any of them.
         try:
-            return execute(self.connection, _finding(self.marking.table), **self.values)
+            return execute(self.connection, _select_id(self.insert.table), **self.values)
         except Error as error:
             if _is_conflict(error) or isinstance(error, OperationalError | InterfaceError):
                 raise
             return False
 
-    def _has_committed_despite(self, error: Exception) -> bool:
-        """If the connection was lost in the commit, ask the database how that ended.  Raises EffectBusy."""
-        if not self.is_handled or not isinstance(error, OperationalError | InterfaceError) or _is_conflict(error):
-            return False
-        give_up(self.connection)
-        try:
-            with self._marked():  # it waits if the database is still busy with the commit
-                self.connection.set_rollback(True)
-        except _ProcessedBefore:
-            self._confirm_replication()
-            logger.warning("message %s is applied, but no on_commit callback ran: %s", self.values["message_id"], error)
-            return True
-        return False
+    def _note_commit(self) -> None:
+        if self.is_handled and self.was_wait_cancelled():  # the callbacks must not act on what a failover can undo
+            try:
+                self.confirm_replication()
+            except EffectBusy as error:
+                logger.warning("no on_commit callback of message %s ran: %s", self.identity.message_id, error)
+                raise
+
+        self.is_committed = self.is_handled  # if the transaction has ended early, Django calls this immediately
 
 
 @contextmanager
-def _outages_count_no_attempt(connection: Any) -> Iterator[None]:
-    """Turn the errors of beginning a transaction and inserting the processed id into _ProcessedBefore or EffectBusy."""
+def _translate_errors(connection: Any) -> Iterator[None]:
+    """Translate errors from writing the processed id into _Duplicate, or into EffectBusy, which uses up no attempt."""
     try:
         yield
-    except IntegrityError:  # it comes from this one statement, and so from no constraint of the user's
-        raise _ProcessedBefore from None
-    except DataError:  # the database would refuse this id again
+    except IntegrityError:  # only this statement has run, so no constraint of the user's raised it
+        raise _Duplicate from None
+    except DataError:  # the database would reject this id again
         raise
     except Error as error:
-        give_up(connection)  # after a failover it may lead to a server that takes no writes
-        said = str(error).partition("\n")[0]
-        raise EffectBusy(OUTAGE_PAUSE, f"the database takes no processed ids: {said}") from error
+        give_up(connection)  # after a failover, it may lead to a read-only server
+        reason = str(error).partition("\n")[0]
+        raise EffectBusy(OUTAGE_PAUSE, f"the database takes no processed ids: {reason}") from error
 
 
 def _is_conflict(error: Exception) -> bool:
-    """Return whether an error of Django means that another transaction was faster.  The driver's error is its cause."""
+    """Return whether a Django error is a conflict. Django keeps the DB-API error as the cause."""
     return error.__cause__ is not None and is_conflict(DBAPIError(None, None, error.__cause__))
 
 
 @cache
-def _finding(table: Table) -> Select[Any]:
-    """Return the query for one processed id."""
+def _select_id(table: Table) -> Select[Any]:
     return select(table.c.message_id).where(*(column == bindparam(column.name) for column in table.primary_key))

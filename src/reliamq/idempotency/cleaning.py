@@ -1,7 +1,7 @@
-"""Removes expired processed ids while a worker runs (I5).
+"""Deletes expired processed ids while a worker runs (I5).
 
-Few ids are removed at a time, so that handlers do not wait.  If ids would expire while their messages can still come
-again, the worker does not start.
+Rows are deleted in small chunks, so that handlers are not blocked. A worker refuses to start if ids could expire while
+their messages can still be redelivered.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from datetime import timedelta
+from functools import partial
 from typing import Protocol
 
 import anyio
@@ -18,63 +19,77 @@ from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import lasting_faults, now_seconds
+from reliamq.runtime.polling import poll
 from reliamq.spi import ConfigurationError, StoreUnavailable
 
-__all__ = ["Cleanable", "Marks", "check_window", "run_cleaning"]
+__all__ = ["Cleanable", "TableCleaner", "check_window", "run_cleaning"]
 
 logger = logging.getLogger("reliamq.idempotency")
-CHUNK, GRACE_SECONDS = 500, 3600
+CHUNK = 500
+GRACE_SECONDS = 3600
 
 
 class Cleanable(Protocol):
-    """A store of processed ids, which expire."""
+    """A store of processed ids that expire."""
 
     async def clean(self, *, limit: int) -> int:
-        """Remove up to `limit` expired processed ids, and return how many."""
+        """Delete up to `limit` expired processed ids, and return how many."""
         ...
 
 
 async def run_cleaning(stores: Sequence[Cleanable], *, every: timedelta, stop: anyio.Event) -> None:
-    """Remove expired processed ids from `stores`, once per `every`, until `stop` is set."""
-    while not stop.is_set():
-        for store in stores:
-            try:
-                while await store.clean(limit=CHUNK) == CHUNK:
-                    await anyio.lowlevel.checkpoint()  # handlers come first
-            except (SQLAlchemyError, OSError, StoreUnavailable) as error:  # the next round tries again
-                logger.warning("cleaning up processed ids waits: %s", error)
-        with anyio.move_on_after(every.total_seconds()):
-            await stop.wait()
+    """Delete expired processed ids from `stores`, at intervals of `every`, until `stop` is set."""
+    await poll(partial(_clean_all, stores), every.total_seconds(), stop=stop)
 
 
-class Marks:
-    """Removes expired rows from one table: that of processed ids, or that of leases.
+async def _clean_all(stores: Sequence[Cleanable]) -> None:
+    for store in stores:
+        try:
+            while await store.clean(limit=CHUNK) == CHUNK:
+                await anyio.lowlevel.checkpoint()  # lets handlers run
+        except (SQLAlchemyError, OSError, StoreUnavailable) as error:
+            logger.warning("cannot delete expired processed ids; retrying later: %s", error)
 
-    keep: for how many seconds rows are kept.
+
+class TableCleaner:
+    """Deletes expired rows from the table of processed ids, or from the table of leases.
+
+    Args:
+        engine: The database.
+        table: The table.
+        keep: For how many seconds rows are kept.
     """
 
     def __init__(self, engine: AsyncEngine, table: Table, *, keep: float) -> None:
-        self._engine, self._table, self._keep, self._writable = engine, table, keep, False
+        self._engine = engine
+        self._table = table
+        self._keep = keep
+        self._writable = False
 
     async def clean(self, limit: int) -> int:
-        """Remove up to `limit` expired rows, oldest first, and return how many."""
+        """Delete up to `limit` expired rows, oldest first, and return how many."""
         table = self._table
-        # A worker that may not write these ids could commit no effect, so its first call raises NotPermitted
+
+        # A worker that may not write to the table could commit no effect, so the first call raises NotPermitted
         if not self._writable:
-            nothing = insert(table).from_select(table.columns.keys(), select(table).where(false()))
+            insert_nothing = insert(table).from_select(table.columns.keys(), select(table).where(false()))
             with lasting_faults(self._engine.url):
                 async with self._engine.begin() as connection:
-                    await connection.execute(nothing)
+                    await connection.execute(insert_nothing)
             self._writable = True
-        key, expires_at = list(table.primary_key), table.c.expires_at
-        # While the system is switched off, and for an hour after that, the ids do not age: the broker may still deliver
-        # what it was doing last
-        old = expires_at <= now_seconds() + self._keep - GRACE_SECONDS
-        worked_until = select(func.max(expires_at)).where(old).scalar_subquery() - self._keep
-        over = (expires_at <= now_seconds()) & (expires_at <= worked_until)
-        expired = select(*key).where(over).order_by(expires_at).limit(limit)
+
+        key = list(table.primary_key)
+        expires_at = table.c.expires_at
+
+        # Rows do not age while the system is shut down, or for an hour after it restarts, because the broker may still
+        # redeliver the last messages from before the shutdown
+        is_past_grace = expires_at <= now_seconds() + self._keep - GRACE_SECONDS
+        last_activity = select(func.max(expires_at)).where(is_past_grace).scalar_subquery() - self._keep
+        is_expired = (expires_at <= now_seconds()) & (expires_at <= last_activity)
+        expired = select(*key).where(is_expired).order_by(expires_at).limit(limit)
+
         async with self._engine.begin() as connection:
-            # Locked rows are left out, so that several workers can clean at once; a lease cannot be renewed meanwhile
+            # Skipping locked rows lets several workers clean at once. The lock keeps a lease from being renewed.
             rows = [tuple(row) for row in await connection.execute(expired.with_for_update(skip_locked=True))]
             if rows:
                 await connection.execute(delete(table).where(tuple_(*key).in_(rows)))
@@ -82,10 +97,15 @@ class Marks:
 
 
 def check_window(keep: timedelta, longest_retry: timedelta, replay_horizon: timedelta) -> None:
-    """Raise ConfigurationError if a message could come back after its processed id has expired (I5).
+    """Check that no message can be redelivered after its processed id has expired (I5).
 
-    keep: how long these ids are kept.  longest_retry: the time from the first attempt to the last.
-    replay_horizon: how old a dead letter may be when it is replayed.
+    Args:
+        keep: How long processed ids are kept.
+        longest_retry: The time from the first attempt to the last.
+        replay_horizon: How old a dead letter may be when it is replayed.
+
+    Raises:
+        ConfigurationError: `keep` is too short.
     """
     needed = longest_retry + replay_horizon
     if keep < needed:

@@ -1,7 +1,7 @@
-"""Waits for threads of plain `def` handlers that still run after their attempts have ended.
+"""Tracks the threads of plain `def` handlers that are still running after their attempts have ended.
 
-A thread cannot be stopped, so its effect may still happen.  The next attempt at the same message therefore waits for
-the thread.  If the thread hangs, the next attempt fails, instead of taking one more thread and connection.
+A thread cannot be stopped, so its effect may still happen. The next attempt at the same message therefore waits for
+the thread. If the thread hangs, that attempt fails instead of taking another thread and another connection.
 """
 
 from __future__ import annotations
@@ -10,76 +10,92 @@ import time
 from collections.abc import Callable
 from concurrent.futures import Future
 from datetime import timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
 import anyio
 
 from reliamq.spi import EffectBusy, ProcessedId
 
-__all__ = ["OUTAGE_PAUSE", "LateThreads", "run_noting_its_end"]
+__all__ = ["OUTAGE_PAUSE", "LateThreads", "run_and_report"]
 
-LONGEST_WAIT_SECONDS = 60.0
-"""The longest time that an attempt waits for an earlier thread.  It must be less than `AROUND_SECONDS`."""
-LONGEST_OUTAGE_SECONDS = 900.0
+MAX_WAIT_SECONDS = 60.0
+"""The maximum time that an attempt waits for an earlier thread. It must be less than `OVERHEAD_SECONDS`."""
+MAX_OUTAGE_SECONDS = 900.0
 OUTAGE_PAUSE = timedelta(seconds=2)
 
 
+class _LateThread(NamedTuple):
+    ended: anyio.Event
+    is_in_handler: Callable[[], bool]
+    since: float
+
+
 class LateThreads:
-    """Remembers threads that outlived their attempts.  wait: how long the next attempt waits for one, up to 60 s."""
+    """Tracks threads that outlived their attempts.
+
+    Args:
+        wait: How long the next attempt waits for such a thread. It is capped at 60 s.
+    """
 
     def __init__(self, wait: timedelta) -> None:
-        self._wait_seconds = min(wait.total_seconds(), LONGEST_WAIT_SECONDS)
-        self._late: dict[ProcessedId, tuple[anyio.Event, Callable[[], bool], float]] = {}
+        self._wait_seconds = min(wait.total_seconds(), MAX_WAIT_SECONDS)
+        self._late: dict[ProcessedId, _LateThread] = {}
 
     def add(self, identity: ProcessedId, *, is_in_handler: Callable[[], bool] = lambda: True) -> Callable[[], None]:
-        """Remember that the thread of an effect still runs, and return a function to call when it has ended.
+        """Record that a message's thread is still running, and return a function to call when it has ended.
 
-        is_in_handler: returns False while the thread waits for the database.
+        Args:
+            identity: The message.
+            is_in_handler: Returns False while the thread waits for the database.
         """
-        end = anyio.Event()
-        self._late[identity] = end, is_in_handler, time.monotonic()
+        thread = _LateThread(anyio.Event(), is_in_handler, time.monotonic())
+        self._late[identity] = thread
 
         def note_end() -> None:
-            end.set()
-            if self._late.get(identity, (None,))[0] is end:  # a later attempt may have left a late thread too
+            thread.ended.set()
+            if self._late.get(identity) is thread:  # a later attempt may have left a late thread too
                 del self._late[identity]
 
         return note_end
 
     async def wait_for(self, identity: ProcessedId) -> None:
-        """Wait until no thread of an earlier attempt works on this message any more.
+        """Wait until no thread of an earlier attempt is working on this message.
 
-        If that takes too long, raises EffectBusy while the thread waits for the database, or TimeoutError if a handler
-        seems to hang.  Only TimeoutError counts as a failed attempt.
+        Raises:
+            EffectBusy: The thread is still waiting for the database. This uses up no attempt.
+            TimeoutError: A handler seems to hang. This counts as a failed attempt.
         """
         if identity not in self._late:
             return
-        end, is_in_handler, since = self._late[identity]
+
+        thread = self._late[identity]
         with anyio.move_on_after(self._wait_seconds):
-            await end.wait()
-        if end.is_set():
+            await thread.ended.wait()
+        if thread.ended.is_set():
             return
-        if is_in_handler():
+
+        if thread.is_in_handler():
             raise TimeoutError("the handler still runs in the thread of an earlier attempt")
-        # This is no outage any more: probably another handler hangs and blocks the database
-        if time.monotonic() - since > LONGEST_OUTAGE_SECONDS:
+        # Too long for an outage: another handler probably hangs and blocks the database
+        if time.monotonic() - thread.since > MAX_OUTAGE_SECONDS:
             raise TimeoutError("the thread of an earlier attempt waits for the database, or for a handler that hangs")
         raise EffectBusy(OUTAGE_PAUSE, "the database has not answered the thread of an earlier attempt yet")
 
     async def wait_for_all(self) -> None:
-        """Wait until all threads that outlived their attempts have ended, or until `wait` (see the class) is over."""
+        """Wait until all late threads have ended, but no longer than `wait`."""
         with anyio.move_on_after(self._wait_seconds):
-            for end, *_ in list(self._late.values()):
-                await end.wait()
+            for thread in list(self._late.values()):
+                await thread.ended.wait()
 
 
-def run_noting_its_end(effect: Callable[[Any], None], argument: Any, ended: Future[bool]) -> None:
+def run_and_report(effect: Callable[[Any], None], argument: Any, ended: Future[bool]) -> None:
     """Call `effect(argument)` in the current thread, and set `ended` to whether it succeeded."""
-    if not ended.set_running_or_notify_cancel():  # it is cancelled
+    if not ended.set_running_or_notify_cancel():  # cancelled before the thread started
         return
-    produced = False
+
+    succeeded = False
     try:
         effect(argument)
-        produced = True
+        succeeded = True
     finally:
-        ended.set_result(produced)
+        ended.set_result(succeeded)

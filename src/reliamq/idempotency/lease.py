@@ -22,7 +22,7 @@ import anyio.to_thread
 from sqlalchemy.exc import SQLAlchemyError
 
 from reliamq.database import is_about_values
-from reliamq.idempotency.late_threads import OUTAGE_PAUSE, LateThreads, run_noting_its_end
+from reliamq.idempotency.late_threads import OUTAGE_PAUSE, LateThreads, run_and_report
 from reliamq.spi import (
     EffectBusy,
     FencingToken,
@@ -183,7 +183,7 @@ class LeaseGuard:
         async def in_thread(token: Any) -> None:
             try:
                 await anyio.to_thread.run_sync(
-                    run_noting_its_end, effect, token, ended, abandon_on_cancel=True, limiter=self._threads
+                    run_and_report, effect, token, ended, abandon_on_cancel=True, limiter=self._threads
                 )
             except asyncio.CancelledError:
                 if ended.cancel():  # the thread has not begun, and never will

@@ -15,7 +15,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import now_seconds
 from reliamq.database.replication import touched
-from reliamq.idempotency.cleaning import Marks
+from reliamq.idempotency.cleaning import TableCleaner
 from reliamq.idempotency.tables import key_of, lease as leases, next_token, placed
 from reliamq.idempotency.versions import retry_on_conflict
 from reliamq.settings import DEFAULT_TABLES, TableSettings
@@ -39,7 +39,7 @@ class SqlLeaseStore:
         # At least `worker.processed_window`: an effect's tokens must grow while its message can come again (I5)
         self._engine, self._remember = engine, remember.total_seconds()
         self._table = placed(leases, tables)
-        self._marks = Marks(engine, self._table, keep=self._remember)
+        self._cleaner = TableCleaner(engine, self._table, keep=self._remember)
 
     async def acquire(self, identity: ProcessedId, *, lease: timedelta) -> LeaseGrant | LeaseState:
         """See `reliamq.spi.IdempotencyStore.acquire`."""
@@ -107,4 +107,4 @@ class SqlLeaseStore:
 
     async def clean(self, *, limit: int) -> int:
         """See `reliamq.spi.IdempotencyStore.clean`."""
-        return await self._marks.clean(limit)
+        return await self._cleaner.clean(limit)

@@ -35,7 +35,7 @@ MINUTE = timedelta(minutes=1)
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in ("reliamq.idempotency.inbox", "reliamq.tenancy.guards"):
+    for module in ("reliamq.idempotency.sqlalchemy_driver", "reliamq.tenancy.guards"):
         monkeypatch.setattr(f"{module}.OUTAGE_PAUSE", timedelta(seconds=0.1))
 
 

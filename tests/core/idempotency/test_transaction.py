@@ -25,7 +25,6 @@ from reliamq.idempotency import (
     LeaseGuard,
     SqlLeaseStore,
     TransactionGuard,
-    inbox,
     is_conflict,
     late_threads,
     retry_on_conflict,
@@ -135,12 +134,12 @@ async def test_a_thread_that_waits_for_the_database_fails_no_attempt_for_long(
     late.release.set()
     async with engine.connect() as other:
         # Nobody knows yet whether this will be committed
-        await other.execute(inbox._marking(processed), guard._mark(one))
+        await other.execute(*guard.marking(one, engine.dialect.name))
         with anyio.move_on_after(0.3):
             await guard.apply_in_thread(one, late.work)
         with pytest.raises(EffectBusy, match="has not answered the thread of an earlier attempt"):
             await guard.apply_in_thread(one, late.work)
-        monkeypatch.setattr(late_threads, "LONGEST_OUTAGE_SECONDS", 0.5)  # else one that hangs elsewhere never ends
+        monkeypatch.setattr(late_threads, "MAX_OUTAGE_SECONDS", 0.5)  # else one that hangs elsewhere never ends
         with pytest.raises(TimeoutError, match="or for a handler that hangs"):
             await guard.apply_in_thread(one, late.work)
         assert late.starts == 0

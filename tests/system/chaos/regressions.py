@@ -52,9 +52,7 @@ OVERWRITE_OLDER_PROGRESS = [
     ),
 ]
 IGNORE_TRUNCATION = Patch("reliamq_nats/truncation.py", "if sequence <= 0:", "if True:")
-TRUST_VISIBLE_COMMITS = Patch(
-    "reliamq/idempotency/inbox.py", 'if dialect == "sqlite":\n        return\n', "if True:\n        return\n"
-)
+TRUST_VISIBLE_COMMITS = Patch("reliamq/idempotency/sqlalchemy_driver.py", 'if dialect == "sqlite":', "if True:")
 
 REGRESSIONS = {
     "reused-positions": Regression(

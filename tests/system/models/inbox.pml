@@ -6,9 +6,10 @@
  * primary can restart, and the standby can be promoted. README.md in this folder explains the notation.
  *
  * Sources:
- *   src/reliamq/idempotency/inbox.py  TransactionGuard._begin, _commit, _confirm_replication
- *   src/reliamq/database/replication.py     replicated_commit, touched
- *   src/reliamq/django/guard.py             _Transaction.run, _note_commit, _confirm_replication
+ *   src/reliamq/idempotency/inbox.py              TransactionGuard.transact, _begin, _commit
+ *   src/reliamq/idempotency/sqlalchemy_driver.py  SessionTransaction.begin, commit, find_commit, confirm_replication
+ *   src/reliamq/database/replication.py           replicated_commit, touched
+ *   src/reliamq/django/guard.py                   _AtomicTransaction.commit, _note_commit, confirm_replication
  *
  * Properties:
  *   applied_once  No message has more than one effect (I1, I2).
@@ -143,7 +144,7 @@ deliver:
     :: true -> goto outcome_unknown
     fi;
 
-    /* _commit and _has_committed_despite: insert the id again on a new connection, and roll that back */
+    /* find_commit: insert the id again on a new connection, and roll that back */
 outcome_unknown:
     atomic {
         if
@@ -159,7 +160,7 @@ outcome_unknown:
         fi
     }
 
-    /* _confirm_replication. This is a new transaction, possibly on a new primary. */
+    /* confirm_replication. This is a new transaction, possibly on a new primary. */
 confirm_replication:
 #ifdef BROKEN_TRUST_VISIBLE_ID
     goto acknowledge;

@@ -1,0 +1,56 @@
+"""The SQL statements that write to the inbox. They are cached, because building one costs more than running it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cache
+from typing import TypeAlias
+
+from sqlalchemy import Double, Insert, Integer, String, Table, Update, bindparam, func, insert, update
+
+from reliamq.database import now_seconds
+from reliamq.database.replication import SHOW_WARNINGS, touched
+from reliamq.idempotency.tables import key_of
+from reliamq.spi import ProcessedId
+
+__all__ = ["BuildInsert", "Row", "insert_id", "insert_id_on_postgresql", "row_of", "touch_id"]
+
+Row: TypeAlias = dict[str, str | float]
+BuildInsert: TypeAlias = Callable[[ProcessedId, str], tuple[Insert, Row]]
+"""Takes a processed id and a SQLAlchemy dialect name, and returns the insert that begins a handler's transaction."""
+
+
+def row_of(identity: ProcessedId, keep: float) -> Row:
+    """Return the parameters of `insert_id` for a processed id that is kept for `keep` seconds."""
+    return {**key_of(identity), "keep": keep}
+
+
+@cache
+def insert_id(table: Table) -> Insert:
+    """Return the statement that inserts a processed id."""
+    return insert(table).values(expires_at=now_seconds() + bindparam("keep", type_=Double()))
+
+
+@cache
+def insert_id_on_postgresql(table: Table, *, limits_idle_time: bool) -> Insert:
+    """Return a statement that inserts a processed id, and configures its transaction in the same round trip."""
+    expires_at = now_seconds() + bindparam("keep", type_=Double()) + SHOW_WARNINGS
+    if limits_idle_time:  # ends the transaction of a machine that has vanished
+        limit = func.set_config("idle_in_transaction_session_timeout", bindparam("idle", type_=String()), True)
+        expires_at += 0 * func.length(limit, type_=Integer())
+    return insert(table).values(expires_at=expires_at)
+
+
+def touch_id(table: Table, identity: ProcessedId, dialect: str) -> tuple[Update, dict[str, str]]:
+    """Return a statement that rewrites a processed id, so that its commit waits for a standby, and its parameters."""
+    return _touch(table, dialect), {f"the_{column}": value for column, value in key_of(identity).items()}
+
+
+@cache
+def _touch(table: Table, dialect: str) -> Update:
+    expires_at = touched(table.c.expires_at)
+    if dialect == "postgresql":
+        expires_at += SHOW_WARNINGS
+
+    key = [column == bindparam(f"the_{column.name}") for column in table.primary_key]
+    return update(table).where(*key).values(expires_at=expires_at)
