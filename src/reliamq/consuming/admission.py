@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from typing import Protocol, runtime_checkable
 
 import anyio
 
@@ -17,7 +18,7 @@ from reliamq.consuming.rate_limiter import RateLimiter, RateLimitStore
 from reliamq.consuming.time_limit import HANDLER, TimeLimit, is_stopped
 from reliamq.handlers import Handler
 from reliamq.runtime.clock import Clock
-from reliamq.spi import ConfigurationError
+from reliamq.spi import ConfigurationError, EffectGuard
 
 __all__ = ["Admission", "Run", "gate_for"]
 
@@ -28,7 +29,16 @@ HOLD_SECONDS = 2.0
 """How long a call waits for one that has gone ahead.  These are real seconds, because that call takes real time."""
 
 
-def gate_for(handler: Handler, timetable: RateLimitStore | None, clock: Clock) -> Admission | None:
+@runtime_checkable
+class ChecksAvailability(Protocol):
+    """A guard that can be unavailable for some messages while it works for others, as with tenant databases."""
+
+    async def check_available(self) -> None:
+        """Raise EffectBusy if the guard is known to be unavailable for the current message."""
+        ...
+
+
+def gate_for(handler: Handler, guard: EffectGuard, timetable: RateLimitStore | None, clock: Clock) -> Admission | None:
     """Return the gate of a handler, or None if it needs none."""
     label = f"topic '{handler.topic.name}', group '{handler.group}': handler {handler.name}"
     breaker = None if handler.outage is None else Breaker(handler.outage, handler.retry, label, clock)
@@ -36,13 +46,17 @@ def gate_for(handler: Handler, timetable: RateLimitStore | None, clock: Clock) -
         return None if breaker is None else Admission(breaker, None)
     if timetable is None:
         raise ConfigurationError(f"{label} has a rate, and its pipeline has no timetable")
-    return Admission(breaker, RateLimiter(handler, handler.rate, timetable, label, clock))
+    limiter = RateLimiter(handler, handler.rate, timetable, label, clock)
+    return Admission(breaker, limiter, guard if isinstance(guard, ChecksAvailability) else None)
 
 
 class Admission:
     """Decides for one handler in one member of a group when its calls begin."""
 
-    def __init__(self, breaker: Breaker | None, pacer: RateLimiter | None) -> None:
+    def __init__(
+        self, breaker: Breaker | None, pacer: RateLimiter | None, guard: ChecksAvailability | None = None
+    ) -> None:
+        self._guard = guard
         self._breaker, self._pacer, self._scouting = breaker, pacer, _Scouting()
 
     @property
@@ -59,6 +73,9 @@ class Admission:
 
     async def _paced(self, run: Run) -> None:
         if self._pacer is not None:
+            # Otherwise the retries of one unavailable tenant could use up the rate limit of all tenants
+            if self._guard is not None:
+                await self._guard.check_available()
             await self._pacer.wait()
         await run()
 

@@ -31,12 +31,15 @@ class _Gathered:
 
     def __init__(self, pipeline: Pipeline, first: InFlight, prepared: Prepared) -> None:
         self._pipeline, self.held, self.prepared = pipeline, [first], [prepared]
+        self._scope = pipeline.scope_of(first.delivery)
         self.keys = {first.key} - {None}
         self.is_open = prepared.batch.size > 1
 
     def admit(self, held: InFlight) -> bool:
-        """Add a message if it is for the same handler and there is room.  Otherwise stop waiting for more."""
-        prepared = _prepared(self._pipeline, held) if len(self.held) < self.prepared[0].batch.size else None
+        """Add a message if it is for the same handler and scope, and there is room. Otherwise stop waiting."""
+        # The scope is compared first, so that a message is not decoded again for the batch of each other tenant
+        fits = len(self.held) < self.prepared[0].batch.size and self._pipeline.scope_of(held.delivery) == self._scope
+        prepared = _prepared(self._pipeline, held) if fits else None
         if prepared is None or prepared.station is not self.prepared[0].station:
             self.is_open = False  # to wait for more would hold up this message
             return False

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import Any
 
-from reliamq.consuming.admission import Admission, Run, gate_for
+from reliamq.consuming.admission import Run, gate_for
 from reliamq.consuming.dead_letters import FOREIGN
 from reliamq.consuming.failure_log import FailureLog
 from reliamq.consuming.invoker import HandlerInvoker, Prepared
@@ -22,6 +22,7 @@ from reliamq.consuming.overflow import Overflow
 from reliamq.consuming.postponed import Postponed
 from reliamq.consuming.rate_limiter import RateLimitStore
 from reliamq.consuming.retry import Disposition, after_crashes, after_failure, describe
+from reliamq.consuming.scope import Scope
 from reliamq.consuming.time_limit import MIDDLEWARE, TimeLimit
 from reliamq.consuming.unknown import UnknownTypes
 from reliamq.handlers import Backoff, Batch, Handler
@@ -74,6 +75,7 @@ class Pipeline:
         guards: Mapping[str, EffectGuard],
         providers: Mapping[type, object],
         middleware: Sequence[Middleware] = (),
+        scope: Scope | None = None,
         note_error: Callable[[Message, Exception], None] = lambda message, error: None,
         note_waiting: Callable[[], None] = lambda: None,
         timetable: RateLimitStore | None = None,
@@ -82,6 +84,8 @@ class Pipeline:
         clock: Clock | None = None,
     ) -> None:
         self._topic, self._group, self._middleware = topic, group, tuple(middleware)
+        self._scope = scope
+        self._is_wrapped = bool(self._middleware) or scope is not None
         self._log, self._note_error, self._note_waiting = FailureLog(), note_error, note_waiting
         self._reader, self._is_foreign, self._clock = topic.reader, is_foreign, clock or Clock()
         self._stations = {
@@ -89,7 +93,7 @@ class Pipeline:
                 handler,
                 guards[handler.effects],
                 handler.arguments(providers),
-                gate_for(handler, timetable, self._clock),
+                gate_for(handler, guards[handler.effects], timetable, self._clock),
             )
             for handler in handlers
         }
@@ -148,9 +152,9 @@ class Pipeline:
             if (station := self._stations.get(current.type)) is None:
                 return self._without_handler(delivery, current.type, limit)
             model = self._decoders[current.type](current)
-            if self._middleware or station.gate is not None:
+            if self._is_wrapped or station.gate is not None:
                 run = partial(station.run, model, seen, limit)
-                await self._run_behind(station.gate, seen.message.id, run, seen, limit)
+                await self._run_behind(station, seen.message.id, run, seen, limit)
             else:
                 await station.run(model, seen, limit)
         except Postponed as postponed:
@@ -174,6 +178,10 @@ class Pipeline:
                 return Prepared(self._stations[current.type], batch, seen, self._decoders[current.type](current))
         return None
 
+    def scope_of(self, delivery: Delivery) -> Hashable:
+        """Return a key that all messages of a batch must share, such as their tenant."""
+        return None if self._scope is None else self._scope.key_of(delivery)
+
     async def run_batch(self, batch: Sequence[Prepared], limit: TimeLimit) -> bool:
         """Run a handler for several messages.  Return False if it failed, or if one of them was applied before."""
         is_applied = False
@@ -183,7 +191,7 @@ class Pipeline:
             is_applied = await batch[0].station.run_batch(batch, limit)
 
         try:
-            await self._run_behind(batch[0].station.gate, None, run, batch[0].delivery, limit)
+            await self._run_behind(batch[0].station, None, run, batch[0].delivery, limit)
         except Postponed:  # the gate decides for each message alone how long it waits
             return False
         except (asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):
@@ -273,11 +281,14 @@ class Pipeline:
         raise Undecodable(self._group, delivery.message.id, f"{why}; add its model, then replay the message")
 
     def _run_behind(
-        self, gate: Admission | None, message: str | None, run: Run, delivery: Delivery, limit: TimeLimit
+        self, station: HandlerInvoker, message: str | None, run: Run, delivery: Delivery, limit: TimeLimit
     ) -> Awaitable[None]:
         """Run the handler behind its gate and the middleware.  message: the id of its message; None for a batch."""
-        inner = partial(self._run_around, run, delivery, limit) if self._middleware else run
-        return inner() if gate is None else gate.run(inner, message, limit)
+        if self._middleware:
+            run = partial(self._run_around, run, delivery, limit)
+        if station.gate is not None:
+            run = partial(station.gate.run, run, message, limit)
+        return run() if self._scope is None else self._scope.run(delivery, run)
 
     async def _run_around(self, run: Run, delivery: Delivery, limit: TimeLimit) -> None:
         """Run the handler inside the user's middleware.  run: calls the handler in its guard."""

@@ -20,11 +20,24 @@ if TYPE_CHECKING:  # they load SQLAlchemy
     from reliamq.tenancy.database import TenantDatabase
     from reliamq.tenancy.directory import TenantDirectory
 
-__all__ = ["CURRENT", "TENANT_PARAMETERS", "TenantHandler", "current_site", "for_its_tenant"]
+__all__ = ["CURRENT", "TENANT_PARAMETERS", "TenantHandler", "TenantScope", "current_site", "for_its_tenant"]
 
 CURRENT: ContextVar[TenantDatabase | None] = ContextVar("site", default=None)
 """The site of the message that this task or thread handles; None if the message names no tenant."""
 LIST_PAUSE = timedelta(seconds=5)
+
+
+class TenantScope:
+    """Makes the tenant of a message the current one during its attempt. See `reliamq.consuming.scope.Scope`."""
+
+    def __init__(self, directory: TenantDirectory) -> None:
+        self._directory = directory
+
+    def key_of(self, delivery: Delivery) -> str | None:
+        return delivery.message.headers.get(TENANT_HEADER)
+
+    async def run(self, delivery: Delivery, call_next: Callable[[], Awaitable[None]]) -> None:
+        await for_its_tenant(self._directory, delivery, call_next)
 
 
 async def for_its_tenant(sites: TenantDirectory, delivery: Delivery, call_next: Callable[[], Awaitable[None]]) -> None:

@@ -13,6 +13,7 @@ from typing import Any
 import anyio
 from sqlalchemy import Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
+from sqlalchemy.orm import Session
 
 from reliamq.idempotency import TransactionGuard
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE
@@ -27,7 +28,7 @@ from reliamq.topics.tenant import id_of_tenant
 __all__ = ["TenantLeases", "TenantTransactions"]
 
 logger = logging.getLogger("reliamq.tenants")
-MakeGuard = Callable[[AsyncEngine, Engine | None], TransactionGuard]
+MakeGuard = Callable[[AsyncEngine | None, Engine | None], TransactionGuard]
 WAIT_SECONDS, CHECK_SECONDS = 1.0, 60.0
 """Messages wait in their lanes for the first second of a check of their tenant's database, which may take a minute."""
 
@@ -40,6 +41,7 @@ class TenantTransactions:
 
     def __init__(self, sites: TenantDirectory, make: MakeGuard, *, in_threads: bool) -> None:
         self._sites, self._make, self._in_threads = sites, make, in_threads
+        self._batches = make(None, None)  # only writes through the session that it is given, so it serves any tenant
         self._gates: dict[TenantDatabase, _Gate] = {}
         self._behind: Sequence[TenantDatabase] = ()  # these have more expired ids than one call of `clean` removes
 
@@ -52,6 +54,19 @@ class TenantTransactions:
         """See `reliamq.spi.EffectGuard.apply_in_thread`."""
         async with self._gate(current_site()).passing() as guard:
             return await guard.apply_in_thread(identity, effect)
+
+    def mark_too(self, session: Session, identities: Sequence[ProcessedId]) -> None:
+        """See `reliamq.idempotency.TransactionGuard.mark_too`."""
+        self._batches.mark_too(session, identities)
+
+    def end_call(self, session: Session) -> None:
+        """See `reliamq.idempotency.TransactionGuard.end_call`."""
+        self._batches.end_call(session)
+
+    async def check_available(self) -> None:
+        """Raise EffectBusy if the database of the current tenant is known to be unavailable."""
+        if (site := CURRENT.get()) is not None:
+            await self._gate(site).check_available()
 
     async def clean(self, *, limit: int) -> int:
         """Remove up to `limit` expired processed ids of each tenant, and return the most that one tenant had (I5)."""
@@ -101,15 +116,20 @@ class _Gate:
     def guard(self) -> TransactionGuard | None:
         return self._guard
 
-    @asynccontextmanager
-    async def passing(self) -> AsyncIterator[TransactionGuard]:
-        """Yield the tenant's guard.  Raises EffectBusy while its database does not answer."""
+    async def check_available(self) -> asyncio.Task[str | None]:
+        """Return the check that found the database available, or raise EffectBusy."""
         check = self._current_check()
         if not check.done():
             await asyncio.wait([check], timeout=max(0.0, self._began + WAIT_SECONDS - time.monotonic()))
         has_answered = check.done() and not check.cancelled()  # it is cancelled when its tenant is no longer listed
         if why := check.result() if has_answered else "its database has not answered yet":
             raise EffectBusy(OUTAGE_PAUSE, f"tenant '{self._site.tenant.name}': {why}")
+        return check
+
+    @asynccontextmanager
+    async def passing(self) -> AsyncIterator[TransactionGuard]:
+        """Yield the tenant's guard.  Raises EffectBusy while its database does not answer."""
+        check = await self.check_available()
         try:
             yield await self._the_guard()
         except (EffectBusy, asyncio.CancelledError):  # an attempt that takes too long is cancelled
