@@ -1,4 +1,4 @@
-"""A handler's retry policy: how often a message is tried again, how soon, and whether its key waits meanwhile."""
+"""A handler's retry policy: how often and how soon a message is retried, and whether the retry blocks its key."""
 
 from __future__ import annotations
 
@@ -12,23 +12,28 @@ from reliamq.spi.arguments import check_time, check_whole_number, need
 
 __all__ = ["Backoff"]
 
-MANY = 1000
+MAX_SUMMED_ATTEMPTS = 1000
 
 
 @dataclass(frozen=True, slots=True)
 class Backoff:
-    """Decides when a failed message is tried again, and when it is given up.
+    """Retries a failed message with exponential backoff, and dead-letters it after the last attempt.
 
-    attempts: after how many failures and crashes the message becomes a dead letter.  A single crash is never enough.
-    first: the delay after the first failure.  Each further delay is `factor` times longer, up to `ceiling`.
-    jitter: from 0 to 1; a delay is shortened by a random part of up to this size, so that messages that failed together
-        do not come back together.
-    keep_order_up_to: for topics with keys.  During a delay up to this length later messages of the key wait.  During a
-        longer delay the later messages go first (C6).  `timedelta.max` always keeps the order, and `timedelta(0)`
-        never does.
-    never: exceptions after which another attempt is pointless.  The message becomes a dead letter at once.
-    on: policies for some exception classes.  That of the most specific class decides on the delays and `attempts`.
-    Raises ConfigurationError that names the wrong field.
+    Attributes:
+        attempts: The number of failures and crashes after which the message is dead-lettered. A single crash is never
+            enough.
+        first: The delay after the first failure.
+        factor: Each further delay is this many times longer than the previous one.
+        ceiling: The maximum delay.
+        jitter: From 0 to 1. Each delay is shortened by a random fraction of up to this size, so that messages that
+            failed together are not retried together.
+        keep_order_up_to: Retries with a delay up to this long are blocking: later messages with the same key wait.
+            Longer ones are non-blocking (C6). `timedelta.max` always keeps the order, and `timedelta(0)` never does.
+        never: Exceptions that are not retried. The message is dead-lettered immediately.
+        on: Policies for specific exception classes. The most specific match sets the delays and `attempts`.
+
+    Raises:
+        ConfigurationError: A field is invalid.
     """
 
     attempts: int = 8
@@ -51,51 +56,55 @@ class Backoff:
         self._check_exceptions()
 
     def _check_exceptions(self) -> None:
-        single = f"({self.never.__name__},)" if isinstance(self.never, type) else "(ValueError,)"
-        wanted = f"a tuple of exception classes, such as {single}"
-        fine = isinstance(self.never, tuple) and all(map(_is_exception, self.never))
-        need(fine, "Backoff: never", wanted, self.never)
+        example = f"({self.never.__name__},)" if isinstance(self.never, type) else "(ValueError,)"
+        is_valid = isinstance(self.never, tuple) and all(map(_is_exception, self.never))
+        need(is_valid, "Backoff: never", f"a tuple of exception classes, such as {example}", self.never)
+
         need(isinstance(self.on, Mapping), "Backoff: on", "a mapping of exception classes to Backoff", self.on)
         for kind, policy in self.on.items():
             need(_is_exception(kind), "Backoff: a key of on", "an exception class", kind)
             need(isinstance(policy, Backoff), f"Backoff: on {kind.__name__}", "a Backoff", policy)
 
     def policy_for(self, error: Exception) -> Backoff:
-        """Return the policy whose delays and `attempts` count after an exception: one in `on`, or this policy."""
+        """Return the policy that sets the delays and `attempts` for an exception: an entry of `on`, or this policy."""
         for kind in type(error).__mro__:
             if kind in self.on:
                 return self.on[kind]
         return self
 
     def delay(self, failures: int) -> timedelta:
-        """Return how long a message waits after this number of failed attempts.  A part of the delay is random."""
+        """Return the delay after this number of failed attempts, with jitter applied."""
         seconds = self._seconds(failures)
         return timedelta(seconds=seconds * random.uniform(1 - self.jitter, 1))  # noqa: S311  # spreads load, no secret
 
     def keeps_order(self, delay: timedelta) -> bool:
-        """Return whether later messages of the same key wait during this delay."""
+        """Return whether a retry with this delay is blocking, so that later messages with the same key wait."""
         return delay <= self.keep_order_up_to
 
     def longest(self) -> timedelta:
-        """Return how long all delays of a message can take together.  Processed ids must be kept for longer (I5).
+        """Return the maximum total of a message's retry delays. Processed ids must be kept longer than this (I5).
 
-        Delays that a handler chooses itself (`RetryAfter`) are not known, and come on top.
+        Delays that a handler requests with `RetryAfter` are unknown, and are not included.
         """
         policies = (self, *self.on.values())
-        most = max(policy.attempts for policy in policies)
-        # Errors of different policies may follow one another, so the longest delay after each failure counts
+        max_attempts = max(policy.attempts for policy in policies)
+
+        # Errors of different policies may alternate, so take the longest delay after each failure
         delays = (
-            max(policy._seconds(n) for policy in policies if n < policy.attempts) for n in range(1, min(most, MANY))
+            max(policy._seconds(failures) for policy in policies if failures < policy.attempts)
+            for failures in range(1, min(max_attempts, MAX_SUMMED_ATTEMPTS))
         )
-        # Whoever tries for ever gets a number that may be too large, and gets it at once
-        rest = max(0, most - MANY) * max(policy._seconds(policy.attempts) for policy in policies)
+
+        # For practically unlimited attempts, an upper bound avoids a very long loop
+        longest_delay = max(policy._seconds(policy.attempts) for policy in policies)
+        rest = max(0, max_attempts - MAX_SUMMED_ATTEMPTS) * longest_delay
         return timedelta(seconds=min(sum(delays) + rest, timedelta.max.total_seconds() / 2))
 
     def _seconds(self, failures: int) -> float:
         ceiling = self.ceiling.total_seconds()
         try:
             return min(self.first.total_seconds() * float(self.factor) ** (failures - 1), ceiling)
-        except OverflowError:  # the number is too large for a float, and so above every ceiling
+        except OverflowError:  # too large for a float, and therefore above any ceiling
             return ceiling if self.first else 0.0
 
 

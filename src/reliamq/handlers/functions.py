@@ -1,7 +1,7 @@
-"""Checks that a function can be a handler: it has a name, and its work is done when its call ends.
+"""Checks that a function can be a handler: it has a name, and its work is finished when the call returns.
 
-Calling a generator function runs nothing.  A plain function around an `async def` returns a coroutine that nobody
-awaits.  With such a handler a message would be acknowledged although nothing happened.
+Calling a generator function runs nothing, and a plain function around an `async def` returns a coroutine that is never
+awaited. With such a handler, a message would be acknowledged although nothing happened.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ __all__ = ["check_runs", "label_of"]
 
 
 def label_of(function: Any) -> str:
-    """Return a function's name, `module.qualname`.  Raises ConfigurationError for an object that is no function."""
+    """Return a function's `module.qualname`. Raises ConfigurationError if the object is not a function."""
     is_function = inspect.isroutine(function) and not isinstance(function, partial)
     if not is_function or not hasattr(function, "__qualname__"):
         hint = "write a def or async def that calls it" if callable(function) else "put @app.handler(…) before a def"
@@ -27,18 +27,20 @@ def label_of(function: Any) -> str:
 
 
 def check_runs(label: str, function: Callable[..., Any]) -> None:
-    """Raise HandlerSignatureError if a call returns before the function's work is done.  label: the handler's name."""
+    """Raise HandlerSignatureError, naming the handler by `label`, if a call would return before its work is done."""
     if _is_generator(inspect.unwrap(function, stop=_is_generator)):
-        fault = "is a generator function (it contains yield): calling it runs nothing; use return instead of yield"
-        raise HandlerSignatureError(label, None, fault)
+        problem = "is a generator function (it contains yield): calling it runs nothing; use return instead of yield"
+        raise HandlerSignatureError(label, None, problem)
+
     if inspect.iscoroutinefunction(function):
         return
+
     if inspect.iscoroutinefunction(inspect.unwrap(function, stop=inspect.iscoroutinefunction)):
         raise HandlerSignatureError(
             label,
             None,
-            "is a plain function around an async def: nobody would await what it returns; make the wrapper an async "
-            "def that awaits the function, or, if it does run it to the end, delete the wrapper's __wrapped__",
+            "is a plain function around an async def, so its result would never be awaited; make the wrapper an async "
+            "def that awaits the function, or, if it does run it to completion, delete the wrapper's __wrapped__",
         )
 
 

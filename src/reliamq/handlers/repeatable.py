@@ -1,4 +1,4 @@
-"""The guard for handlers whose effects may be repeated.  It needs no store."""
+"""The guard for idempotent handlers (`effects="repeatable"`). It needs no store."""
 
 from __future__ import annotations
 
@@ -14,19 +14,19 @@ __all__ = ["RepeatableGuard"]
 
 
 class RepeatableGuard:
-    """Runs handlers with `effects="repeatable"`, even if they have handled the message before."""
+    """Runs handlers with `effects="repeatable"` on every delivery, without deduplication."""
 
     def __init__(self, *, threads: int = 64) -> None:
         self._threads = anyio.CapacityLimiter(threads)
 
     async def apply(self, identity: ProcessedId, effect: Callable[[Any], Awaitable[None]]) -> bool:
-        """Call `effect` with None, even if the message was handled before.  Return True, because it always runs."""
-        del identity  # no message is remembered
+        """Call `effect` with None, and return True, even for a duplicate."""
+        del identity
         await effect(None)
         return True
 
     async def apply_in_thread(self, identity: ProcessedId, effect: Callable[[Any], None]) -> bool:
-        """Call `effect` with None in a thread, and return True.  If this is cancelled, the thread runs on."""
+        """Call `effect` with None in a thread, and return True. After a cancellation, the thread keeps running."""
         del identity
         await anyio.to_thread.run_sync(effect, None, abandon_on_cancel=True, limiter=self._threads)
         return True

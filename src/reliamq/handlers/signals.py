@@ -1,4 +1,4 @@
-"""Exceptions that a handler raises on purpose to decide what happens to its message.
+"""Exceptions that a handler raises to control what happens to its message.
 
 These classes do not inherit from `ReliamqError`, so that a user's `except ReliamqError` does not catch them.
 """
@@ -13,21 +13,34 @@ __all__ = ["DeadLetter", "RetryAfter"]
 
 
 class RetryAfter(Exception):
-    """A handler raises this to get its message again after `delay`.
+    """Raised by a handler to have its message redelivered after a delay.
 
-    The attempt counts as failed, so that nothing repeats for ever (C4).  reason: why, in one line for people.
-    keep_order: whether later messages of the key wait; None: the retry policy decides.
-    Raises ConfigurationError if `delay` is not a length of time.
+    The attempt counts as failed, so that no message is retried forever (C4).
+
+    Args:
+        delay: How long the message waits.
+        reason: One line for the log and the dead letter.
+        keep_order: Whether the retry is blocking, so that later messages with the same key wait. By default, the retry
+            policy decides.
+
+    Raises:
+        ConfigurationError: `delay` is not a duration.
     """
 
     def __init__(self, delay: timedelta, *, reason: str = "", keep_order: bool | None = None) -> None:
         check_time("RetryAfter: delay", delay, may_be_zero=True)
-        self.delay, self.reason, self.keep_order = delay, reason, keep_order
+        self.delay = delay
+        self.reason = reason
+        self.keep_order = keep_order
         super().__init__(reason or f"asked to be tried again after {delay}")
 
 
 class DeadLetter(Exception):
-    """A handler raises this to give up its message at once (C5).  reason: why no attempt can succeed, for people."""
+    """Raised by a handler to move its message to the dead-letter queue without further attempts (C5).
+
+    Args:
+        reason: Why no attempt can succeed. It is stored with the dead letter.
+    """
 
     def __init__(self, reason: str) -> None:
         self.reason = reason

@@ -1,7 +1,7 @@
-"""Makes a message take effect once for each group, however often it is delivered (I1–I5).
+"""Deduplication: turns at-least-once delivery into exactly-once effects for each consumer group (I1–I5).
 
-There is a guard for each value of `effects=`, and there are stores for leases and for locks.  A *mark* records that a
-group has processed a message.  It is removed when the message cannot come again.
+There is one guard for each value of `effects=`, and there are stores for leases and locks. A *processed id* records
+that a group has handled a message. It is deleted once the message can no longer be redelivered.
 """
 
 from reliamq.handlers.repeatable import RepeatableGuard as RepeatableGuard

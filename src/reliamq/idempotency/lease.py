@@ -1,8 +1,8 @@
-"""Guards effects outside the user's database (`effects="lease"`), so that a message is not applied twice.
+"""Deduplicates effects outside the application's database (`effects="lease"`).
 
-While a handler works, a lease keeps other workers away.  The lease has a fencing token, by which the system that the
-handler changes can refuse a worker that is too late (I3).  When the handler has succeeded, a mark says that its effect
-is done.  A store keeps leases and marks.
+While a handler runs, a lease keeps other workers from starting the same message. The lease carries a fencing token,
+with which the target system can reject a worker whose lease has expired (I3). When the handler succeeds, the store
+records the effect as complete.
 """
 
 from __future__ import annotations
@@ -36,34 +36,41 @@ from reliamq.spi import (
 __all__ = ["LeaseGuard"]
 
 logger = logging.getLogger("reliamq.idempotency")
-
-
-COMPLETE_PAUSE_SECONDS = 0.2
+COMPLETE_RETRY_SECONDS = 0.2
 HUNG_SECONDS = 3600.0
-"""After this time the lease of a thread that outlived its attempt is given back, because the thread may hang."""
+"""The lease of a thread that outlived its attempt is released after this time, because the thread may hang."""
 
 
 class _Running:
-    """A handler that works under a lease."""
+    """A handler that runs under a lease."""
 
-    __slots__ = ("grant", "limit", "since")
+    __slots__ = ("grant", "since", "timeout")
 
     def __init__(self, grant: LeaseGrant) -> None:
-        self.grant, self.since = grant, time.monotonic()
-        self.limit = asyncio.Timeout(None)  # ends the handler when the lease is lost
+        self.grant = grant
+        self.since = time.monotonic()
+        self.timeout = asyncio.Timeout(None)  # cancels the handler when the lease is lost
 
 
 class LeaseGuard:
-    """Keeps a message from being applied twice: by a lease while its handler works, and by a mark afterwards.
+    """Deduplicates messages with a lease while the handler runs, and with a completion record afterwards.
 
-    If the process dies after the effect and before the mark, the handler runs again, with a newer fencing token.
-    keep: how long marks are kept (I5).  threads: how many plain `def` handlers run at once.
+    If the process dies after the effect but before the record is stored, the handler runs again with a greater
+    fencing token.
+
+    Args:
+        store: Stores leases and completion records.
+        lease: How long a lease lasts without renewal.
+        keep: How long completion records are kept (I5).
+        threads: How many plain `def` handlers run at once.
     """
 
     def __init__(
         self, store: IdempotencyStore, *, lease: timedelta, keep: timedelta = timedelta(days=14), threads: int = 64
     ) -> None:
-        self._store, self._lease, self._keep = store, lease, keep
+        self._store = store
+        self._lease = lease
+        self._keep = keep
         self._threads = anyio.CapacityLimiter(threads)
         self._running: dict[int, _Running] = {}
         self._late = LateThreads(lease)
@@ -73,7 +80,7 @@ class LeaseGuard:
         self._tasks = await self._stack.enter_async_context(anyio.create_task_group())
         self._stack.callback(self._tasks.cancel_scope.cancel)
         self._stack.push_async_callback(self._late.wait_for_all)  # runs first, while leases are still renewed
-        self._tasks.start_soon(self._renew_for_ever)
+        self._tasks.start_soon(self._renew_forever)
         return self
 
     async def __aexit__(
@@ -82,37 +89,39 @@ class LeaseGuard:
         return await self._stack.__aexit__(kind, error, trace)
 
     async def apply(self, identity: ProcessedId, effect: Callable[[Any], Awaitable[None]]) -> bool:
-        """See `reliamq.spi.EffectGuard.apply`.  Raises LeaseLost when the lease could not be kept."""
+        """See `reliamq.spi.EffectGuard.apply`. Raises LeaseLost if the lease could not be renewed."""
         grant = await self._acquire(identity)
         if grant is None:
             return False
-        await self._produce(grant, effect, stops=True)
+
+        await self._run_and_complete(grant, effect, is_cancellable=True)
         return True
 
     async def _acquire(self, identity: ProcessedId) -> LeaseGrant | None:
-        """Take the lease of an effect, or return None if the effect is done.
+        """Acquire the lease of an effect, or return None if the effect is complete.
 
-        Raises EffectBusy if another worker has the lease, or if the store cannot be reached.
+        Raises:
+            EffectBusy: Another worker holds the lease, or the store is unavailable.
         """
         try:
             grant = await self._store.acquire(identity, lease=self._lease)
-        except (SQLAlchemyError, OSError) as error:  # the handler has not started, so an outage counts no attempt
-            if is_about_values(error):  # the store would never take this id
+        except (SQLAlchemyError, OSError) as error:  # the handler has not started, so an outage uses up no attempt
+            if is_about_values(error):  # the store would never accept this id
                 raise
             raise EffectBusy(OUTAGE_PAUSE, f"the lease store cannot be reached ({type(error).__name__})") from error
-        except StoreUnavailable as error:  # the same, with a text that holds no secret
+        except StoreUnavailable as error:  # its text contains no secrets, so it can be shown
             raise EffectBusy(OUTAGE_PAUSE, f"the lease store cannot be used: {error}") from error
+
         if isinstance(grant, LeaseGrant):
             return grant
         if grant.done:
             return None
         raise EffectBusy(timedelta(seconds=grant.busy_seconds))
 
-    async def _produce(self, grant: LeaseGrant, effect: Callable[[Any], Awaitable[None]], *, stops: bool) -> None:
-        """Run the handler under its lease, then mark its effect as done.
-
-        stops: whether a cancellation ends the handler; False for a thread.
-        """
+    async def _run_and_complete(
+        self, grant: LeaseGrant, effect: Callable[[Any], Awaitable[None]], *, is_cancellable: bool
+    ) -> None:
+        """Run the handler under its lease, then record the effect as complete. A thread is not cancellable."""
         try:
             await self._run(_Running(grant), effect)
         except LeaseLost:
@@ -121,51 +130,56 @@ class LeaseGuard:
             await self._abandon(grant)
             raise
         except BaseException:  # cancelled
-            if stops:  # a thread may run on, and has its lease until that runs out
+            if is_cancellable:  # a thread may keep running, so it keeps its lease until that expires
                 await self._abandon(grant)
             raise
+
         await self._complete(grant)
 
     async def _complete(self, grant: LeaseGrant) -> None:
-        """Mark the effect as done.  Raises LeaseLost if another worker has the lease, or an error of the store."""
+        """Record the effect as complete. Raises LeaseLost if another worker holds the lease, or the store's error."""
         try:
             completed = await self._store.complete(grant, result=None, keep=self._keep)
         except BaseException as error:
-            # After a cancellation or a short outage it tries again, because an effect without a mark would be repeated
+            # Retry after a cancellation or a short outage, because an unrecorded effect would be repeated
             with anyio.CancelScope(shield=True):
-                completed = await self._complete_after(error, grant)
+                completed = await self._retry_complete(error, grant)
             if isinstance(error, asyncio.CancelledError):
                 raise
+
         if not completed:
-            raise _lost(grant.identity)
+            raise _lease_lost(grant.identity)
 
-    async def _complete_after(self, error: BaseException, grant: LeaseGrant) -> bool:
-        """Try again to mark an effect as done, and return False if another worker has the lease.
+    async def _retry_complete(self, error: BaseException, grant: LeaseGrant) -> bool:
+        """Retry for up to one lease after the first try raised `error`, and then raise the last error.
 
-        error: what the first try raised.  If no try succeeds in the time of one lease, raises the last error.
+        Returns:
+            False if another worker holds the lease.
         """
         deadline = anyio.current_time() + self._lease.total_seconds()
+
         while True:
             if not isinstance(error, asyncio.CancelledError):
-                logger.warning("an effect cannot be marked as done, trying again: %s", error)
-                await anyio.sleep(COMPLETE_PAUSE_SECONDS)
+                logger.warning("cannot record an effect as complete; retrying: %s", error)
+                await anyio.sleep(COMPLETE_RETRY_SECONDS)
+
             try:
                 with anyio.fail_after(deadline - anyio.current_time()):
                     return await self._store.complete(grant, result=None, keep=self._keep)
             except Exception as failure:
-                if anyio.current_time() + COMPLETE_PAUSE_SECONDS > deadline:
+                if anyio.current_time() + COMPLETE_RETRY_SECONDS > deadline:
                     raise
                 error = failure
 
     async def _run(self, running: _Running, effect: Callable[[Any], Awaitable[None]]) -> None:
-        """Run the handler while its lease is renewed.  Raises LeaseLost if the lease could not be kept."""
+        """Run the handler while its lease is renewed. Raises LeaseLost if a renewal is refused."""
         self._running[id(running)] = running
         try:
-            async with running.limit:
-                await effect(_token(running.grant))
+            async with running.timeout:
+                await effect(_fencing_token(running.grant))
         except TimeoutError as error:
-            if running.limit.expired():
-                raise _lost(running.grant.identity) from error
+            if running.timeout.expired():
+                raise _lease_lost(running.grant.identity) from error
             raise
         finally:
             del self._running[id(running)]
@@ -178,6 +192,7 @@ class LeaseGuard:
         grant = await self._acquire(identity)
         if grant is None:
             return False
+
         ended: Future[bool] = Future()
 
         async def in_thread(token: Any) -> None:
@@ -186,61 +201,65 @@ class LeaseGuard:
                     run_and_report, effect, token, ended, abandon_on_cancel=True, limiter=self._threads
                 )
             except asyncio.CancelledError:
-                if ended.cancel():  # the thread has not begun, and never will
+                if ended.cancel():  # the thread has not started, and never will
                     await self._abandon(grant)
-                else:  # the thread runs on under its lease, and the next attempt waits for it
-                    self._tasks.start_soon(self._see_out, grant, ended, self._late.add(identity))
+                else:  # the thread keeps running under its lease, and the next attempt waits for it
+                    self._tasks.start_soon(self._supervise_late_thread, grant, ended, self._late.add(identity))
                 raise
 
-        await self._produce(grant, in_thread, stops=False)
+        await self._run_and_complete(grant, in_thread, is_cancellable=False)
         return True
 
-    async def _see_out(self, grant: LeaseGrant, ended: Future[bool], note_end: Callable[[], None]) -> None:
-        """Renew the lease of a thread that outlived its attempt.  If the thread succeeds, mark its effect as done."""
+    async def _supervise_late_thread(self, grant: LeaseGrant, ended: Future[bool], on_end: Callable[[], None]) -> None:
+        """Renew the lease of a thread that outlived its attempt, and record the effect if the thread succeeds."""
 
-        async def rest(_: Any) -> None:
+        async def wait_for_thread(_: Any) -> None:
             async with asyncio.timeout(HUNG_SECONDS):
                 if not await asyncio.wrap_future(ended):
                     raise RuntimeError("the handler failed")
 
         try:
-            await self._produce(grant, rest, stops=False)
-        except Exception as error:  # the attempt has failed already, and the next one runs the handler again
+            await self._run_and_complete(grant, wait_for_thread, is_cancellable=False)
+        except Exception as error:  # the attempt has already failed, and the next one runs the handler again
             logger.warning("message %s: a thread that outlived its attempt: %r", grant.identity.message_id, error)
         finally:
-            note_end()
+            on_end()
 
     # --- leases ----------------------------------------------------------------------------------------------------
 
     async def _abandon(self, grant: LeaseGrant) -> None:
-        """Give the lease back, so that the next attempt can start at once."""
+        """Release the lease, so that the next attempt can start immediately."""
         try:
             with anyio.fail_after(self._lease.total_seconds(), shield=True):
                 await self._store.abandon(grant)
-        except Exception as error:  # the error of the handler says more, and the lease runs out by itself
-            logger.warning("a lease cannot be given back and will run out: %r", error)
+        except Exception as error:  # the handler's error is more useful, and the lease expires anyway
+            logger.warning("cannot release a lease, which will expire instead: %r", error)
 
-    async def _renew_for_ever(self) -> None:
-        every = self._lease.total_seconds() / 3
+    async def _renew_forever(self) -> None:
+        interval = self._lease.total_seconds() / 6
+
         while True:
-            await anyio.sleep(every / 2)
-            for running in [one for one in self._running.values() if time.monotonic() - one.since > every / 2]:
+            await anyio.sleep(interval)
+            due = [running for running in self._running.values() if time.monotonic() - running.since > interval]
+            for running in due:
                 await self._renew(running)
 
     async def _renew(self, running: _Running) -> None:
         try:
-            kept = await self._store.extend(running.grant, lease=self._lease)
-        except Exception as error:  # the store is away; whether the lease was kept shows when the effect is marked
-            logger.warning("a lease cannot be renewed, trying again: %s", error)
+            is_renewed = await self._store.extend(running.grant, lease=self._lease)
+        except Exception as error:  # the store is unavailable; `_complete` finds out whether the lease survived
+            logger.warning("cannot renew a lease; retrying: %s", error)
             return
-        if not kept and id(running) in self._running and not running.limit.expired():
-            running.limit.reschedule(0)  # stop it now
+
+        if not is_renewed and id(running) in self._running and not running.timeout.expired():
+            running.timeout.reschedule(0)  # cancels the handler now
 
 
-def _token(grant: LeaseGrant) -> FencingToken:
-    one = grant.identity
-    return FencingToken(f"{one.topic}/{one.group}/{one.message_type}/{one.message_id}", grant.token)
+def _fencing_token(grant: LeaseGrant) -> FencingToken:
+    identity = grant.identity
+    name = f"{identity.topic}/{identity.group}/{identity.message_type}/{identity.message_id}"
+    return FencingToken(name, grant.token)
 
 
-def _lost(identity: ProcessedId) -> LeaseLost:
+def _lease_lost(identity: ProcessedId) -> LeaseLost:
     return LeaseLost(identity.group, identity.message_id, "its effect took longer than the lease could be kept")

@@ -1,7 +1,7 @@
-"""Keeps distributed locks, each with a name, in a SQL database (I4).
+"""Named distributed locks in a SQL database (I4).
 
-A lock is a lease, because its owner may die.  The lease may also end while a paused owner believes that it has the
-lock.  So each owner gets a larger fencing token, and the system that the lock protects must refuse smaller tokens.
+A lock is a lease, because its holder may die. The lease may also expire while a paused holder still believes that it
+has the lock. So each holder gets a greater fencing token, and the protected system must reject smaller ones.
 """
 
 from __future__ import annotations
@@ -26,14 +26,20 @@ from reliamq.spi import FencingToken
 __all__ = ["SqlLock"]
 
 CLOCK_STEP_SECONDS = 2.0
-"""A lock that ends this much later than its owner's lease allows is shortened, because the clock has stepped back."""
+"""A lock that expires this much later than its holder's lease allows is shortened: the clock has stepped back."""
 
 
 class SqlLock:
-    """Keeps distributed locks in a SQL database, whose clock says when they end.  tables: prefix and schema."""
+    """Stores distributed locks in a SQL database. They expire by the database's clock.
+
+    Args:
+        engine: The database.
+        tables: The prefix and schema of the table.
+    """
 
     def __init__(self, engine: AsyncEngine, *, tables: TableSettings = DEFAULT_TABLES) -> None:
-        self._engine, self._table = engine, placed(lock, tables)
+        self._engine = engine
+        self._table = placed(lock, tables)
 
     def hold(self, name: str, *, lease: timedelta, wait: timedelta) -> AbstractAsyncContextManager[FencingToken]:
         """See `reliamq.spi.DistributedLock.hold`."""
@@ -46,6 +52,7 @@ class SqlLock:
     async def _take(self, name: str, lease: float) -> int | None:
         table = self._table
         values = {"owner": f"{uuid.uuid4().hex}/{lease!r}", "until": now_seconds() + lease}
+
         try:
             async with self._engine.begin() as connection:
                 left = (table.c.until - now_seconds()).label("left")
@@ -55,16 +62,18 @@ class SqlLock:
                     token = next_token()
                     await connection.execute(insert(table).values(name=name, token=token, **values))
                     return token
+
                 owners_lease = _lease_of(row.owner)
                 if row.left > owners_lease + CLOCK_STEP_SECONDS:
                     until = now_seconds() + owners_lease
                     await connection.execute(update(table).where(table.c.name == name).values(until=until))
                 if row.left > 0:
                     return None
+
                 token = next_token(row.token)
                 await connection.execute(update(table).where(table.c.name == name).values(token=token, **values))
                 return token
-        except IntegrityError:  # another process has just taken this lock for the first time
+        except IntegrityError:  # another process has just created the row, and holds the lock
             return None
 
     async def renew(self, token: FencingToken, lease: float) -> bool:
@@ -77,9 +86,9 @@ class SqlLock:
 
     async def _change(self, token: FencingToken, **values: Any) -> bool:
         table = self._table
-        held_by_it = and_(table.c.name == token.name, table.c.token == token.value)
+        is_held = and_(table.c.name == token.name, table.c.token == token.value)
         async with self._engine.begin() as connection:
-            return bool((await connection.execute(update(table).where(held_by_it).values(**values))).rowcount)
+            return bool((await connection.execute(update(table).where(is_held).values(**values))).rowcount)
 
 
 def _lease_of(owner: str | None) -> float:

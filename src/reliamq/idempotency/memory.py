@@ -1,6 +1,6 @@
-"""Keeps leases in the memory of one process, for tests and for applications with a single process.
+"""Stores leases in memory, for tests and single-process applications.
 
-The leases are lost when the process ends, and other processes do not know them.
+The leases are lost when the process exits, and other processes cannot see them.
 """
 
 from __future__ import annotations
@@ -27,9 +27,12 @@ class _Entry:
 
 
 class MemoryLeaseStore:
-    """Keeps the leases of effects, and the marks that they are done, in memory.
+    """Stores the leases and completion records of effects in memory.
 
-    remember: how long an unfinished effect is kept after its lease ends.  clock: returns seconds that never decrease.
+    Args:
+        remember: How long an incomplete effect is kept after its lease expires. It must be at least
+            `worker.processed_window`, because fencing tokens must increase while a message can be redelivered (I5).
+        clock: Returns monotonic seconds.
     """
 
     # Each call is atomic, because no method awaits
@@ -37,23 +40,25 @@ class MemoryLeaseStore:
     def __init__(
         self, *, remember: timedelta = timedelta(days=14), clock: Callable[[], float] = time.monotonic
     ) -> None:
-        # At least `worker.processed_window`: an effect's tokens must grow while its message can come again (I5)
-        self._clock, self._remember = clock, remember.total_seconds()
+        self._clock = clock
+        self._remember = remember.total_seconds()
         self._entries: dict[ProcessedId, _Entry] = {}
-        self._expiring: list[tuple[float, int, ProcessedId]] = []  # a heap; the number decides between equal times
-        self._numbers = itertools.count()
+        self._expiring: list[tuple[float, int, ProcessedId]] = []  # a heap; the counter breaks ties
+        self._counter = itertools.count()
 
     async def acquire(self, identity: ProcessedId, *, lease: timedelta) -> LeaseGrant | LeaseState:
         """See `reliamq.spi.IdempotencyStore.acquire`."""
         now = self._clock()
         entry = self._entries.get(identity)
         if entry is None:
-            entry = self._entries[identity] = _Entry()
-            self._expire(identity, now + lease.total_seconds() + self._remember)
+            entry = _Entry()
+            self._entries[identity] = entry
+            self._schedule_expiry(identity, now + lease.total_seconds() + self._remember)
         elif entry.done:
             return LeaseState(done=True, result=entry.result)
         elif entry.until > now:
             return LeaseState(done=False, busy_seconds=entry.until - now)
+
         seconds = lease.total_seconds()
         entry.token += 1
         entry.until = now + seconds
@@ -72,12 +77,14 @@ class MemoryLeaseStore:
     async def complete(self, grant: LeaseGrant, *, result: bytes | None, keep: timedelta) -> bool:
         """See `reliamq.spi.IdempotencyStore.complete`."""
         entry = self._held(grant)
-        if entry is None:  # a second call with the same grant returns True too
+        if entry is None:  # a repeated call with the same grant returns True too
             entry = self._entries.get(grant.identity)
             return entry is not None and entry.token == grant.token
-        entry.done, entry.result = True, result
+
+        entry.done = True
+        entry.result = result
         entry.expires_at = self._clock() + keep.total_seconds()
-        self._expire(grant.identity, entry.expires_at)
+        self._schedule_expiry(grant.identity, entry.expires_at)
         return True
 
     async def abandon(self, grant: LeaseGrant) -> None:
@@ -88,23 +95,25 @@ class MemoryLeaseStore:
 
     async def clean(self, *, limit: int) -> int:
         """See `reliamq.spi.IdempotencyStore.clean`."""
-        now, removed = self._clock(), 0
+        now = self._clock()
+        removed = 0
+
         while removed < limit and self._expiring and self._expiring[0][0] <= now:
             _, _, identity = heapq.heappop(self._expiring)
             entry = self._entries.get(identity)
             if entry is None:
                 continue
-            if entry.expires_at > now:  # the lease was renewed, or the effect completed, since this was noted
-                self._expire(identity, entry.expires_at)
+            if entry.expires_at > now:  # renewed or completed since this expiry was scheduled
+                self._schedule_expiry(identity, entry.expires_at)
                 continue
             del self._entries[identity]
             removed += 1
         return removed
 
-    def _expire(self, identity: ProcessedId, at: float) -> None:
-        heapq.heappush(self._expiring, (at, next(self._numbers), identity))
+    def _schedule_expiry(self, identity: ProcessedId, at: float) -> None:
+        heapq.heappush(self._expiring, (at, next(self._counter), identity))
 
     def _held(self, grant: LeaseGrant) -> _Entry | None:
-        """Return what is kept about an effect, or None if it is done or another worker has taken the lease since."""
-        entry = self._entries.get(grant.identity)  # its lease may have ended, if nobody else has taken it
+        """Return the entry of a grant, or None if the effect is complete or another worker has acquired the lease."""
+        entry = self._entries.get(grant.identity)  # an expired lease still counts until another worker acquires it
         return entry if entry is not None and entry.token == grant.token and not entry.done else None

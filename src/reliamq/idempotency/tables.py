@@ -1,6 +1,6 @@
-"""Defines the tables for processed ids, leases and locks.  Alembic gets them by `reliamq.metadata`.
+"""The tables for processed ids, leases and locks. Alembic finds them through `reliamq.metadata`.
 
-Times are seconds since 1970 by the database's clock.  Tables that grow have an index for finding expired rows (I5).
+Times are Unix times on the database's clock. Tables that grow have an index for finding expired rows (I5).
 """
 
 from __future__ import annotations
@@ -15,13 +15,23 @@ from reliamq.database import BY_BYTES, LARGE_BINARY, create_alone, create_missin
 from reliamq.settings import DEFAULT_TABLES, TableSettings
 from reliamq.spi import ProcessedId
 
-__all__ = ["create_tables", "create_tables_async", "key_of", "lease", "lock", "metadata", "next_token", "processed"]
-__all__ += ["metadata_for", "placed"]
+__all__ = [
+    "create_tables",
+    "create_tables_async",
+    "key_of",
+    "lease",
+    "lock",
+    "metadata",
+    "metadata_for",
+    "next_token",
+    "placed",
+    "processed",
+]
 
 metadata = MetaData()
 
 
-def _identity() -> list[Column[str]]:
+def _identity_columns() -> list[Column[str]]:
     return [
         Column("topic", String(150), primary_key=True),
         Column("group_name", String(150), primary_key=True),
@@ -33,17 +43,17 @@ def _identity() -> list[Column[str]]:
 processed = Table(
     "reliamq_processed",
     metadata,
-    *_identity(),
+    *_identity_columns(),
     Column("expires_at", Double, nullable=False),
     Index("reliamq_processed_expiry", "expires_at"),
     **BY_BYTES,
 )
-"""The messages that a group has processed; each row is inserted in the transaction of its handler (I2)."""
+"""The inbox: one row for each message that a group has processed, inserted in the handler's transaction (I2)."""
 
 lease = Table(
     "reliamq_lease",
     metadata,
-    *_identity(),
+    *_identity_columns(),
     Column("token", BigInteger, nullable=False),
     Column("until", Double, nullable=False),
     Column("done", Boolean, nullable=False),
@@ -52,7 +62,7 @@ lease = Table(
     Index("reliamq_lease_expiry", "expires_at"),
     **BY_BYTES,
 )
-"""The leases and marks of effects outside the database (I3)."""
+"""The leases and completion records of effects outside the database (I3)."""
 
 lock = Table(
     "reliamq_lock",
@@ -63,23 +73,23 @@ lock = Table(
     Column("until", Double, nullable=False),
     **BY_BYTES,
 )
-"""The distributed locks (I4).  A row stays when its lock is released, because its token has to grow."""
+"""The distributed locks (I4). A row outlives its lock, because the fencing token must keep increasing."""
 
 
 @cache
 def metadata_for(tables: TableSettings) -> MetaData:
-    """Return the three tables with the prefix and in the schema that the settings name."""
+    """Return the three tables with the configured prefix and schema."""
     return metadata if tables == DEFAULT_TABLES else renamed(metadata, tables.prefix, tables.schema)
 
 
 def placed(table: Table, tables: TableSettings) -> Table:
-    """Return `processed`, `lease` or `lock` with the prefix and in the schema that the settings name."""
+    """Return `processed`, `lease` or `lock` with the configured prefix and schema."""
     name = tables.prefix + table.name.removeprefix(DEFAULT_TABLES.prefix)
-    return next(one for one in metadata_for(tables).sorted_tables if one.name == name)
+    return next(candidate for candidate in metadata_for(tables).sorted_tables if candidate.name == name)
 
 
 def key_of(identity: ProcessedId) -> dict[str, str]:
-    """Return the primary key of a message's row in `processed` or `lease`, by the names of its columns."""
+    """Return the primary key of a message's row in `processed` or `lease`, by column name."""
     return {
         "topic": identity.topic,
         "group_name": identity.group,
@@ -89,19 +99,19 @@ def key_of(identity: ProcessedId) -> dict[str, str]:
 
 
 def next_token(last: int = 0) -> int:
-    """Return the next fencing token.  last: the token of the last owner of the same lease or lock."""
-    # The time in milliseconds, so that tokens also grow after the database was restored from a backup
+    """Return a fencing token that is greater than `last`, the token of the previous holder."""
+    # Based on the time in milliseconds, so that tokens keep increasing after a restore from a backup
     return max(last + 1, time.time_ns() // 1_000_000)
 
 
 def create_tables(engine: Engine, *, tables: TableSettings = DEFAULT_TABLES) -> None:
-    """Create the missing tables for processed ids, leases and locks.  tables: their prefix and schema."""
+    """Create the missing tables for processed ids, leases and locks, with the prefix and schema in `tables`."""
     with lasting_faults(engine.url), engine.begin() as connection:
         _create(connection, tables)
 
 
 async def create_tables_async(engine: AsyncEngine, *, tables: TableSettings = DEFAULT_TABLES) -> None:
-    """Create the missing tables for processed ids, leases and locks, with an async engine."""
+    """Do what `create_tables` does, with an async engine."""
     with lasting_faults(engine.url):
         async with engine.begin() as connection:
             await connection.run_sync(_create, tables)
