@@ -1,13 +1,13 @@
-"""Runs an application in its tests, and holds the tests that every backend must pass.
+"""A test harness for applications, and the conformance suite for backends.
 
-Needs pytest, which the extra `reliamq[testing]` installs.
+Requires pytest, which the extra `reliamq[testing]` installs.
 """
 
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 try:
-    import pytest  # a missing one is said here, once
+    import pytest  # report a missing pytest once, here
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(
         "reliamq.testing needs pytest; run: pip install 'reliamq[testing]'", name="pytest"
@@ -19,14 +19,16 @@ if TYPE_CHECKING:
 
 pytest.register_assert_rewrite(f"{__name__}.conformance", f"{__name__}.harness")  # so that failures show values
 
-_HOME = dict.fromkeys(("Cut", "UnsafeToRepeat", "crash_matrix"), "crashing")
-_HOME |= dict.fromkeys(("Stage", "fixture", "run"), "staging")
+_SUBMODULES = {
+    **dict.fromkeys(("Cut", "UnsafeToRepeat", "crash_matrix"), "crashing"),
+    **dict.fromkeys(("Stage", "fixture", "run"), "staging"),
+}
 
 __all__ = ["Cut", "Stage", "UnsafeToRepeat", "crash_matrix", "fixture", "run"]
 
 
 def __getattr__(name: str) -> Any:
-    # The tests of a backend need neither an application nor SQLAlchemy
-    if name not in _HOME:
+    # Imported lazily, because a backend's tests need neither an application nor SQLAlchemy.
+    if name not in _SUBMODULES:
         raise AttributeError(f"module '{__name__}' has no attribute '{name}'")
-    return getattr(import_module(f"{__name__}.{_HOME[name]}"), name)
+    return getattr(import_module(f"{__name__}.{_SUBMODULES[name]}"), name)

@@ -1,7 +1,7 @@
-"""A pytest plugin for tests of a backend: fixtures, and a marker for the promises that a test checks.
+"""The pytest plugin of the conformance suite: its fixtures, and the `promise` marker.
 
-`from reliamq.testing.conformance import *` loads the fixtures and the marker, `promise`.  They are there for all
-tests if a conftest has `pytest_plugins = ["reliamq.testing.plugin"]`.
+`from reliamq.testing.conformance import *` loads both. To make them available to all tests, add
+`pytest_plugins = ["reliamq.testing.plugin"]` to a conftest.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ __all__ = [
 
 
 class RestorableBroker(Protocol):
-    """A broker of a test's own that can go back in time. Both methods return when it answers again at `url`."""
+    """A broker that one test owns and can restore. Both methods return once it is available again at `url`."""
 
     url: str
 
@@ -38,35 +38,35 @@ class RestorableBroker(Protocol):
 
 @pytest.fixture
 def anyio_backend() -> str:
-    """Run async tests on asyncio, the event loop of reliamq."""
+    """Run async tests on asyncio, the event loop that reliamq uses."""
     return "asyncio"
 
 
 @pytest.fixture
 def backend_url(make_backend: MakeBackend) -> str:
-    """Return the URL by which another process connects to the broker under test.
+    """Return the URL with which another process connects to the broker under test.
 
-    Override this fixture if the URL of the backend leaves out secrets or settings.
+    Override this fixture if `Backend.url` omits credentials or settings.
     """
     return make_backend().url
 
 
 @pytest.fixture
 def stage(make_backend: MakeBackend, backend_url: str) -> Stage:
-    """Return a `Stage`: a new topic for one test, on the backend that your fixture `make_backend` makes."""
+    """Return a `Stage` with a new topic for one test, on the backend from your `make_backend` fixture."""
     return Stage(make_backend, url=backend_url)
 
 
 @pytest.fixture
 def kit_proxy(stage: Stage) -> Proxy:
-    """Return a proxy for the broker.  Override this fixture if the broker tells its clients other addresses."""
+    """Return a proxy for the broker. Override this fixture if the broker advertises other addresses to clients."""
     stage.require("networked")
     return Proxy(stage.url)
 
 
 @pytest.fixture
 def make_small_backend(stage: Stage) -> MakeBackend:
-    """Override this fixture with one like `make_backend`, but for a broker that has room for 1 to 20 MB."""
+    """Override this fixture with one like `make_backend`, but for a broker with a capacity of 1 to 20 MB."""
     stage.require("drains_when_full")
     pytest.skip("'drains_when_full' is tested only if your test module has the fixture make_small_backend")
 

@@ -1,7 +1,7 @@
 """Publishes or consumes, and then kills its own process: `python -m reliamq.testing.process TOPIC COUNT [consume]`.
 
-The process dies as soon as the backend says that all is stored, without closing anything.  So its exit code says
-whether that happened.  It reads the URL of the broker from standard input, because the URL may hold secrets.
+The process kills itself as soon as the backend reports that everything is stored, without closing anything, so its exit
+code shows whether it got that far. It reads the broker's URL from standard input, because the URL may contain secrets.
 """
 
 from __future__ import annotations
@@ -20,25 +20,31 @@ from reliamq.testing.harness import HOUR, LEASE, MOMENT, PATIENCE, Stage
 
 
 async def publish(url: str, topic: str, count: int) -> Sequence[Outcome]:
-    """Publish `count` messages of one key, and kill this process if all are confirmed."""
+    """Publish `count` messages with one key, and kill this process if all are confirmed."""
     stage = Stage(lambda: open_backend(url), topic)
     async with stage.backend.publisher() as publisher:
         deadline = time.monotonic() + PATIENCE.total_seconds()
         outcomes = await publisher.send(stage.numbered(count, key=b"k"), deadline=deadline)
-        if all(isinstance(one, Confirmation) for one in outcomes):
+        if all(isinstance(outcome, Confirmation) for outcome in outcomes):
             os.kill(os.getpid(), signal.SIGKILL)
     return outcomes
 
 
 async def consume(url: str, topic: str, count: int) -> None:
-    """Receive `count` messages, do with each what its body says, and kill this process."""
+    """Receive `count` messages, follow the instruction in each body, and kill this process."""
     async with Stage(lambda: open_backend(url), topic).member(lease=5 * LEASE) as member:
-        for one in await member.take(count):
-            retries = {b"retry": Retry(one, MOMENT), b"wait": Retry(one, HOUR), b"give way": Retry(one, HOUR, False)}
-            if one.message.body == b"begin":
-                assert await member.subscription.begin([one]), "the lease ended before the start"
-            elif one.message.body != b"hold":
-                assert not await member.settle(retries.get(one.message.body, Ack(one))), "the settlement was late"
+        for delivery in await member.take(count):
+            retries = {
+                b"retry": Retry(delivery, MOMENT),
+                b"wait": Retry(delivery, HOUR),
+                b"give way": Retry(delivery, HOUR, keep_order=False),
+            }
+            if delivery.message.body == b"begin":
+                assert await member.subscription.begin([delivery]), "the lease ended before the start"
+            elif delivery.message.body != b"hold":
+                assert not await member.settle(retries.get(delivery.message.body, Ack(delivery))), (
+                    "the settlement was late"
+                )
         os.kill(os.getpid(), signal.SIGKILL)
 
 

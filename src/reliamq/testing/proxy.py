@@ -1,4 +1,4 @@
-"""Cuts the connections between a backend and its broker, as a network does when it fails."""
+"""A TCP proxy that simulates network failures between a backend and its broker."""
 
 from __future__ import annotations
 
@@ -17,25 +17,33 @@ __all__ = ["Proxy"]
 
 
 class Proxy:
-    """Forwards connections from 127.0.0.1 to each `host:port` of a broker's URL.
+    """Forwards connections from 127.0.0.1 to each `host:port` in a broker's URL.
 
-    routes: by the port to listen on, the broker's `host:port`.  If they are given, `url` must lead to these ports.
+    Args:
+        url: The broker's URL.
+        routes: The broker's `host:port` for each port to listen on. If given, `url` must point to these ports.
     """
 
     def __init__(self, url: str, routes: Mapping[int, str] | None = None) -> None:
-        self._url, self._routes, self._passed, self._fails_until = url, routes or {}, 0, 0.0
+        self._url = url
+        self._routes = routes or {}
+        self._forwarded_bytes = 0
+        self._fails_until = 0.0
         self._writers: list[asyncio.StreamWriter] = []
 
     @asynccontextmanager
     async def backend(self) -> AsyncIterator[Backend]:
-        """Run the proxy while the `with` block runs, and give the block a backend that connects through it."""
+        """Run the proxy for the duration of the block, and yield a backend that connects through it."""
         hosts = urlsplit(self._url).netloc.rpartition("@")[2]
         routes = self._routes.items() or [(0, target) for target in re.findall(r"[^,\s]+:\d+(?=,|$)", hosts)]
-        servers = [await asyncio.start_server(partial(self._serve, to), "127.0.0.1", port) for port, to in routes]
-        ours = ",".join(f"127.0.0.1:{server.sockets[0].getsockname()[1]}" for server in servers)
+        servers = [
+            await asyncio.start_server(partial(self._serve, target), "127.0.0.1", port) for port, target in routes
+        ]
+        proxy_hosts = ",".join(f"127.0.0.1:{server.sockets[0].getsockname()[1]}" for server in servers)
+
         try:
             assert servers, "the URL names no port; add a fixture backend_url whose URL has host:port"
-            url = re.sub(rf"(?<=[/@]){re.escape(hosts)}(?=[/?]|$)", ours, self._url, count=1)
+            url = re.sub(rf"(?<=[/@]){re.escape(hosts)}(?=[/?]|$)", proxy_hosts, self._url, count=1)
             yield open_backend(self._url if self._routes else url)
         finally:
             for server in servers:
@@ -43,8 +51,8 @@ class Proxy:
             self._abort()
 
     def cut(self) -> None:
-        """Lose the broker's answers and refuse new connections for half a second, and cut all open connections."""
-        assert self._passed, "no bytes passed the proxy: override the fixture kit_proxy"
+        """For half a second, drop the broker's responses and refuse new connections. Abort all open connections."""
+        assert self._forwarded_bytes, "no bytes passed the proxy: override the fixture kit_proxy"
         self._fails_until = time.monotonic() + 0.5
         asyncio.get_running_loop().call_later(0.1, self._abort)  # until then, requests still reach the broker
 
@@ -56,13 +64,15 @@ class Proxy:
         host, _, port = target.rpartition(":")
         with suppress(OSError), closing(client):
             if time.monotonic() > self._fails_until:
-                answers, broker = await asyncio.open_connection(host.strip("[]"), port)
+                responses, broker = await asyncio.open_connection(host.strip("[]"), port)
                 self._writers += client, broker
-                await asyncio.gather(self._pump(requests, broker, False), self._pump(answers, client, True))
+                await asyncio.gather(
+                    self._forward(requests, broker, is_lossy=False), self._forward(responses, client, is_lossy=True)
+                )
 
-    async def _pump(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, loses: bool) -> None:
+    async def _forward(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, is_lossy: bool) -> None:
         with suppress(OSError), closing(writer):
-            while (chunk := await reader.read(1 << 16)) and not (loses and time.monotonic() < self._fails_until):
-                self._passed += len(chunk)
+            while (chunk := await reader.read(1 << 16)) and not (is_lossy and time.monotonic() < self._fails_until):
+                self._forwarded_bytes += len(chunk)
                 writer.write(chunk)
                 await writer.drain()

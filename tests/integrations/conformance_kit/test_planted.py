@@ -33,7 +33,7 @@ CAUGHT = [
     ("send-leaks", PUBLISHING, "an error of the client"),
     ("receive-leaks", RECEIVING, "an error of the client"),
     ("settle-leaks", SETTLING, "an error of the client"),
-    ("never-removes", REMOVED, "a new group still gets a message"),
+    ("never-removes", REMOVED, "a new group still receives a message"),
 ]
 """These are faults, each with the test that must fail and with words of its failure."""
 MORE_CAUGHT = [
@@ -41,7 +41,7 @@ MORE_CAUGHT = [
     ("confirms-when-cut", PUBLISHING, "assert confirmed <= stored"),
     ("rejects-what-it-stored", PUBLISHING, "assert confirmed <= stored"),
     ("never-removes", FULL, "TimeoutError"),
-    ("stops-at-a-thousand", THOUSAND, "0 of 100 deliveries came"),
+    ("stops-at-a-thousand", THOUSAND, "0 of 100 deliveries arrived"),
 ]
 
 SUITE = """

@@ -1,4 +1,4 @@
-"""Tests of every promise that a backend makes.  A test module for your backend runs them like this:
+"""The conformance suite, which tests every promise that a backend makes. Run it from your own test module:
 
     from reliamq.testing.conformance import *
 
@@ -6,9 +6,9 @@
     def make_backend():
         return lambda: MyBackend("mybroker://localhost")
 
-Each call of the returned function must make a new backend object for the same broker.  Some tests start another
-process, which opens the backend by its URL, as an application does.  So the backend's plugin must be installed.  If
-`Backend.url` is not enough to connect, add a fixture `backend_url` that returns the whole URL, with its ports.
+Each call of the returned function must create a new backend object for the same broker. Some tests start another
+process, which opens the backend by its URL as an application does, so the backend's plugin must be installed. If
+`Backend.url` is not enough to connect, add a `backend_url` fixture that returns the complete URL, including ports.
 """
 
 from reliamq.testing.conformance.consuming import *  # noqa: F403  # the tests are meant to be collected by the importer

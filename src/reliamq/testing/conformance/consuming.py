@@ -46,14 +46,14 @@ async def test_a_key_is_never_at_two_members_and_stays_in_order(stage: Stage) ->
     async def work(limit: int) -> None:
         async with stage.member() as member:
             while len(handled) < 120:
-                came = await member.receive(limit, wait=timedelta(seconds=0.1))
-                mine = {delivery.message.key or b"" for delivery in came}
+                received = await member.receive(limit, wait=timedelta(seconds=0.1))
+                mine = {delivery.message.key or b"" for delivery in received}
                 assert not mine & at_work, "a key was handed to two members at once"
                 at_work.update(mine)
                 await anyio.sleep(0.01)
-                handled.extend((delivery.message.key or b"", int(delivery.message.body)) for delivery in came)
+                handled.extend((delivery.message.key or b"", int(delivery.message.body)) for delivery in received)
                 at_work.difference_update(mine)
-                await member.settle(*[Ack(delivery) for delivery in came])
+                await member.settle(*[Ack(delivery) for delivery in received])
 
     with anyio.fail_after(30):
         async with anyio.create_task_group() as tasks:
@@ -74,15 +74,17 @@ async def test_a_stuck_key_with_a_deep_backlog_holds_up_no_other(stage: Stage) -
         await other.nothing_comes()
         await stage.publish(*[stage.message(b"free", key=b"free %d" % number) for number in range(20)])
         free: list[bytes] = []
-        stuck = [(owner, head)]  # the key's share may move to the member that has just joined, which is stuck then
+        stuck = [(owner, head)]  # a rebalance may move the key's partition to the new consumer, which is then stuck
 
         async def work(member: Member) -> None:
             while len(free) < 20:
-                came = await member.receive(50, wait=timedelta(seconds=0.1))
-                stuck.extend((member, one) for one in came if one.message.id == head.message.id)
-                came = [one for one in came if one.message.id != head.message.id]
-                free.extend(body for body in bodies(came) if body == b"free")
-                await member.settle(*[Ack(one) if one.message.body == b"free" else Release(one) for one in came])
+                received = await member.receive(50, wait=timedelta(seconds=0.1))
+                stuck.extend((member, delivery) for delivery in received if delivery.message.id == head.message.id)
+                received = [delivery for delivery in received if delivery.message.id != head.message.id]
+                free.extend(body for body in bodies(received) if body == b"free")
+                await member.settle(
+                    *[Ack(delivery) if delivery.message.body == b"free" else Release(delivery) for delivery in received]
+                )
 
         with anyio.fail_after(30):
             async with anyio.create_task_group() as tasks:
@@ -110,9 +112,9 @@ async def test_a_lease_that_is_renewed_does_not_end(stage: Stage) -> None:
 
 @promise("C8")
 async def test_what_is_released_is_at_once_anothers_and_counts_as_nothing(stage: Stage) -> None:
-    async with stage.member_for(*stage.numbered(3, key=b"k")) as one, stage.member() as other:
-        held = await one.take(3)
-        await one.settle(*[Release(delivery) for delivery in held])
+    async with stage.member_for(*stage.numbered(3, key=b"k")) as first, stage.member() as other:
+        held = await first.take(3)
+        await first.settle(*[Release(delivery) for delivery in held])
 
         again = await other.take(3)
 
@@ -159,13 +161,13 @@ async def test_settling_twice_is_the_same_as_once(stage: Stage) -> None:
 async def test_a_late_settlement_is_told_and_takes_nothing_from_the_new_owner(stage: Stage) -> None:
     messages = [stage.message(key=b"%d" % number) for number in range(4)]
     async with stage.member_for(*messages, lease=LEASE) as late, stage.member() as owner:
-        one, two, three, four = stale = await late.take(4)
+        first, second, third, fourth = stale = await late.take(4)
         owned = await owner.take(4)
 
-        told = await late.settle(
-            Ack(one), Retry(two, timedelta(0)), Retry(three, timedelta(0), keep_order=False), Release(four)
+        reported = await late.settle(
+            Ack(first), Retry(second, timedelta(0)), Retry(third, timedelta(0), keep_order=False), Release(fourth)
         )
-        assert {settlement.delivery.receipt for settlement in told} == {delivery.receipt for delivery in stale}
+        assert {settlement.delivery.receipt for settlement in reported} == {delivery.receipt for delivery in stale}
         assert list(await late.subscription.extend(stale)) == []
         await owner.nothing_comes()
         assert list(await owner.subscription.extend(owned)) == owned
@@ -190,7 +192,7 @@ async def test_cancelling_a_receive_loses_nothing(stage: Stage) -> None:
         while len(seen) < 20:
             more = await member.receive(wait=PATIENCE)
             assert more, f"only {sorted(seen)} came back"
-            seen |= {int(one) for one in bodies(more)}
+            seen |= {int(body) for body in bodies(more)}
 
 
 @promise("C2")
@@ -204,9 +206,9 @@ async def test_many_publishers_and_members_lose_and_double_nothing(stage: Stage)
     async def work() -> None:
         async with stage.member() as member:
             while len(handled) < 400:
-                came = await member.receive(17, wait=timedelta(seconds=0.1))
-                handled.extend(bodies(came))
-                await member.settle(*[Ack(delivery) for delivery in came])
+                received = await member.receive(17, wait=timedelta(seconds=0.1))
+                handled.extend(bodies(received))
+                await member.settle(*[Ack(delivery) for delivery in received])
 
     with anyio.fail_after(90):
         async with anyio.create_task_group() as tasks:

@@ -1,4 +1,4 @@
-"""Tests that a backend keeps dead letters, and delivers their messages again: promise C5."""
+"""Tests that a backend stores dead letters and replays their messages: promise C5."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ from reliamq.testing.harness import PATIENCE, Stage, bodies, for_group, promise
 
 
 def record_of(message: Message, *, group: str = "g", reason: str = "ValueError: no") -> DeadLetterRecord:
-    """Return a dead letter of `message`, which this group gave up for this reason."""
+    """Return a dead letter of `message` for this group and reason."""
     return DeadLetterRecord(message, group, "module.handler", reason, "Traceback …\nline", 3, datetime.now(UTC), "17")
 
 
 async def bury(stage: Stage, *records: DeadLetterRecord) -> None:
-    """Store dead letters, and fail the test if one of them is not confirmed."""
+    """Store dead letters, and fail the test unless all are confirmed."""
     async with stage.backend.dead_letters() as dead_letters:
         outcomes = await dead_letters.add(records, deadline=time.monotonic() + PATIENCE.total_seconds())
-    assert [type(one) for one in outcomes] == [Confirmation] * len(records)
+    assert [type(outcome) for outcome in outcomes] == [Confirmation] * len(records)
 
 
 @promise("C5")
@@ -43,16 +43,18 @@ async def test_a_dead_letter_keeps_the_original_and_why(stage: Stage) -> None:
 @promise("C5")
 async def test_dead_letters_are_found_by_topic_group_and_id_oldest_first(stage: Stage) -> None:
     messages = [stage.message(b"%d" % number) for number in range(4)]
-    await bury(stage, *[record_of(message, group="g" if n < 3 else "h") for n, message in enumerate(messages)])
+    await bury(
+        stage, *[record_of(message, group="g" if number < 3 else "h") for number, message in enumerate(messages)]
+    )
 
     async with stage.backend.dead_letters() as dead_letters:
         by_group = await dead_letters.find(topic=stage.topic, group="g")
         by_id = await dead_letters.find(message_id=messages[3].id)
         two = await dead_letters.find(topic=stage.topic, limit=2)
 
-    assert [one.message.body for one in by_group] == [b"0", b"1", b"2"]
-    assert [one.group for one in by_id] == ["h"]
-    assert [one.message.body for one in two] == [b"0", b"1"]
+    assert [record.message.body for record in by_group] == [b"0", b"1", b"2"]
+    assert [record.group for record in by_id] == ["h"]
+    assert [record.message.body for record in two] == [b"0", b"1"]
 
 
 @promise("C5")
@@ -79,7 +81,7 @@ async def test_removing_a_dead_letter_of_one_group_leaves_the_others(stage: Stag
         assert await dead_letters.remove([found]) == 1
         left = await dead_letters.find(topic=stage.topic)
 
-    assert [(one.group, one.message.id) for one in left] == [("h", message.id), ("g", other.id)]
+    assert [(record.group, record.message.id) for record in left] == [("h", message.id), ("g", other.id)]
 
 
 @promise("C5")
@@ -106,7 +108,7 @@ def _paged(dead_letters: DeadLetters) -> PagedDeadLetters:
 async def _scanned(paged: PagedDeadLetters, topic: str, group: str | None = None) -> list[DeadLetterRecord]:
     pages = [page async for page in paged.scan(topic=topic, group=group)]
     assert all(0 < len(page) <= 500 for page in pages)
-    return sorted((one for page in pages for one in page), key=lambda one: one.died_at)
+    return sorted((record for page in pages for record in page), key=lambda record: record.died_at)
 
 
 @promise("C5")
@@ -121,9 +123,9 @@ async def test_a_scan_has_the_newest_dead_letters_of_its_group_and_none_that_was
         await bury(stage, again)
         assert await paged.remove([removed, removed]) == 1
 
-        newest = {one.message.id: one for one in await _scanned(paged, stage.topic, "g")}
+        newest = {record.message.id: record for record in await _scanned(paged, stage.topic, "g")}
         assert list(newest.values()) == list(await dead_letters.find(topic=stage.topic, group="g"))
-        assert {name: one.reason for name, one in newest.items()} == {
+        assert {name: record.reason for name, record in newest.items()} == {
             kept.message.id: kept.reason,
             first.message.id: "again",
         }
@@ -131,24 +133,30 @@ async def test_a_scan_has_the_newest_dead_letters_of_its_group_and_none_that_was
 
 @promise("C5")
 async def test_a_scan_misses_none_while_others_remove_and_all_are_removed_with_progress(stage: Stage) -> None:
-    now = datetime.now(UTC)  # many die in the same microsecond
-    records = [replace(record_of(stage.message()), died_at=now + timedelta(seconds=n // 300)) for n in range(700)]
-    seen, told = set[str](), list[int]()
+    now = datetime.now(UTC)  # many records share a timestamp
+    records = [
+        replace(record_of(stage.message()), died_at=now + timedelta(seconds=number // 300)) for number in range(700)
+    ]
+    seen: set[str] = set()
+    progress: list[int] = []
 
     async with stage.backend.dead_letters() as dead_letters, stage.make_backend().dead_letters() as other:
         paged = _paged(dead_letters)
         await bury(stage, *records)
         async with anyio.create_task_group() as tasks, aclosing(paged.scan(topic=stage.topic)) as pages:
-            seen.update(one.message.id for one in await anext(pages))
+            seen.update(record.message.id for record in await anext(pages))
             tasks.start_soon(other.remove, records[:100])
-            await anyio.sleep(0.5)  # a broker may also let the removal wait until the scan has ended
-            seen.update([one.message.id async for page in pages for one in page])
+            await anyio.sleep(0.5)  # a broker may also block the removal until the scan has ended
+            seen.update([record.message.id async for page in pages for record in page])
 
-        assert seen >= {one.message.id for one in records[100:]}
+        assert seen >= {record.message.id for record in records[100:]}
         assert (
-            await paged.remove([replace(one, reason="", traceback="") for one in records], progress=told.append) == 600
+            await paged.remove(
+                [replace(record, reason="", traceback="") for record in records], progress=progress.append
+            )
+            == 600
         )
-        assert sum(told) == 700
+        assert sum(progress) == 700
         assert await _scanned(paged, stage.topic) == []
 
 
@@ -168,13 +176,13 @@ async def test_a_replay_reaches_the_group_that_gave_up_and_no_other(stage: Stage
     await stage.declare("gave-up", "did-not")
     message = stage.message(b"again", key=b"k")
     await stage.publish(message)
-    async with stage.member("gave-up") as one, stage.member("did-not") as other:
-        await one.handle(1)
+    async with stage.member("gave-up") as failing, stage.member("did-not") as other:
+        await failing.handle(1)
         await other.handle(1)
 
         await stage.publish(for_group(message, "gave-up"))
 
-        (replayed,) = await one.handle(1)
+        (replayed,) = await failing.handle(1)
         assert (replayed.message.id, replayed.attempt) == (message.id, 1)
         await other.nothing_comes()
 

@@ -20,14 +20,18 @@ async def test_outcomes_are_true_when_connections_are_cut_while_publishing(stage
         outcomes = [*await publisher.send(stage.numbered(3, key=b"k"), deadline=time.monotonic() + 15)]
         kit_proxy.cut()
         with anyio.fail_after(2 * PATIENCE.total_seconds()):
-            while len(confirmed := {one.message_id for one in outcomes if isinstance(one, Confirmation)}) < 12:
-                with suppress(BrokerUnavailable):  # no message was tried, so none may be stored
+            while (
+                len(confirmed := {outcome.message_id for outcome in outcomes if isinstance(outcome, Confirmation)}) < 12
+            ):
+                with suppress(BrokerUnavailable):  # no message was sent, so none may be stored
                     outcomes += await publisher.send(stage.numbered(3, key=b"k"), deadline=time.monotonic() + 5)
                 await anyio.sleep(0.2)
 
     async with stage.member() as member:
-        stored = {one.message.id for one in await stage.drain(member)}
-    assert confirmed <= stored <= confirmed | {one.message_id for one in outcomes if isinstance(one, InDoubt)}
+        stored = {delivery.message.id for delivery in await stage.drain(member)}
+    assert (
+        confirmed <= stored <= confirmed | {outcome.message_id for outcome in outcomes if isinstance(outcome, InDoubt)}
+    )
 
 
 @promise("C2")
@@ -37,16 +41,19 @@ async def test_a_member_whose_connections_are_cut_loses_nothing(stage: Stage, ki
     await stage.publish(stage.message(b"before", key=b"k"))
     async with kit_proxy.backend() as backend, backend.subscription(stage.topic, "g", lease=5 * LEASE) as subscription:
         member = Member(subscription)
-        held, finished = (await member.take(1), []) if call == "settle" else ([], bodies(await member.handle(1)))
+        held = await member.take(1) if call == "settle" else []
+        finished = [] if call == "settle" else bodies(await member.handle(1))
+
         kit_proxy.cut()
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(stage.publish, stage.message(b"during", key=b"k"))
             with anyio.move_on_after(2 * PATIENCE.total_seconds()):
                 while b"during" not in finished:
-                    with suppress(BrokerUnavailable):  # then reliamq repeats the call, with the same settlements
+                    with suppress(BrokerUnavailable):  # reliamq retries the call with the same settlements
                         held = held or [*await member.receive(1)]
-                        late = await member.settle(*[Ack(one) for one in held])
-                        held, finished = [], finished + ([] if late else bodies(held))
+                        late = await member.settle(*[Ack(delivery) for delivery in held])
+                        finished += [] if late else bodies(held)
+                        held = []
                     await anyio.sleep(0.1)
 
-    assert finished in ([b"before", b"during"], [b"during"]), "only a late acknowledgement lets a message come again"
+    assert finished in ([b"before", b"during"], [b"during"]), "only a late acknowledgement may cause a redelivery"

@@ -16,7 +16,7 @@ from reliamq.testing.harness import MOMENT, Stage, bodies, for_group, promise
 
 BEHIND = RejectionReason.BEHIND
 PROMPT = 5.0
-"""The most seconds that a call may take if it does not have to wait for anything."""
+"""The time limit, in seconds, for a call that has nothing to wait for."""
 
 
 @promise("P1")
@@ -60,9 +60,9 @@ async def test_each_message_of_a_batch_has_its_own_outcome_in_order(stage: Stage
 
     outcomes = await stage.send(good, large, nowhere, other)
 
-    assert [one.message_id for one in outcomes] == [good.id, large.id, nowhere.id, other.id]
-    assert [type(one) for one in outcomes] == [Confirmation, Rejection, Rejection, Confirmation]
-    assert {one.message.id for one in await stage.handle(2)} == {good.id, other.id}
+    assert [outcome.message_id for outcome in outcomes] == [good.id, large.id, nowhere.id, other.id]
+    assert [type(outcome) for outcome in outcomes] == [Confirmation, Rejection, Rejection, Confirmation]
+    assert {delivery.message.id for delivery in await stage.handle(2)} == {good.id, other.id}
 
 
 @promise("P2")
@@ -90,10 +90,10 @@ async def test_every_attribute_arrives_as_it_was_sent(stage: Stage) -> None:
     ]
     await stage.publish(*sent)
 
-    came = {one.message.id: one.message for one in await stage.handle(3)}
+    received = {delivery.message.id: delivery.message for delivery in await stage.handle(3)}
 
     for message in sent:
-        other = came[message.id]
+        other = received[message.id]
         for name in ("body", "key", "type", "source", "time", "content_type", "sequence"):
             assert getattr(other, name) == getattr(message, name), name
         assert dict(other.headers) == dict(message.headers)
@@ -135,10 +135,10 @@ async def test_messages_of_a_key_are_stored_in_the_order_of_sending(stage: Stage
         batch = [stage.message(str(number).encode(), key=b"k%d" % (number % 3)) for number in range(start, start + 6)]
         await stage.publish(*batch)
 
-    came = await stage.handle(60)
+    received = await stage.handle(60)
 
     for remainder in range(3):
-        numbers = [int(one.message.body) for one in came if one.message.key == b"k%d" % remainder]
+        numbers = [int(delivery.message.body) for delivery in received if delivery.message.key == b"k%d" % remainder]
         assert numbers == list(range(remainder, 60, 3))
 
 
@@ -148,21 +148,21 @@ async def test_in_a_chain_nothing_is_stored_behind_a_rejected_message_of_its_key
     first, large, behind, last = (stage.message(b"1" * size, key=b"k") for size in (1, 1001, 2, 3))
     other, free = stage.message(key=b"other"), stage.message()
 
-    # With `chained=True` the outbox can send again what was rejected, in the same order (O3)
+    # With `chained=True`, the outbox can resend rejected messages in their original order (O3).
     outcomes = await stage.send(first, large, other, behind, free, last, chained=True)
 
     assert [one.message_id for one in outcomes] == [one.id for one in (first, large, other, behind, free, last)]
     assert reasons(outcomes) == [None, RejectionReason.TOO_LARGE, None, BEHIND, None, BEHIND]
     async with stage.member() as member:
-        assert {one.message.id for one in await member.handle(3)} == {first.id, other.id, free.id}
+        assert {delivery.message.id for delivery in await member.handle(3)} == {first.id, other.id, free.id}
         await member.nothing_comes()
 
 
 @promise("P5")
 async def test_a_chain_stops_at_what_no_group_would_receive_and_goes_on_when_it_is_sent_again(stage: Stage) -> None:
     await stage.declare()
-    for_nobody = for_group(stage.message(key=b"k"), "nobody")
-    chain = [stage.message(b"0", key=b"k"), for_nobody, stage.message(b"1", key=b"k"), stage.message(b"2", key=b"k")]
+    unroutable = for_group(stage.message(key=b"k"), "nobody")
+    chain = [stage.message(b"0", key=b"k"), unroutable, stage.message(b"1", key=b"k"), stage.message(b"2", key=b"k")]
 
     assert reasons(await stage.send(*chain, chained=True)) == [None, RejectionReason.UNROUTABLE, BEHIND, BEHIND]
     assert reasons(await stage.send(*chain[2:], chained=True)) == [None, None]
@@ -174,7 +174,7 @@ async def test_a_chain_stops_at_what_no_group_would_receive_and_goes_on_when_it_
 async def test_in_a_chain_that_nobody_would_receive_only_the_first_is_judged(stage: Stage) -> None:
     chain = stage.numbered(3, key=b"k")
 
-    # So the outbox counts a failed attempt only for the first message (O5)
+    # The outbox therefore counts a failed attempt only for the first message (O5).
     assert reasons(await stage.send(*chain, chained=True)) == [RejectionReason.UNROUTABLE, BEHIND, BEHIND]
 
 
@@ -189,9 +189,9 @@ async def test_a_long_chain_is_stored_in_its_order(stage: Stage) -> None:
 
 
 def reasons(outcomes: Sequence[Outcome]) -> list[RejectionReason | None]:
-    """Return for each outcome why the message was rejected, or None if it was confirmed."""
-    assert all(isinstance(one, Confirmation | Rejection) for one in outcomes), outcomes
-    return [one.reason if isinstance(one, Rejection) else None for one in outcomes]
+    """Return the rejection reason of each outcome, or None for a confirmation."""
+    assert all(isinstance(outcome, Confirmation | Rejection) for outcome in outcomes), outcomes
+    return [outcome.reason if isinstance(outcome, Rejection) else None for outcome in outcomes]
 
 
 @promise("P6")
@@ -214,12 +214,12 @@ async def test_a_send_whose_deadline_is_over_is_answered_and_what_it_rejects_is_
     messages = stage.numbered(3, key=b"k")
     rejected = {message.id for message in messages}
     started = time.monotonic()
-    with anyio.move_on_after(PROMPT), suppress(BrokerUnavailable):  # none could be tried: as good as rejected
+    with anyio.move_on_after(PROMPT), suppress(BrokerUnavailable):  # nothing was sent, which equals a rejection
         outcomes = await stage.send(*messages, within=timedelta(seconds=seconds))
-        rejected = {one.message_id for one in outcomes if isinstance(one, Rejection)}
-        assert {one.message_id for one in outcomes} == {message.id for message in messages}
+        rejected = {outcome.message_id for outcome in outcomes if isinstance(outcome, Rejection)}
+        assert {outcome.message_id for outcome in outcomes} == {message.id for message in messages}
 
     assert time.monotonic() - started < PROMPT, "the deadline was not kept"
     async with stage.member() as member:
-        came = await member.receive(wait=MOMENT)
-        assert not rejected & {one.message.id for one in came}
+        received = await member.receive(wait=MOMENT)
+        assert not rejected & {delivery.message.id for delivery in received}

@@ -1,4 +1,4 @@
-"""Tests that a backend skips nothing after its broker went back in time: S5."""
+"""Tests that a backend skips no message after its broker was restored from a snapshot: promise S5."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ async def test_a_running_member_skips_nothing_after_the_broker_went_back_in_time
         await wait_for(lost[-1], worker.acknowledged)
         worker.acknowledged.clear()
 
-        restorable_broker.restore()  # it blocks the event loop, so the member sees as little of the outage as possible
+        restorable_broker.restore()  # blocks the event loop, so the consumer sees as little of the outage as possible
         await publish_until_confirmed(stage, later)
         await wait_for(later[-1], worker.acknowledged)
         tasks.cancel_scope.cancel()

@@ -1,4 +1,4 @@
-"""Tests that a backend counts attempts, and keeps the delays of retries: promises C4 and C6."""
+"""Tests that a backend counts attempts and honors retry delays: promises C4 and C6."""
 
 from __future__ import annotations
 
@@ -11,12 +11,14 @@ import pytest
 from reliamq.spi import Ack, Retry
 from reliamq.testing.harness import HOUR, LEASE, Stage, bodies, promise
 
-SHORT, SECONDS, LONG = timedelta(seconds=0.3), timedelta(seconds=2.2), timedelta(seconds=60)
+SHORT = timedelta(seconds=0.3)
+SECONDS = timedelta(seconds=2.2)
+LONG = timedelta(seconds=60)
 
 
 def is_ago(asked: float, delay: timedelta) -> bool:
-    """Return whether `delay` has passed since a test asked for a retry.  asked: that time, in monotonic seconds."""
-    # The broker's clock may be 0.1 s off
+    """Return whether `delay` has elapsed since the monotonic time `asked`, when the test requested a retry."""
+    # The broker's clock may be off by 0.1 s.
     return time.monotonic() - asked > delay.total_seconds() - 0.1
 
 
@@ -46,10 +48,10 @@ async def test_a_retry_that_does_not_count_leaves_the_attempts_as_they_are(stage
 async def test_only_a_recorded_start_that_nobody_settles_is_a_crash(stage: Stage) -> None:
     messages = stage.message(b"started", key=b"a"), stage.message(b"held", key=b"b")
     async with stage.member_for(*messages, lease=LEASE) as dies, stage.member() as other:
-        held = {one.message.body: one for one in await dies.take(2)}
+        held = {delivery.message.body: delivery for delivery in await dies.take(2)}
         assert list(await dies.subscription.begin([held[b"started"]])) == [held[b"started"]]
 
-        again = {one.message.body: one for one in await other.take(2)}
+        again = {delivery.message.body: delivery for delivery in await other.take(2)}
 
         assert (again[b"started"].crashes, again[b"started"].attempt) == (1, 2)
         assert (again[b"held"].crashes, again[b"held"].attempt) == (0, 1)
@@ -92,7 +94,7 @@ async def test_a_late_start_is_not_granted_and_is_no_crash_of_the_new_owner(stag
 @promise("C6")
 async def test_a_long_delay_holds_up_no_short_one(stage: Stage) -> None:
     async with stage.member_for(stage.message(b"long", key=b"a"), stage.message(b"short", key=b"b")) as member:
-        taken = {one.message.body: one for one in await member.take(2)}
+        taken = {delivery.message.body: delivery for delivery in await member.take(2)}
         await member.settle(Retry(taken[b"long"], LONG))
         asked = time.monotonic()
         await member.settle(Retry(taken[b"short"], SHORT))
@@ -140,7 +142,7 @@ async def test_a_delay_is_kept_whole_when_everything_is_closed(stage: Stage, del
 async def test_a_thousand_retries_that_give_way_for_an_hour_hold_up_nobody(stage: Stage) -> None:
     async with stage.member_for(*stage.numbered(1100, key=b"k")) as member:
         for _ in range(11):
-            await member.settle(*[Retry(one, HOUR, keep_order=False) for one in await member.take(100)])
+            await member.settle(*[Retry(delivery, HOUR, keep_order=False) for delivery in await member.take(100)])
         assert await stage.drain(member) == []
 
     async with stage.member() as new:
@@ -161,4 +163,6 @@ async def test_the_starts_and_deliveries_of_a_killed_process_are_known_to_each_l
     await stage.consume_by_a_process_that_is_killed(b"begin", b"hold", b"hold")
     for expected in ([(1, True), (0, True)], [(1, True), (0, True), (0, True)]):
         async with stage.member() as member:  # it closes cleanly, and settles nothing
-            assert [(one.crashes, one.redelivered) for one in await member.take(len(expected))] == expected
+            assert [
+                (delivery.crashes, delivery.redelivered) for delivery in await member.take(len(expected))
+            ] == expected

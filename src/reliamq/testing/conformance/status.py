@@ -1,4 +1,4 @@
-"""Tests that a backend reports how far behind its groups are (S4).  The tests are skipped if it offers no status."""
+"""Tests that a backend reports consumer lag (S4). They are skipped if the backend does not report status."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ LONG = timedelta(minutes=10)
 
 
 @dataclass
-class _Asker:
-    """Asks one reader again and again for the status of the test's group."""
+class _StatusPoller:
+    """Polls one reader for the status of the test's group."""
 
     stage: Stage
     reader: StatusReader
@@ -29,67 +29,67 @@ class _Asker:
         return status
 
     async def until(self, **numbers: int) -> GroupStatus:
-        """Poll until the status has these numbers, because a broker may lag, and return it.  Fail after a timeout."""
+        """Poll until the status has these values, because a broker's figures may be delayed. Fail on a timeout."""
         deadline = monotonic() + PATIENCE.total_seconds()
         while True:
             status = await self.now()
             if all(getattr(status, name) == number for name, number in numbers.items()):
                 return status
-            assert monotonic() < deadline, f"{status} has not {numbers}"
+            assert monotonic() < deadline, f"{status} does not match {numbers}"
             await anyio.sleep(0.1)
 
 
 @asynccontextmanager
-async def _asking(stage: Stage) -> AsyncIterator[_Asker]:
+async def _open_poller(stage: Stage) -> AsyncIterator[_StatusPoller]:
     backend = stage.make_backend()
     if not isinstance(backend, TellsStatus):
-        pytest.skip(f"{backend.name} does not tell the status of its groups")
+        pytest.skip(f"{backend.name} does not report the status of its groups")
     async with backend.status() as reader:
-        yield _Asker(stage, reader)
+        yield _StatusPoller(stage, reader)
 
 
 @promise("S4")
 async def test_the_status_counts_what_a_group_has_not_finished_and_takes_nothing(stage: Stage) -> None:
-    async with _asking(stage) as ask:
-        assert await ask.reader.read([stage.spec("g")]) == []
+    async with _open_poller(stage) as poller:
+        assert await poller.reader.read([stage.spec("g")]) == []
         await stage.declare()
-        empty = await ask.now()
+        empty = await poller.now()
         assert (empty.topic, empty.group, empty.unfinished, empty.oldest_seconds) == (stage.topic, "g", 0, None)
-        assert [one.group for one in await ask.reader.read([stage.spec("g", "undeclared")])] == ["g"]
+        assert [status.group for status in await poller.reader.read([stage.spec("g", "undeclared")])] == ["g"]
 
         began = monotonic()
         await stage.publish(*stage.numbered(5, key=b"key"))
-        assert (await ask.until(unfinished=5)).members == ()
+        assert (await poller.until(unfinished=5)).members == ()
         await anyio.sleep(0.3)
-        assert 0.2 < ((await ask.now()).oldest_seconds or 0) < monotonic() - began + 0.1
+        assert 0.2 < ((await poller.now()).oldest_seconds or 0) < monotonic() - began + 0.1
 
         async with stage.member() as member:
             taken = await member.take(5)
             assert (bodies(taken)[0], taken[0].attempt, taken[0].redelivered) == (b"0", 1, False)
             await member.settle(*map(Ack, taken[:2]))
-            held = await ask.until(unfinished=3, retrying=0)
+            held = await poller.until(unfinished=3, retrying=0)
             assert 0.2 < (held.oldest_seconds or 0) < monotonic() - began + 0.1
             await member.settle(*map(Ack, taken[2:]))
-            assert (await ask.until(unfinished=0)).oldest_seconds is None
+            assert (await poller.until(unfinished=0)).oldest_seconds is None
 
 
 @promise("S4")
 async def test_the_status_counts_retries_and_dead_letters_and_names_members(stage: Stage) -> None:
     messages = [stage.message(key=key) for key in (b"waits", b"runs", b"dies", b"gives way")]
-    async with _asking(stage) as ask, stage.member_for(*messages) as member:
+    async with _open_poller(stage) as poller, stage.member_for(*messages) as member:
         taken = {delivery.message.key: delivery for delivery in await member.take(4)}
         dead = DeadLetterRecord(messages[2], "g", "handler", "no", "", 1, datetime.now(UTC), "")
         async with stage.backend.dead_letters() as dead_letters:
             await dead_letters.add([dead], deadline=monotonic() + PATIENCE.total_seconds())
             await member.settle(Retry(taken[b"waits"], LONG), Ack(taken[b"dies"]))
-            status = await ask.until(unfinished=3, retrying=1, dead_letters=1)
+            status = await poller.until(unfinished=3, retrying=1, dead_letters=1)
             await dead_letters.remove([dead])
-            await ask.until(dead_letters=0)
+            await poller.until(dead_letters=0)
 
         (only,) = status.members
         assert only.shares == tuple(range(len(only.shares)))
         assert not isinstance(member.subscription, TellsJoined) or member.subscription.joined
 
         await member.settle(Retry(taken[b"gives way"], LONG, keep_order=False))
-        if "retrying" not in (await ask.now()).estimates:
-            await ask.until(unfinished=3, retrying=2)
+        if "retrying" not in (await poller.now()).estimates:
+            await poller.until(unfinished=3, retrying=2)

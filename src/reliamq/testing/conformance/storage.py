@@ -47,12 +47,12 @@ async def test_an_audit_says_what_is_missing_and_creates_nothing(stage: Stage) -
 @promise("S3")
 async def test_asking_for_more_durability_than_there_is_is_a_finding_that_loses_messages(stage: Stage) -> None:
     best = stage.backend.capabilities.durability
-    stronger = [one for one in Durability if one > best]
+    stronger = [durability for durability in Durability if durability > best]
     await stage.declare(durability=best)
     async with stage.backend.storage() as storage:
         for asked in stronger:
             findings = await storage.audit([stage.spec(durability=asked)])
-            assert any(one.severity is Severity.LOSES for one in findings), asked
+            assert any(finding.severity is Severity.LOSES for finding in findings), asked
 
 
 @promise("C9")
@@ -63,7 +63,7 @@ async def test_each_group_gets_every_message_and_members_share_them(stage: Stage
     async with stage.member("one") as first, stage.member("one") as second, stage.member("two") as other:
         shared = bodies(await first.handle(10)) + bodies(await second.handle(20))
         assert sorted(map(int, shared)) == list(range(30))
-        assert sorted(int(one) for one in bodies(await other.handle(30))) == list(range(30))
+        assert sorted(int(body) for body in bodies(await other.handle(30))) == list(range(30))
 
 
 @promise("C9")
@@ -98,35 +98,38 @@ async def test_retention_removes_nothing_that_a_group_has_not_finished(stage: St
     async with stage.member("slow") as slow, stage.member("quick") as quick:
         held = await slow.take(2)
         await quick.handle(6)
-        for number in range(6, 10):  # a broker may look at what it keeps only when something happens
+        for number in range(6, 10):  # a broker may enforce retention only when there is activity
             await anyio.sleep(0.3)
             await stage.publish(stage.message(b"%d" % number))
             await quick.handle(1)
 
         await slow.settle(*[Release(delivery) for delivery in held])
-        assert sorted(int(one) for one in bodies(await slow.handle(10))) == list(range(10))
+        assert sorted(int(body) for body in bodies(await slow.handle(10))) == list(range(10))
 
 
 @promise("C9")
 async def test_finished_messages_are_removed_after_the_retention(stage: Stage) -> None:
-    groups, deadline = ["g"], time.monotonic() + 4 * PATIENCE.total_seconds()  # a backend may trim once a minute
+    groups = ["g"]
+    deadline = time.monotonic() + 4 * PATIENCE.total_seconds()  # a backend may trim only once a minute
     await stage.declare(retention=MOMENT)
     await stage.publish(*stage.numbered(250, key=b"k"))  # a broker may remove only whole blocks of messages
     async with stage.member() as member:
-        came = await member.handle(250)
-        while b"0" in bodies(came):
-            assert time.monotonic() < deadline, "a new group still gets a message whose retention is over"
-            await member.nothing_comes(during=3 * MOMENT * len(groups))  # a backend may trim only in its members
+        received = await member.handle(250)
+        while b"0" in bodies(received):
+            assert time.monotonic() < deadline, "a new group still receives a message whose retention has expired"
+            await member.nothing_comes(during=3 * MOMENT * len(groups))  # a backend may trim only in its consumers
             groups.append(f"new-{len(groups)}")
             await stage.declare(*groups, retention=MOMENT)
             async with stage.member(groups[-1]) as new:
-                came = await stage.drain(new)
+                received = await stage.drain(new)
             await stage.drain(member)
 
 
 @promise("C9")
 async def test_a_full_broker_can_be_drained_and_takes_messages_again(make_small_backend: MakeBackend) -> None:
-    stage, body, confirmed = Stage(make_small_backend), bytes(50_000), 0
+    stage = Stage(make_small_backend)
+    body = bytes(50_000)
+    confirmed = 0
     await stage.declare(retention=MOMENT)
     async with stage.backend.publisher() as publisher:
 

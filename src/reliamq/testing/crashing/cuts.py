@@ -1,4 +1,4 @@
-"""Names the places at which a handler is cut, and reports those at which that did harm."""
+"""Crash points in a handler, and the report about those that are not safe to repeat."""
 
 from __future__ import annotations
 
@@ -29,11 +29,14 @@ class Line:
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """Names one place at which a handler's process could die.
+    """A crash point: one place at which a handler's process could die.
 
-    handler: the handler's name.  step: what would have come next, such as "an await" or "a database statement".
-    before: the line of that step; None at the handler's end.  after: the line of the step before; None at its start.
-    turn: how often the handlers have come to this place, from 1.
+    Attributes:
+        handler: The handler's name.
+        step: The kind of step that would have run next, such as "an await" or "a database statement".
+        before: The line of that step, or None at the end of the handler.
+        turn: How many times this place has been reached, starting at 1.
+        after: The line of the previous step, or None at the start of the handler.
     """
 
     handler: str
@@ -44,22 +47,23 @@ class Cut:
 
 
 class UnsafeToRepeat(AssertionError):
-    """A story failed after a crash and a second delivery.
+    """A test scenario failed after a simulated crash and the redelivery.
 
-    culprits: each cut from which on the story fails, with the story's error.  `cut.after` is the line to mend.
+    Attributes:
+        culprits: Each crash point at which the scenario starts to fail, with its error. `cut.after` is the line to fix.
     """
 
     def __init__(self, culprits: Sequence[tuple[Cut, BaseException]], failed: int, tried: int) -> None:
         self.culprits = culprits
-        found = "\n\n".join(_in_words(cut, error) for cut, error in culprits)
-        super().__init__(f"the story fails after {failed} of {tried} crashes\n\n{found}")
+        details = "\n\n".join(_describe(cut, error) for cut, error in culprits)
+        super().__init__(f"the story fails after {failed} of {tried} crashes\n\n{details}")
 
 
-def _in_words(cut: Cut, error: BaseException) -> str:
-    said = "".join(traceback.format_exception_only(error)).strip().partition("\n")[0]
+def _describe(cut: Cut, error: BaseException) -> str:
+    summary = "".join(traceback.format_exception_only(error)).strip().partition("\n")[0]
     return (
         f"handler {cut.handler} is not safe to repeat\n"
         f"  if it dies after  {cut.after or 'its start'}\n"
         f"  and before        {cut.before or 'reliamq has stored that it is done'}\n"
-        f"  then              {said}"
+        f"  then              {summary}"
     )

@@ -1,4 +1,4 @@
-"""Runs a test's story once for each place at which a handler could die."""
+"""Runs a test scenario once for each point at which a handler could crash."""
 
 from __future__ import annotations
 
@@ -28,120 +28,138 @@ __all__ = ["crash_matrix"]
 
 Story = Callable[[Stage], Awaitable[None]]
 Paths = Mapping[Cut, Sequence[Cut]]
-"""For each place, the places that the same call of the handler has passed before."""
+"""For each crash point, the points that the same handler call has passed before it."""
 FAILURES = (Exception, pytest.fail.Exception)
-MOST_TURNS = 3
-"""A place in a loop is cut only in its first turns, because later ones show nothing new as a rule."""
+MAX_ITERATIONS = 3
+"""A point in a loop is tested only in the first iterations, because later ones rarely behave differently."""
 
 
 async def crash_matrix(app: Reliamq, story: Story, **options: Unpack[Options]) -> Sequence[Cut]:
-    """Run `story` on a new stage for each step of the handlers that it reaches, and let the process "die" there.
+    """Run a scenario once for each step of the handlers that it reaches, and simulate a crash at that step.
 
-    story: an `async def` that takes the stage.  It makes its fakes, publishes, lets the stage settle, and asserts.
-    After a cut the transaction is rolled back, no `finally` calls anything, and the message is delivered again.
-    What the process has in memory stays, unlike in a real crash.  Tasks that a handler starts are not cut.
-    options: those of `reliamq.testing.run`.  Returns the cuts that were made.
-    Raises UnsafeToRepeat, which names the lines to mend; the story's own error if it fails without a crash; and
-    ConfigurationError if it runs no handler, or fails only because it has run before.
+    Each run gets a new `Stage`. After the crash the transaction is rolled back, `finally` blocks cannot call anything,
+    and the message is redelivered. Unlike in a real crash, the process keeps its memory, and tasks that a handler has
+    started are not interrupted.
+
+    Args:
+        app: The application under test.
+        story: The scenario, an `async def` that takes the `Stage`. It creates its fakes, publishes, awaits
+            `stage.settled()` and makes its assertions. If it fails without a crash, its own error is raised.
+        **options: See `reliamq.testing.run`.
+
+    Returns:
+        The crash points that were tested.
+
+    Raises:
+        UnsafeToRepeat: The scenario fails after a crash. The error names the lines to fix.
+        ConfigurationError: The scenario runs no handler, or fails only because it has run before.
     """
-    plan, outcomes = Plan(app, **options), dict[Cut, BaseException | None]()
-    with _seeing_statements():
-        paths = await _rehearse(plan, story)
+    plan = Plan(app, **options)
+    outcomes: dict[Cut, BaseException | None] = {}
+
+    with _observe_statements():
+        paths = await _find_crash_points(plan, story)
         for cut in sorted(paths, key=lambda cut: cut.handler):
             try:
-                if cut in await _Performance(cut).run(plan, story):
+                if cut in await _Trial(cut).run(plan, story):
                     outcomes[cut] = None
-            except FAILURES as error:  # it is reported below
+            except FAILURES as error:  # reported below
                 outcomes[cut] = error
-        if culprits := _culprits(outcomes, paths):
+
+        if culprits := _find_culprits(outcomes, paths):
             await _check_repeatable(plan, story)
             failed = sum(error is not None for error in outcomes.values())
             raise UnsafeToRepeat(culprits, failed, len(outcomes)) from culprits[0][1]
     return list(outcomes)
 
 
-async def _rehearse(plan: Plan, story: Story) -> Paths:
-    """Run the story without a crash, and return the places that it passes."""
-    if not (paths := await _Performance(None).run(plan, story)):
-        raise ConfigurationError("the story ran no handler; let it publish a message, and await stage.settled()")
+async def _find_crash_points(plan: Plan, story: Story) -> Paths:
+    """Run the scenario without a crash, and return the points that it passes."""
+    paths = await _Trial(None).run(plan, story)
+    if not paths:
+        raise ConfigurationError("the story ran no handler; publish a message in it, and await stage.settled()")
     return paths
 
 
 async def _check_repeatable(plan: Plan, story: Story) -> None:
-    """Raise ConfigurationError if the story's failures are due to its earlier runs, and not to a handler."""
+    """Raise `ConfigurationError` if the failures come from state that earlier runs left, and not from a handler."""
     try:
-        await _Performance(None).run(plan, story)
+        await _Trial(None).run(plan, story)
     except FAILURES as error:
         raise ConfigurationError(
-            "the story fails when it runs again, even without a crash; let it make its fakes anew, and with Django "
-            "let it empty its tables"
+            "the story fails when it runs again, even without a crash; create its fakes inside it, and with Django "
+            "empty its tables"
         ) from error
 
 
-def _culprits(outcomes: Mapping[Cut, BaseException | None], paths: Paths) -> list[tuple[Cut, BaseException]]:
-    """Return each failing cut that follows a safe one, because the step between has done the harm; each line once."""
-    found: dict[Line | None, tuple[Cut, BaseException]] = {}
+def _find_culprits(outcomes: Mapping[Cut, BaseException | None], paths: Paths) -> list[tuple[Cut, BaseException]]:
+    """Return the failing points that follow a safe point, once per line. The step between the two is the cause."""
+    culprits: dict[Line | None, tuple[Cut, BaseException]] = {}
     for cut, error in outcomes.items():
-        earlier_error = next((outcomes[one] for one in reversed(paths[cut]) if one in outcomes), None)
+        earlier_error = next((outcomes[earlier] for earlier in reversed(paths[cut]) if earlier in outcomes), None)
         if error is not None and earlier_error is None:
-            found.setdefault(cut.after, (cut, error))
-    return list(found.values())
+            culprits.setdefault(cut.after, (cut, error))
+    return list(culprits.values())
 
 
 @contextmanager
-def _seeing_statements() -> Iterator[None]:
+def _observe_statements() -> Iterator[None]:
     event.listen(Engine, "before_cursor_execute", before_statement)
     try:
-        with warnings.catch_warnings():  # a cut may come between making a coroutine and awaiting it
+        with warnings.catch_warnings():  # a crash may fall between creating a coroutine and awaiting it
             warnings.filterwarnings("ignore", "coroutine .* was never awaited", RuntimeWarning)
             yield
     finally:
         event.remove(Engine, "before_cursor_execute", before_statement)
 
 
-class _Performance:
-    """Runs a story once.  cut: where a handler dies, once; None: nowhere."""
+class _Trial:
+    """One run of a scenario, with one crash at `cut`, or without a crash if it is None."""
 
     def __init__(self, cut: Cut | None) -> None:
-        self._cut, self._passed, self._turns = cut, dict[Cut, Sequence[Cut]](), Counter[object]()
+        self._cut = cut
+        self._reached: dict[Cut, Sequence[Cut]] = {}
+        self._visits: Counter[object] = Counter()
 
     async def run(self, plan: Plan, story: Story) -> Paths:
-        """Return the places that handlers have come to.  Raises what the story does."""
+        """Run the scenario, and return the points that handlers have reached. Its errors propagate."""
         async with plan.staged(self._prepare) as stage:
             await story(stage)
-        return self._passed
+        return self._reached
 
-    def _prepare(self, surroundings: StagedSurroundings) -> None:
-        surroundings.wrap = partial(self._watched, surroundings)
+    def _prepare(self, environment: StagedSurroundings) -> None:
+        environment.wrap = partial(self._instrument, environment)
 
-    def _watched(self, surroundings: StagedSurroundings, handler: Handler) -> Handler:
+    def _instrument(self, environment: StagedSurroundings, handler: Handler) -> Handler:
         function = handler.function
 
         def new_watch() -> Watch:
-            return Watch(function, surroundings.replaced.values(), partial(self._is_cut, handler.name, []))
+            return Watch(function, environment.replaced.values(), partial(self._is_cut, handler.name, []))
 
         async def call_async(**arguments: Any) -> None:
-            with _as_redelivery(watch := new_watch()):
+            watch = new_watch()
+            with _redeliver_after_crash(watch):
                 await watch.stepping(function(**arguments))
 
         def call(**arguments: Any) -> None:
-            with _as_redelivery(watch := new_watch()), watch.watching():
+            watch = new_watch()
+            with _redeliver_after_crash(watch), watch.watching():
                 function(**arguments)
 
         return replace(handler, function=call_async if handler.is_async else call)
 
     def _is_cut(self, handler: str, path: list[Cut], step: str, before: Line | None, after: Line | None) -> bool:
-        self._turns[handler, step, before] += 1
-        place = Cut(handler, step, before, self._turns[handler, step, before], after)
-        if place.turn <= MOST_TURNS:
-            self._passed[place] = tuple(path)
-            path.append(place)
-        return place == self._cut
+        self._visits[handler, step, before] += 1
+        point = Cut(handler, step, before, self._visits[handler, step, before], after)
+        if point.turn <= MAX_ITERATIONS:
+            self._reached[point] = tuple(path)
+            path.append(point)
+        return point == self._cut
 
 
 @contextmanager
-def _as_redelivery(watch: Watch) -> Iterator[None]:
-    """Turn a crash in the block, or right after it, into an attempt that does not count and is repeated at once."""
+def _redeliver_after_crash(watch: Watch) -> Iterator[None]:
+    """Turn a crash in the block, or right after it, into an immediate retry that does not count as an attempt."""
     try:
         yield
         watch.end()

@@ -1,8 +1,8 @@
-"""Follows one call of a handler from step to step, and ends it at one of them as a dying process would.
+"""Traces one handler call step by step, and aborts it at one step as a crashing process would.
 
-It uses Python's hook for profilers, because an `await` of a fake never reaches the event loop, and a plain `def`
-has no `await`.  A dead process runs no `finally`.  So after the cut every further call from the user's code fails
-too.  Only `with` blocks are left in order, because a database would roll their transactions back.
+This uses Python's profiler hook, because awaiting a fake never reaches the event loop, and a plain `def` has no
+`await`. A dead process runs no `finally` block, so after the crash every further call from the user's code fails too.
+Only `with` blocks exit normally, because a database would roll back their transactions.
 """
 
 from __future__ import annotations
@@ -21,35 +21,49 @@ from reliamq.testing.crashing.cuts import Line
 
 __all__ = ["Crash", "Watch", "before_statement"]
 
-AWAIT, CALL, STATEMENT, END = "an await", "a call", "a database statement", "the end"
+AWAIT = "an await"
+CALL = "a call"
+STATEMENT = "a database statement"
+END = "the end"
 EXITS = ("__exit__", "__aexit__")
 _CURRENT: ContextVar[Watch | None] = ContextVar("watch", default=None)
 IsCut = Callable[[str, Line | None, Line | None], bool]
 
 
 class Crash(BaseException):
-    """Ends a handler at a cut.  It is no Exception, so that `except Exception` does not see it."""
+    """Aborts a handler at a crash point. It is not an `Exception`, so `except Exception` does not catch it."""
 
 
 class Watch:
-    """Asks `is_cut(step, its line, the line before)` before each step of one call of a handler.
+    """Traces one handler call, and decides before each step whether to crash.
 
-    Steps are each await, database statement and call of a fake, the first call in any other line, and the end.
-    fakes: objects that stand for other processes, which do not die with this one.  is_dead: the cut was made.
+    The steps are each await, each database statement, each call of a fake, the first call in any other line, and the
+    end of the handler.
+
+    Args:
+        function: The handler function.
+        fakes: Objects that represent other processes, which survive the crash.
+        is_cut: Takes the kind of step, its line and the previous line, and returns whether to crash.
+
+    Attributes:
+        is_dead: True after the crash.
     """
 
     def __init__(self, function: Callable[..., Any], fakes: Iterable[object], is_cut: IsCut) -> None:
-        self._module, self._is_cut = inspect.getmodule(inspect.unwrap(function)), is_cut
-        self._fakes = {id(one) for one in fakes}
-        self._seen: set[FrameType] = set()  # a coroutine is "called" again each time it goes on
-        self._users: set[FrameType] = set()
+        self._module = inspect.getmodule(inspect.unwrap(function))
+        self._is_cut = is_cut
+        self._fakes = {id(fake) for fake in fakes}
+        self._seen: set[FrameType] = set()  # the profiler reports a "call" each time a coroutine resumes
+        self._user_frames: set[FrameType] = set()
         self._line: Line | None = None
         self.is_dead = False
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Watch the code that this thread runs in the block.  It must not switch to another task meanwhile."""
-        profiler, tracer, token = sys.getprofile(), sys.gettrace(), _CURRENT.set(self)
+        """Trace the code that this thread runs in the block, which must not switch to another task."""
+        profiler = sys.getprofile()
+        tracer = sys.gettrace()
+        token = _CURRENT.set(self)
         sys.setprofile(self._on_event)
         try:
             yield
@@ -61,22 +75,29 @@ class Watch:
 
     @types.coroutine
     def stepping(self, coroutine: Coroutine[Any, Any, object]) -> Generator[Any, Any, None]:
-        """Run a coroutine, and watch it only between its suspensions, in which other tasks run."""
-        go_on: Callable[[Any], Any] = coroutine.send
-        answer = None
+        """Run a coroutine, and suspend tracing whenever it yields to other tasks."""
+        resume: Callable[[Any], Any] = coroutine.send
+        value = None
         while True:
             with self.watching():
                 try:
-                    waited_for = go_on(answer)
+                    awaited = resume(value)
                 except StopIteration:
                     return
+
             try:
-                answer, go_on = (yield waited_for), coroutine.send
-            except BaseException as error:  # it is passed on
-                answer, go_on = error, coroutine.throw
+                value = yield awaited
+                resume = coroutine.send
+            except BaseException as error:  # forwarded to the coroutine
+                value = error
+                resume = coroutine.throw
 
     def end(self) -> None:
-        """Take the last step.  Raises Crash also if the handler has caught the first one."""
+        """Take the last step.
+
+        Raises:
+            Crash: The crash point is here, or the handler has caught an earlier `Crash`.
+        """
         self.is_dead = self.is_dead or self._is_cut(END, None, self._line)
         if self.is_dead:
             raise Crash
@@ -86,25 +107,29 @@ class Watch:
             self._step(STATEMENT, self._line)
 
     def _on_event(self, frame: FrameType, event: str, callee: Any) -> None:
-        if event == "c_call" and frame in self._users and callee.__name__ not in EXITS:
-            self._calls(frame, CALL, always=False)
+        if event == "c_call" and frame in self._user_frames and callee.__name__ not in EXITS:
+            self._on_call(frame, CALL, always=False)
         elif event == "call" and frame not in self._seen:
             self._enter(frame)
 
     def _enter(self, frame: FrameType) -> None:
-        caller, is_await = frame.f_back, bool(frame.f_code.co_flags & inspect.CO_COROUTINE)
-        if caller in self._users:
-            self._seen.add(frame)
-            is_fake = self._is_of_a_fake(frame)
-            if self._is_users(frame) and not is_fake:
-                self._users.add(frame)
-            if caller is not None and frame.f_code.co_name not in EXITS:
-                self._calls(caller, AWAIT if is_await else CALL, always=is_await or is_fake)
-        elif self._is_users(frame) and not self._users.intersection(_stack_of(frame)):  # libraries call no steps
-            self._seen.add(frame)
-            self._users.add(frame)
+        caller = frame.f_back
+        is_await = bool(frame.f_code.co_flags & inspect.CO_COROUTINE)
 
-    def _calls(self, caller: FrameType, step: str, *, always: bool) -> None:
+        if caller in self._user_frames:
+            self._seen.add(frame)
+            is_fake = self._is_method_of_fake(frame)
+            if self._is_user_code(frame) and not is_fake:
+                self._user_frames.add(frame)
+            if caller is not None and frame.f_code.co_name not in EXITS:
+                self._on_call(caller, AWAIT if is_await else CALL, always=is_await or is_fake)
+        elif self._is_user_code(frame) and not self._user_frames.intersection(
+            _walk_stack(frame)
+        ):  # callbacks are not steps
+            self._seen.add(frame)
+            self._user_frames.add(frame)
+
+    def _on_call(self, caller: FrameType, step: str, *, always: bool) -> None:
         line = Line(caller.f_code.co_filename, caller.f_lineno)
         if self.is_dead:
             self._die()
@@ -112,44 +137,47 @@ class Watch:
             self._step(step, line)
 
     def _step(self, step: str, line: Line) -> None:
-        last, self._line = self._line, line
-        if self._is_cut(step, line, last):
+        previous = self._line
+        self._line = line
+        if self._is_cut(step, line, previous):
             self._die()
 
     def _die(self) -> None:
-        # Python removes a profiler that raises.  A tracer sees the exception arrive, and puts the profiler back
+        # Python removes a profiler that raises. A tracer sees the exception propagate, and reinstalls the profiler.
         self.is_dead = True
         sys.settrace(lambda *_: None)
-        for frame in self._users:
-            frame.f_trace = self._watch_again
+        for frame in self._user_frames:
+            frame.f_trace = self._reinstall_profiler
         raise Crash
 
-    def _watch_again(self, *_: object) -> Any:
+    def _reinstall_profiler(self, *_: object) -> Any:
         if _CURRENT.get() is self:
             sys.setprofile(self._on_event)
-        return self._watch_again
+        return self._reinstall_profiler
 
-    def _is_users(self, frame: FrameType) -> bool:
-        """Return whether code is in the handler's package, or beside its file and not a test."""
-        name, own = frame.f_globals.get("__name__") or "", getattr(self._module, "__name__", "")
+    def _is_user_code(self, frame: FrameType) -> bool:
+        """Return whether a frame's code is in the handler's package, or in its directory and not a test."""
+        module = frame.f_globals.get("__name__") or ""
+        handler_module = getattr(self._module, "__name__", "")
         folder, file = os.path.split(frame.f_code.co_filename)
-        if name != own and file.startswith(("test_", "conftest")):
+        if module != handler_module and file.startswith(("test_", "conftest")):
             return False
-        is_beside = folder == os.path.dirname(getattr(self._module, "__file__", None) or "") != ""
-        return is_beside or name.partition(".")[0] == own.partition(".")[0]
 
-    def _is_of_a_fake(self, frame: FrameType) -> bool:
+        is_same_folder = folder == os.path.dirname(getattr(self._module, "__file__", None) or "") != ""
+        return is_same_folder or module.partition(".")[0] == handler_module.partition(".")[0]
+
+    def _is_method_of_fake(self, frame: FrameType) -> bool:
         code = frame.f_code
         return code.co_argcount > 0 and id(frame.f_locals.get(code.co_varnames[0])) in self._fakes
 
 
-def _stack_of(frame: FrameType | None) -> Iterator[FrameType]:
+def _walk_stack(frame: FrameType | None) -> Iterator[FrameType]:
     while frame is not None:
         yield frame
         frame = frame.f_back
 
 
 def before_statement(*_: object) -> None:
-    """Take a step if a handler runs.  This listens to SQLAlchemy's event `before_cursor_execute`."""
+    """Listen to SQLAlchemy's `before_cursor_execute` event, and take a step if a traced handler is running."""
     if (watch := _CURRENT.get()) is not None:
         watch.statement()

@@ -1,7 +1,7 @@
-"""Backends that are broken on purpose, to show that the tests for backends can fail.
+"""Deliberately broken backends, which prove that the conformance tests can fail.
 
-Each fault wraps a sound backend and changes one thing.  Then at least one test of each promise in `Fault.breaks`
-must fail, and no test of another promise.
+Each fault wraps a correct backend and changes one behavior. At least one test of each promise in `Fault.breaks` must
+then fail, and no test of any other promise.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Puts faults into publishing, and into what a broker says it can do, to see that the tests notice them."""
+"""Publishing faults, and false claims about a broker's capabilities."""
 
 from __future__ import annotations
 
@@ -23,23 +23,24 @@ def _answering(change: Callable[[Sequence[Outcome]], Sequence[Outcome]]) -> type
 
 
 def _confirm(outcomes: Sequence[Outcome], reason: RejectionReason) -> Sequence[Outcome]:
-    """Return the outcomes, but with a confirmation in place of each rejection for this reason."""
+    """Replace each rejection that has this reason with a confirmation."""
     return [
-        Confirmation(one.message_id) if isinstance(one, Rejection) and one.reason is reason else one for one in outcomes
+        Confirmation(outcome.message_id) if isinstance(outcome, Rejection) and outcome.reason is reason else outcome
+        for outcome in outcomes
     ]
 
 
 class _HeadersDropped(PassingPublisher):
     async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
-        poorer = [replace(message, headers={}) for message in batch]
-        return await self.inner.send(poorer, deadline=deadline, chained=chained)
+        stripped = [replace(message, headers={}) for message in batch]
+        return await self.inner.send(stripped, deadline=deadline, chained=chained)
 
 
 class _MixedBatchesReversed(PassingPublisher):
     async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
         keys = {message.key for message in batch}
-        turn = -1 if len(keys) > 1 and None not in keys and len(batch) > len(keys) else 1
-        return (await self.inner.send(batch[::turn], deadline=deadline, chained=chained))[::turn]
+        step = -1 if len(keys) > 1 and None not in keys and len(batch) > len(keys) else 1
+        return (await self.inner.send(batch[::step], deadline=deadline, chained=chained))[::step]
 
 
 class _ChainsIgnored(PassingPublisher):
@@ -55,24 +56,32 @@ class _DeadlineIgnored(PassingPublisher):
 
 
 FAULTS: dict[str, Fault] = {
-    # A broker in memory does none of these three.
-    "claims to survive a restart": Fault(breaks("P1"), claims=lambda can: replace(can, survives_restart=True)),
-    "claims to be shared": Fault(breaks("P1"), claims=lambda can: replace(can, shared_between_processes=True)),
-    "claims the disk": Fault(breaks("P1"), claims=lambda can: replace(can, durability=Durability.FSYNCED)),
+    # An in-memory broker has none of these three capabilities.
+    "claims to survive a restart": Fault(
+        breaks("P1"), claims=lambda capabilities: replace(capabilities, survives_restart=True)
+    ),
+    "claims to be shared": Fault(
+        breaks("P1"), claims=lambda capabilities: replace(capabilities, shared_between_processes=True)
+    ),
+    "claims the disk": Fault(
+        breaks("P1"), claims=lambda capabilities: replace(capabilities, durability=Durability.FSYNCED)
+    ),
     "outcomes reversed": Fault(
         breaks("P2", "P5"), publisher=_answering(lambda outcomes: outcomes[::-1] if len(outcomes) > 2 else outcomes)
     ),
     "unroutable confirmed": Fault(
         breaks("P3"),
-        publisher=_answering(lambda all: _confirm(all, RejectionReason.UNROUTABLE) if len(all) == 1 else all),
+        publisher=_answering(
+            lambda outcomes: _confirm(outcomes, RejectionReason.UNROUTABLE) if len(outcomes) == 1 else outcomes
+        ),
     ),
     "headers dropped": Fault(breaks("P4"), publisher=_HeadersDropped),
-    # Members get messages in the order in which a batch is stored.
+    # Consumers receive messages in the order in which the batch was stored.
     "mixed batches reversed": Fault(breaks("P5", "C3"), publisher=_MixedBatchesReversed),
     "chains ignored": Fault(breaks("P5"), publisher=_ChainsIgnored),
     # The test of outcomes in a batch uses a message that is too large.
     "too large confirmed": Fault(
-        breaks("P2", "P5", "P6"), publisher=_answering(lambda all: _confirm(all, RejectionReason.TOO_LARGE))
+        breaks("P2", "P5", "P6"), publisher=_answering(lambda outcomes: _confirm(outcomes, RejectionReason.TOO_LARGE))
     ),
     "deadline ignored": Fault(breaks("P6"), publisher=_DeadlineIgnored),
 }

@@ -1,4 +1,4 @@
-"""Puts one fault into a sound backend, to see that the tests for backends notice it."""
+"""Injects one fault into a correct backend, to verify that the conformance tests detect it."""
 
 from __future__ import annotations
 
@@ -31,18 +31,19 @@ T = TypeVar("T")
 
 
 class PassingPublisher:
-    """A publisher that passes every call on to another publisher.  To make a fault, override a method."""
+    """Delegates every call to another publisher. Override a method to inject a fault."""
 
     def __init__(self, publisher: Publisher) -> None:
         self.inner = publisher
-        self.route, self.gathering_rounds = publisher.route, publisher.gathering_rounds
+        self.route = publisher.route
+        self.gathering_rounds = publisher.gathering_rounds
 
     async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
         return await self.inner.send(batch, deadline=deadline, chained=chained)
 
 
 class PassingStorage:
-    """A storage that passes every call on to another storage.  To make a fault, override a method."""
+    """Delegates every call to another storage. Override a method to inject a fault."""
 
     def __init__(self, storage: Storage) -> None:
         self.inner = storage
@@ -55,7 +56,7 @@ class PassingStorage:
 
 
 class PassingSubscription:
-    """A subscription that passes every call on to another subscription.  To make a fault, override a method."""
+    """Delegates every call to another subscription. Override a method to inject a fault."""
 
     def __init__(self, subscription: Subscription) -> None:
         self.inner = subscription
@@ -80,7 +81,7 @@ class PassingSubscription:
 
 
 class PassingDeadLetters:
-    """A store of dead letters that passes every call on to another store.  To make a fault, override a method."""
+    """Delegates every call to another dead-letter queue. Override a method to inject a fault."""
 
     def __init__(self, dead_letters: DeadLetters) -> None:
         self.inner = dead_letters
@@ -103,10 +104,16 @@ def _as_they_are(capabilities: Capabilities) -> Capabilities:
 
 @dataclass(frozen=True)
 class Fault:
-    """Changes one thing in a sound backend, so that at least one test of each promise in `breaks` must fail.
+    """Changes one behavior of a correct backend.
 
-    lease: the length of every lease; None: as the test asks.  claims: gets the capabilities and returns those to claim.
-    Other fields: each gets the part of the backend that it is named after, and returns what tests use instead.
+    Attributes:
+        breaks: The promises for each of which at least one test must fail.
+        publisher: Wraps the backend's publisher.
+        storage: Wraps the backend's storage.
+        subscription: Wraps each subscription.
+        dead_letters: Wraps the dead-letter queue.
+        lease: Overrides the lease that a test requests.
+        claims: Takes the backend's capabilities, and returns the capabilities to advertise.
     """
 
     breaks: frozenset[str]
@@ -119,13 +126,16 @@ class Fault:
 
     def wrap(self, backend: Backend) -> Backend:
         """Return a backend that works like `backend`, but with this fault."""
-        return _Broken(backend, self)
+        return _FaultyBackend(backend, self)
 
 
-class _Broken:
+class _FaultyBackend:
     def __init__(self, backend: Backend, fault: Fault) -> None:
-        self._inner, self._fault = backend, fault
-        self.name, self.url, self.capabilities = backend.name, backend.url, fault.claims(backend.capabilities)
+        self._inner = backend
+        self._fault = fault
+        self.name = backend.name
+        self.url = backend.url
+        self.capabilities = fault.claims(backend.capabilities)
 
     def storage(self) -> AbstractAsyncContextManager[Storage]:
         return _wrapped(self._inner.storage(), self._fault.storage)
@@ -148,17 +158,17 @@ async def _wrapped(opened: AbstractAsyncContextManager[T], wrap: Callable[[T], T
 
 
 def breaks(*numbers: str) -> frozenset[str]:
-    """Return the numbers of promises, such as `C4`, as a set."""
+    """Return promise numbers, such as `C4`, as a set."""
     return frozenset(numbers)
 
 
 def dropping(is_dropped: Callable[[Message], bool]) -> type[PassingSubscription]:
-    """Return a subscription that acknowledges some messages instead of delivering them."""
+    """Return a subscription class that acknowledges the selected messages instead of delivering them."""
 
     class Dropping(PassingSubscription):
         async def receive(self, limit: int, *, max_bytes: int, wait: timedelta) -> Sequence[Delivery]:
             deliveries = await self.inner.receive(limit, max_bytes=max_bytes, wait=wait)
-            await self.inner.settle([Ack(one) for one in deliveries if is_dropped(one.message)])
-            return [one for one in deliveries if not is_dropped(one.message)]
+            await self.inner.settle([Ack(delivery) for delivery in deliveries if is_dropped(delivery.message)])
+            return [delivery for delivery in deliveries if not is_dropped(delivery.message)]
 
     return Dropping

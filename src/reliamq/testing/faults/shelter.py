@@ -1,4 +1,4 @@
-"""Puts faults into declaring and auditing topics, and into keeping messages, to see that the tests notice them."""
+"""Durability faults: in declaring and auditing topics, and in retention."""
 
 from __future__ import annotations
 
@@ -26,25 +26,27 @@ class _AuditBlind(PassingStorage):
 
 class _DurabilityIgnored(PassingStorage):
     async def audit(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
-        return [one for one in await self.inner.audit(topics) if one.setting != "durability"]
+        return [finding for finding in await self.inner.audit(topics) if finding.setting != "durability"]
 
 
 class _GroupsStartLate(PassingStorage):
     async def declare(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
-        late = [replace(one, groups=tuple(replace(group, start="latest") for group in one.groups)) for one in topics]
+        late = [
+            replace(topic, groups=tuple(replace(group, start="latest") for group in topic.groups)) for topic in topics
+        ]
         return await self.inner.declare(late)
 
 
-class _RetentionNoted(PassingStorage):
+class _RetentionRecorded(PassingStorage):
     retentions: ClassVar[dict[str, timedelta]] = {}
 
     async def declare(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
-        self.retentions.update({one.name: one.retention for one in topics})
+        self.retentions.update({topic.name: topic.retention for topic in topics})
         return await self.inner.declare(topics)
 
 
 def _is_outdated(message: Message) -> bool:
-    return datetime.now(UTC) - message.time > _RetentionNoted.retentions[message.topic]
+    return datetime.now(UTC) - message.time > _RetentionRecorded.retentions[message.topic]
 
 
 FAULTS: dict[str, Fault] = {
@@ -52,5 +54,5 @@ FAULTS: dict[str, Fault] = {
     "audit blind": Fault(breaks("S2", "S3"), storage=_AuditBlind),
     "durability ignored": Fault(breaks("S3"), storage=_DurabilityIgnored),
     "groups start late": Fault(breaks("C9"), storage=_GroupsStartLate),
-    "unfinished removed": Fault(breaks("C9"), storage=_RetentionNoted, subscription=dropping(_is_outdated)),
+    "unfinished removed": Fault(breaks("C9"), storage=_RetentionRecorded, subscription=dropping(_is_outdated)),
 }
