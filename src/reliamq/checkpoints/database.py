@@ -16,7 +16,7 @@ from reliamq.checkpoints.protocols import DatabaseState, GroupKey
 from reliamq.database import READING, lacks_table, lasting_faults, now_seconds
 from reliamq.idempotency.tables import lock, placed
 from reliamq.idempotency.versions import retry_on_conflict
-from reliamq.outbox.standstill import end_if_it_stands_still
+from reliamq.outbox.transaction_settings import set_idle_timeout
 from reliamq.settings import TableSettings
 from reliamq.spi import ConfigurationError
 
@@ -70,7 +70,7 @@ class DatabaseCheckpoints:
 
         async def attempt() -> None:
             async with self._engine.begin() as connection:
-                await end_if_it_stands_still(connection)
+                await set_idle_timeout(connection)
                 await connection.execute(advance)
 
         with lasting_faults(self._engine.url):
@@ -85,7 +85,7 @@ class DatabaseCheckpoints:
         table = self._table
 
         async with self._engine.begin() as connection:
-            await end_if_it_stands_still(connection)
+            await set_idle_timeout(connection)
             state = await self._read(connection, groups, locks=True)
             inspect(state)
 

@@ -1,7 +1,7 @@
-"""The transactional outbox: a message is stored in the transaction of the business change, and a relay sends it later.
+"""The transactional outbox: a message is stored in the business transaction, and a relay publishes it afterwards.
 
-`add` only writes to the caller's session and never asks the broker (O1).  The relay removes a row after the broker
-has confirmed its message (O2), or keeps the row for a while, so that it can be sent again (O7).  Give Alembic
+`add` only writes to the caller's session and never contacts the broker (O1). The relay deletes a row after the broker
+has confirmed its message (O2), or retains the row for a while so that it can be replayed (O7). Point Alembic at
 `reliamq.metadata`, because `outbox.metadata` lacks the tables of the idempotency stores.
 """
 

@@ -1,7 +1,7 @@
-"""Adding messages to the outbox with a session of SQLAlchemy, inside the user's own transaction (O1).
+"""Adds messages to the outbox through a SQLAlchemy session, in the caller's transaction (O1).
 
-The broker is not asked.  A message that could never be sent is refused here, where the user's transaction can still be
-rolled back.  A relay sends the messages of a key in the order in which their transactions committed (O3).
+The broker is not contacted. A message that could never be published is rejected here, while the transaction can still
+be rolled back. Relays publish the messages of a key in the commit order of their transactions (O3).
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from sqlalchemy.orm import Session, class_mapper, object_session
 
 from reliamq.database import has_table
 from reliamq.outbox.awaiting import explain_if_awaited
-from reliamq.outbox.connections import need_transaction, refuse_autocommit
+from reliamq.outbox.connections import refuse_autocommit, require_transaction
 from reliamq.outbox.due import Due, cancellation, checked_id, due_of, missing_table, needing, replacement
 from reliamq.outbox.duplicates import SESSION_TABLE, IgnorableId, ignore_duplicates_on
 from reliamq.outbox.key_locks import check_locked, key_locks, lock_number, locked_position
@@ -33,14 +33,14 @@ from reliamq.topics import Topic
 __all__ = ["add", "add_all", "cancel"]
 
 M = TypeVar("M", bound=BaseModel)
-HAS_ADDED = "reliamq_has_added"
-"""The key in `Session.info` under which a session notes the outboxes it has added to since its last commit."""
-HAS_FOUND = "reliamq_has_found"
-"""The key in `Connection.info` under which a connection notes the tables for later messages that it has found."""
+ADDED_TARGETS = "reliamq_has_added"
+"""The `Session.info` key for the outboxes that a session has written to since its last commit."""
+KNOWN_TABLES = "reliamq_has_found"
+"""The `Connection.info` key for the tables of delayed messages that are known to exist."""
 
 
 class _Position(TypeDecorator[int]):
-    """A column type by which an INSERT on PostgreSQL locks the message's key, and then gives the row its position."""
+    """A column type that makes an INSERT on PostgreSQL lock the message's key before it assigns the position."""
 
     impl = BigInteger
     cache_ok = True
@@ -50,69 +50,72 @@ class _Position(TypeDecorator[int]):
         self.target = target
 
     def bind_expression(self, bindparam: BindParameter[int]) -> ColumnElement[int]:
-        # The value is the number of the key's lock.  If it were an SQL expression itself, SQLAlchemy would compile the
-        # statement anew for each message
+        # The bound value is the key's lock number. If the value were itself a SQL expression, SQLAlchemy would
+        # recompile the statement for each message
         return locked_position(self.target, bindparam)
 
 
 class _NewMessage:
-    """An outbox row that a session is about to insert.  Each outbox has a mapped subclass."""
+    """A pending outbox row in a session. Each outbox has its own mapped subclass."""
 
     target: ClassVar[Target]
     message_id: str | IgnorableId
     topic: str
     key: bytes | None
     position: int
-    locked = False  # True once the keys of all messages in the same flush are locked, or the INSERT is going to do it
+    locked = False  # True once the keys of all messages in the flush are locked, or the INSERT will lock the key
 
 
-class _NewLaterMessage:
-    """A row for later that a session is about to insert.  Its key is locked only when a relay moves it."""
+class _NewDelayedMessage:
+    """A pending row for a delayed message. Its key is locked only when a relay moves it to the outbox."""
 
     target: ClassVar[Target]
     message_id: str | IgnorableId
 
 
 _CLASSES: dict[Target, type] = {}
-_LATER_CLASSES: dict[Target, type] = {}
-_MAPPING = threading.Lock()
+_DELAYED_CLASSES: dict[Target, type] = {}
+_MAPPING_LOCK = threading.Lock()
 
 
 def _map_class(classes: dict[Target, type], new_class: Callable[[Target], type], target: Target) -> type:
-    """Return a class of new rows for an outbox from `classes`, and map it if no other thread has done so."""
-    with _MAPPING:
+    """Return the mapped class for an outbox from `classes`, creating it unless another thread already has."""
+    with _MAPPING_LOCK:
         if target not in classes:
-            made = new_class(target)
-            # SQLAlchemy remembers the tables that a flush writes.  If a flush in another thread worked them out while
-            # the next class is being mapped, it could remember them without that class's table
-            _ = class_mapper(made).base_mapper._sorted_tables
-            classes[target] = made
+            mapped = new_class(target)
+            # SQLAlchemy caches the tables that a flush writes. If a flush in another thread computed them while the
+            # next class is being mapped, the cache could miss that class's table
+            _ = class_mapper(mapped).base_mapper._sorted_tables
+            classes[target] = mapped
         return classes[target]
 
 
 def _new_class(target: Target) -> type:
-    name, table = f"_NewMessage{len(_CLASSES)}", target.tables.message.to_metadata(MetaData())
+    table = target.tables.message.to_metadata(MetaData())
     table.info = {SESSION_TABLE: True}
     table.c.position.type = _Position(target)
-    # With the position as primary key, SQLAlchemy would ask the database which position the row got
-    mapping = {"concrete": True, "primary_key": [table.c.message_id, table.c.topic], "eager_defaults": False}
-    made = type(name, (OutboxMessage, _NewMessage), {"__table__": table, "__mapper_args__": mapping, "target": target})
-    event.listen(made, "before_insert", _before_insert)
-    return made
+
+    # With the position as the primary key, SQLAlchemy would fetch each row's position from the database
+    mapper_args = {"concrete": True, "primary_key": [table.c.message_id, table.c.topic], "eager_defaults": False}
+    namespace = {"__table__": table, "__mapper_args__": mapper_args, "target": target}
+    mapped = type(f"_NewMessage{len(_CLASSES)}", (OutboxMessage, _NewMessage), namespace)
+    event.listen(mapped, "before_insert", _before_insert)
+    return mapped
 
 
-def _new_later_class(target: Target) -> type:
-    # As a subclass of OutboxMessage it goes to the same database if a session has several
-    name, table = f"_NewLaterMessage{len(_LATER_CLASSES)}", target.tables.later.to_metadata(MetaData())
+def _new_delayed_class(target: Target) -> type:
+    table = target.tables.later.to_metadata(MetaData())
     table.info = {SESSION_TABLE: True}
-    body = {"__table__": table, "__mapper_args__": {"concrete": True, "eager_defaults": False}, "target": target}
-    made = type(name, (OutboxMessage, _NewLaterMessage), body)
-    event.listen(made, "before_insert", _before_insert_for_later)
-    return made
+
+    namespace = {"__table__": table, "__mapper_args__": {"concrete": True, "eager_defaults": False}, "target": target}
+    # As a subclass of OutboxMessage, it uses the same bind in a session with several databases
+    mapped = type(f"_NewDelayedMessage{len(_DELAYED_CLASSES)}", (OutboxMessage, _NewDelayedMessage), namespace)
+    event.listen(mapped, "before_insert", _before_delayed_insert)
+    return mapped
 
 
-# A flush writes unrelated tables in the order of this name.  The outbox comes last, so that no transaction with one
-# flush waits for a business row while it has keys locked
+# A flush writes unrelated tables in the order of this key. The outbox sorts last, so that a transaction with a single
+# flush never waits for a business row while it holds key locks
 class_mapper(OutboxMessage)._sort_key = "~"
 
 
@@ -127,18 +130,33 @@ def add(
     delay: timedelta | None = None,
     ignore_duplicate: bool = False,
 ) -> str:
-    """Add `model` to the session as a message for `topic`, and return the message's id.
+    """Add a message to the outbox in the session's transaction.
 
-    The message is committed or rolled back with everything else in the session (O1).  No statement runs here.
-    It goes to the outbox of the topic's application.  If there is none, the configured `tables` name the outbox.
-    id: 1 to 200 printable characters, unique in the topic; None: a new id.
-    at, delay: the message is sent only at this moment, which needs a time zone, or so long after the flush, by the
-        database's clock.  Until then `cancel` can take it back, and other messages of its key do not wait.
-    ignore_duplicate: if a message with this id is still pending, keep that one and add nothing.  Otherwise the flush
-        raises IntegrityError.
-    Raises InvalidMessage and TooLarge as `reliamq.topics.Topic.message` does, and TransactionRequired on a
-    session that commits each statement by itself.  If only its connection does so, the flush raises the error.
-    Raises ConfigurationError if `at` or `delay` is wrong; so does the flush if the database has no table for them.
+    The message is committed or rolled back with the rest of the session (O1). This call executes no statement. It uses
+    the outbox of the topic's application or, for a topic without an application, the outbox in the `tables` setting.
+
+    A delayed message does not block other messages with its key, and can be cancelled with `cancel` until it is due.
+    Due times follow the database clock.
+
+    Args:
+        session: The session of the business transaction.
+        topic: The topic to publish to.
+        model: The message body.
+        id: The message id: 1 to 200 printable characters, unique within the topic. Generated by default.
+        headers: Additional message headers.
+        at: Delay the message until this time, which must have a time zone.
+        delay: Delay the message by this long after the flush.
+        ignore_duplicate: If a message with this id is still pending, keep it and add nothing. By default, the flush
+            raises `IntegrityError`.
+
+    Returns:
+        The message id.
+
+    Raises:
+        InvalidMessage: See `reliamq.topics.Topic.message`.
+        TooLarge: See `reliamq.topics.Topic.message`.
+        TransactionRequired: The session is in autocommit mode. If only its connection is, the flush raises this.
+        ConfigurationError: `at` or `delay` is invalid. The flush raises it if the table of delayed messages is missing.
     """
     message = create_message(topic, model, id=id, headers=headers)
     _add(session, target_of(topic), [message], due_of(topic.name, at, delay), ignore_duplicate)
@@ -154,9 +172,12 @@ def add_all(
     at: datetime | None = None,
     delay: timedelta | None = None,
 ) -> Sequence[str]:
-    """Add a message for each model, and return the messages' ids in the order of the models; see `add`.
+    """Add a message for each model. If any model is rejected, no message is added.
 
-    If one of the models cannot be sent, no message is added.  headers, at, delay: they hold for every message.
+    The arguments and errors are those of `add`. `headers`, `at` and `delay` apply to every message.
+
+    Returns:
+        The message ids, in the order of the models.
     """
     messages = [create_message(topic, model, headers=headers) for model in models]
     _add(session, target_of(topic), messages, due_of(topic.name, at, delay))
@@ -170,19 +191,22 @@ def _add(
     due: Due | None,
     ignore_duplicate: bool = False,
 ) -> None:
-    plain = session.sync_session if isinstance(session, AsyncSession) else session
-    bind = plain.get_bind(OutboxMessage)
+    sync_session = session.sync_session if isinstance(session, AsyncSession) else session
+    bind = sync_session.get_bind(OutboxMessage)
     refuse_autocommit(bind.get_execution_options(), bind.dialect)
+
     if ignore_duplicate:
-        plain.add_all([_ignorable_row(target, message, due) for message in messages])
+        sync_session.add_all([_ignorable_row(target, message, due) for message in messages])
         return
+
     if due is None:
         new_message = _CLASSES.get(target) or _map_class(_CLASSES, _new_class, target)
-        plain.add_all([new_message(**columns_of(message)) for message in messages])
+        sync_session.add_all([new_message(**columns_of(message)) for message in messages])
         return
-    new_message = _LATER_CLASSES.get(target) or _map_class(_LATER_CLASSES, _new_later_class, target)
+
+    new_message = _DELAYED_CLASSES.get(target) or _map_class(_DELAYED_CLASSES, _new_delayed_class, target)
     due_at = Due.after(due.seconds) if due.is_delay else due.seconds
-    plain.add_all([new_message(**columns_of(message), due_at=due_at) for message in messages])
+    sync_session.add_all([new_message(**columns_of(message), due_at=due_at) for message in messages])
 
 
 def _ignorable_row(target: Target, message: Message, due: Due | None) -> object:
@@ -191,7 +215,7 @@ def _ignorable_row(target: Target, message: Message, due: Due | None) -> object:
     values = {**columns_of(message), "message_id": marker, "position": marker}
     if due is None:
         return _map_class(_CLASSES, _new_class, target)(**values)
-    return _map_class(_LATER_CLASSES, _new_later_class, target)(**values, due_at=marker)
+    return _map_class(_DELAYED_CLASSES, _new_delayed_class, target)(**values, due_at=marker)
 
 
 @overload
@@ -199,14 +223,24 @@ def cancel(session: Session, topic: Topic[Any], id: str) -> bool: ...
 @overload
 def cancel(session: AsyncSession, topic: Topic[Any], id: str) -> Coroutine[Any, Any, bool]: ...
 def cancel(session: Session | AsyncSession, topic: Topic[Any], id: str) -> bool | Coroutine[Any, Any, bool]:
-    """Take back a message that was added with `at` or `delay`.  With an `AsyncSession`, await the result.
+    """Cancel a delayed message that was added with `at` or `delay`. With an `AsyncSession`, await the result.
 
-    Return True if the message was still waiting: once the transaction commits it is never sent, and its id is free at
-    once.  Return False if the topic has no such message, or if the message is on its way already.
-    If another transaction is rescheduling the message, wait for it and cancel the rescheduled message.
-    This executes a DELETE, after a flush if the session has new messages for later.
-    Raises ConfigurationError if `id` is no id or the database has no table for such messages, TransactionRequired as
-    `add` does, and the errors of SQLAlchemy.  Cancelled: the row may be deleted, so roll the transaction back.
+    This executes a DELETE, preceded by a flush if the session has new delayed messages. If another transaction is
+    rescheduling the message, this waits for it and cancels the rescheduled message. If the calling task is cancelled,
+    the row may already be deleted, so roll the transaction back. SQLAlchemy errors propagate.
+
+    Args:
+        session: The session of the business transaction.
+        topic: The message's topic.
+        id: The id that `add` returned.
+
+    Returns:
+        True if the message was still delayed: its id can be reused immediately, and once the transaction commits, the
+        message is never published. False if the topic has no such message, or a relay has already picked it up.
+
+    Raises:
+        ConfigurationError: `id` is not a valid message id, or the table of delayed messages is missing.
+        TransactionRequired: The session is in autocommit mode.
     """
     if isinstance(session, AsyncSession):
         return session.run_sync(_cancel, topic, id)
@@ -214,41 +248,45 @@ def cancel(session: Session | AsyncSession, topic: Topic[Any], id: str) -> bool 
 
 
 def _cancel(session: Session, topic: Topic[Any], id: str) -> bool:
-    names, table = {"topic": topic.name, "id": checked_id(topic.name, id)}, target_of(topic).tables.later
-    if any(isinstance(one, _NewLaterMessage) for one in session.new):
+    parameters = {"topic": topic.name, "id": checked_id(topic.name, id)}
+    table = target_of(topic).tables.later
+    if any(isinstance(instance, _NewDelayedMessage) for instance in session.new):
         session.flush()
+
     connection = session.connection(bind_arguments={"mapper": class_mapper(OutboxMessage)})
-    _need_transaction(connection)
+    _require_transaction(connection)
+
     with needing(table):
         missed = None
-        while not connection.execute(cancellation(table), names).rowcount:
+        while not connection.execute(cancellation(table), parameters).rowcount:
             if connection.dialect.name != "postgresql":
                 return False
-            found = connection.scalar(replacement(table), names)
+            found = connection.scalar(replacement(table), parameters)
             if found in (None, missed):
                 return False
             missed = found
     return True
 
 
-def _need_transaction(connection: Connection) -> None:
+def _require_transaction(connection: Connection) -> None:
     refuse_autocommit(connection.get_execution_options(), connection.dialect)
-    need_transaction(connection.connection.driver_connection, of_sqlalchemy=True)
+    require_transaction(connection.connection.driver_connection, of_sqlalchemy=True)
 
 
-def _before_insert_for_later(_mapper: object, connection: Connection, message: _NewLaterMessage) -> None:
-    _need_transaction(connection)
-    _need_table(connection, message.target.tables.later)
+def _before_delayed_insert(_mapper: object, connection: Connection, message: _NewDelayedMessage) -> None:
+    _require_transaction(connection)
+    _require_table(connection, message.target.tables.later)
     if isinstance(message.message_id, IgnorableId):
         ignore_duplicates_on(connection)
 
 
-def _need_table(connection: Connection, table: Table) -> None:
-    # The error of the INSERT itself cannot be explained here, because it arises in the user's flush
-    found, name = connection.info.setdefault(HAS_FOUND, set()), (connection.schema_for_object(table), table.name)
-    if name not in found and not has_table(connection, table):
+def _require_table(connection: Connection, table: Table) -> None:
+    # The INSERT's own error cannot be translated here, because it is raised by the caller's flush
+    known = connection.info.setdefault(KNOWN_TABLES, set())
+    name = (connection.schema_for_object(table), table.name)
+    if name not in known and not has_table(connection, table):
         raise missing_table(table)
-    found.add(name)
+    known.add(name)
 
 
 def _before_insert(_mapper: object, connection: Connection, message: _NewMessage) -> None:
@@ -259,33 +297,35 @@ def _before_insert(_mapper: object, connection: Connection, message: _NewMessage
     session = object_session(message)
     if message.locked or session is None:
         return
-    _need_transaction(connection)
-    added = [one for one in session.new if isinstance(one, _NewMessage)]
-    session.info.setdefault(HAS_ADDED, set()).update(one.target for one in added)
-    _lock(connection, added)
+
+    _require_transaction(connection)
+    added = [instance for instance in session.new if isinstance(instance, _NewMessage)]
+    session.info.setdefault(ADDED_TARGETS, set()).update(row.target for row in added)
+    _lock_keys(connection, added)
 
 
-def _lock(connection: Connection, added: Sequence[_NewMessage]) -> None:
-    for one in added:
-        one.locked = True
+def _lock_keys(connection: Connection, added: Sequence[_NewMessage]) -> None:
+    for row in added:
+        row.locked = True
+
     first = added[0]
     if len(added) == 1 and first.key is not None and connection.dialect.name == "postgresql":
-        first.position = lock_number(
-            first.topic, first.key
-        )  # the lock is part of the INSERT, which spares a round trip
+        # The INSERT itself takes the lock, which saves a round trip
+        first.position = lock_number(first.topic, first.key)
         return
-    # In the same order in every process, so that two flushes cannot wait for each other
-    for target in sorted({one.target for one in added}, key=lambda target: target.tables.message.fullname):
-        numbers = {lock_number(one.topic, one.key) for one in added if one.key is not None and one.target is target}
+
+    # Every process locks in the same order, so that two flushes cannot deadlock
+    for target in sorted({row.target for row in added}, key=lambda target: target.tables.message.fullname):
+        numbers = {lock_number(row.topic, row.key) for row in added if row.key is not None and row.target is target}
         for lock in key_locks(target, numbers, connection.dialect):
             check_locked(target, len(connection.execute(lock).all()))
 
 
-# One listener for all sessions, because a listener for each would cost half of what an INSERT does
+# One listener for all sessions, because registering a listener per session would cost half as much as an INSERT
 @event.listens_for(Session, "after_commit")
 def _after_commit(session: Session) -> None:
     """Wake the relays when a session has committed messages."""
-    # This is also called after a savepoint, whose rows nobody else can see yet
-    if session.info.get(HAS_ADDED) and not session.in_nested_transaction():
-        for target in session.info.pop(HAS_ADDED):
+    # This event also fires for a savepoint, whose rows are not yet visible to other transactions
+    if session.info.get(ADDED_TARGETS) and not session.in_nested_transaction():
+        for target in session.info.pop(ADDED_TARGETS):
             wake_relays(target.tables.settings)

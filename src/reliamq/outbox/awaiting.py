@@ -1,7 +1,7 @@
-"""Explains `await outbox.add(…)`, for which Python only says that a `str` cannot be awaited.
+"""Gives `await outbox.add(…)` a helpful error. Python's own error only says that a `str` cannot be awaited.
 
-Results are ordinary strings and lists unless the caller is about to await them.  An id that always had `__await__`
-would be awaited by frameworks that test a result with `inspect.isawaitable`, and refused by some JSON encoders.
+Results are ordinary strings and lists unless the caller is about to await them. An id that always had `__await__`
+would be awaited by frameworks that test a result with `inspect.isawaitable`, and rejected by some JSON encoders.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ class _AwaitedIds(list[str]):
 
 
 def explain_if_awaited(result: T) -> T:
-    """Return the result of the calling function, as an equal value that explains the mistake if it is awaited next."""
+    """Return `result`, or an equal value that raises a helpful error if the function's caller is about to await it."""
     frame = inspect.currentframe()
     function = frame and frame.f_back
     caller = function and function.f_back

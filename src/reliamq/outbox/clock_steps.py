@@ -1,6 +1,6 @@
-"""Shortens claims and retry delays after the database's clock has stepped back (O8).
+"""Shortens leases and retry delays after the database clock has stepped back (O8).
 
-Both are stored as the time at which they end, so a step back would extend them by the size of the step.
+Both are stored as expiry times, so a backward step would extend them by the size of the step.
 """
 
 from __future__ import annotations
@@ -13,38 +13,38 @@ from sqlalchemy import ColumnElement, case, select, text, update
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import READING, now_seconds
-from reliamq.outbox.standstill import end_if_it_stands_still
 from reliamq.outbox.table import BUCKETS, OutboxTables
+from reliamq.outbox.transaction_settings import set_idle_timeout
 
 __all__ = ["ClockSteps", "retry_seconds"]
 
 logger = logging.getLogger("reliamq.outbox")
 
-LONGEST_RETRY_SECONDS = 300.0
+MAX_RETRY_SECONDS = 300.0
 DOUBLINGS = 9
 CHECK_SECONDS = 5.0
 TOLERANCE_SECONDS = 2.0
 LEASE_MARGIN_SECONDS = 60.0
-"""A relay that has not seen the step itself allows for other relays whose lease is so much longer than its own."""
+"""A relay that did not observe the step allows for other relays whose leases are this much longer than its own."""
 
 
 def retry_seconds(attempts: int) -> float:
-    """Return the delay of a row that the broker has rejected so many times."""
-    return min(float(2 ** min(attempts, DOUBLINGS)), LONGEST_RETRY_SECONDS)
+    """Return the retry delay for a row that the broker has rejected `attempts` times."""
+    return min(float(2 ** min(attempts, DOUBLINGS)), MAX_RETRY_SECONDS)
 
 
 class ClockSteps:
-    """Compares the database's clock with the monotonic clock of one relay."""
+    """Detects backward steps by comparing the database clock with the relay's monotonic clock."""
 
     def __init__(self, engine: AsyncEngine, tables: OutboxTables) -> None:
         self._engine = engine
         self._reading = engine.execution_options(**{READING: True})
         self._tables = tables
         self._checked_at = -inf
-        self._least_offset: float | None = None
+        self._min_offset: float | None = None
 
     async def correct(self, lease_seconds: float) -> None:
-        """Shorten the times that end too late, at the first call and after a step. Raises errors of the database."""
+        """Shorten overlong leases and retry delays on the first call and after a step. Database errors propagate."""
         before = time.monotonic()
         if before < self._checked_at + CHECK_SECONDS:
             return
@@ -53,13 +53,13 @@ class ClockSteps:
             now = float((await connection.execute(select(now_seconds()))).scalar_one())
         after = time.monotonic()
 
-        if self._least_offset is None:
+        if self._min_offset is None:
             await self._shorten(lease_seconds, LEASE_MARGIN_SECONDS)
-        elif (step := self._least_offset - (now - before)) > TOLERANCE_SECONDS:
+        elif (step := self._min_offset - (now - before)) > TOLERANCE_SECONDS:
             logger.warning("the database's clock went back by %.0f s; delayed messages and schedules follow it", step)
             await self._shorten(lease_seconds, TOLERANCE_SECONDS)
 
-        self._least_offset = now - after
+        self._min_offset = now - after
         self._checked_at = after
 
     async def _shorten(self, lease_seconds: float, margin: float) -> None:
@@ -69,7 +69,7 @@ class ClockSteps:
 
         rows = self._tables.message
         delays = {attempts: retry_seconds(attempts) for attempts in range(1, DOUBLINGS)}
-        retry_end = now_seconds() + case(delays, value=rows.c.attempts, else_=LONGEST_RETRY_SECONDS)
+        retry_end = now_seconds() + case(delays, value=rows.c.attempts, else_=MAX_RETRY_SECONDS)
         is_long_retry = self._is_retrying() & (rows.c.available_at > retry_end + TOLERANCE_SECONDS)
 
         for column, is_long, end in (
@@ -81,7 +81,7 @@ class ClockSteps:
                     continue
 
             async with self._engine.begin() as connection:
-                await end_if_it_stands_still(connection)
+                await set_idle_timeout(connection)
                 await connection.execute(update(column.table).where(is_long).values({column: end}))
 
     def _is_retrying(self) -> ColumnElement[bool]:

@@ -1,4 +1,4 @@
-"""Finds out about a driver's connection which SQL it takes, and whether a transaction is open on it (O1)."""
+"""Inspects a driver connection: its SQL dialect, and whether it is in a transaction (O1)."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from sqlalchemy.dialects.postgresql.asyncpg import dialect as asyncpg_dialect
 
 from reliamq.spi import ConfigurationError, TransactionRequired
 
-__all__ = ["dialect_of", "drivers_of", "need_transaction", "refuse_autocommit"]
+__all__ = ["dialect_of", "drivers_of", "refuse_autocommit", "require_transaction"]
 
-# All connections of a driver share one object, for which each statement is compiled only once
+# All connections of a driver share one dialect object, so that each statement is compiled only once
 SQLITE = sqlite.dialect(paramstyle="qmark")
 POSTGRESQL = postgresql.dialect(paramstyle="pyformat")  # type: ignore[no-untyped-call]  # not annotated there
 MYSQL = mysql.dialect(paramstyle="pyformat")
@@ -29,57 +29,61 @@ DIALECTS: Mapping[str, Dialect] = {
 
 
 def refuse_autocommit(options: Mapping[str, Any], dialect: Dialect) -> None:
-    """Raise TransactionRequired if a connection of SQLAlchemy commits each statement by itself.
+    """Raise TransactionRequired if a SQLAlchemy connection is in autocommit mode.
 
-    options: its execution options.  dialect: that of its engine, which knows the default isolation level.
+    Args:
+        options: The connection's execution options.
+        dialect: The dialect of its engine, which knows the default isolation level.
     """
-    # SQLAlchemy keeps what create_engine(isolation_level=…) was given in this private attribute alone
+    # SQLAlchemy stores create_engine(isolation_level=…) only in this private attribute
     default = getattr(dialect, "_on_connect_isolation_level", None)
     if options.get("isolation_level", default) == "AUTOCOMMIT":
         raise TransactionRequired(
-            "the session commits each statement by itself (isolation level AUTOCOMMIT), so the message would not share "
-            "the fate of the business change; use a session with transactions"
+            "the session commits each statement separately (isolation level AUTOCOMMIT), so the message would not be "
+            "atomic with the business change; use a session with transactions"
         )
 
 
 def dialect_of(connection: Any) -> Dialect:
-    """Return SQLAlchemy's dialect for a driver's connection.  Raises ConfigurationError for an unknown driver."""
+    """Return the SQLAlchemy dialect for a driver connection, or raise ConfigurationError for an unknown driver."""
     drivers = drivers_of(connection)
     for driver, dialect in DIALECTS.items():
         if driver in drivers:
             return dialect
     raise ConfigurationError(
-        f"the outbox does not know connections of '{type(connection).__module__}'; it knows sqlite3, psycopg, PyMySQL "
-        "and Django's with outbox.insert, asyncpg and psycopg's AsyncConnection with outbox.insert_async. With "
+        f"the outbox does not support connections of '{type(connection).__module__}'; use outbox.insert with sqlite3, "
+        "psycopg, PyMySQL or Django, and outbox.insert_async with asyncpg or psycopg's AsyncConnection. With "
         "SQLAlchemy use outbox.add(session, …)"
     )
 
 
-def need_transaction(connection: Any, *, of_sqlalchemy: bool = False) -> None:
-    """Raise TransactionRequired if a driver's connection would commit the next statement at once.
+def require_transaction(connection: Any, *, of_sqlalchemy: bool = False) -> None:
+    """Raise TransactionRequired if a driver connection would autocommit its next statement.
 
-    of_sqlalchemy: True if the connection belongs to SQLAlchemy.  Connections of unknown drivers are not checked.
+    Args:
+        connection: The driver connection. Connections of unknown drivers are not checked.
+        of_sqlalchemy: Whether SQLAlchemy manages the connection.
     """
-    # SQLAlchemy begins a transaction of asyncpg only with the first statement.  Other drivers may still be in
+    # With asyncpg, SQLAlchemy begins the transaction only with the first statement. Other drivers may still be in
     # autocommit mode, where a rollback would undo nothing
     if of_sqlalchemy and "asyncpg" in drivers_of(connection):
         return
-    if _commits_by_itself(connection):
+    if _would_autocommit(connection):
         raise TransactionRequired(
-            "the connection is in autocommit mode and no transaction is open, so the message would not share the fate "
-            "of the business change; begin a transaction first"
+            "the connection is in autocommit mode and no transaction is open, so the message would not be atomic with "
+            "the business change; begin a transaction first"
         )
 
 
-def _commits_by_itself(connection: Any) -> bool:
+def _would_autocommit(connection: Any) -> bool:
     drivers = drivers_of(connection)
     if drivers & {"sqlite3", "aiosqlite"}:
-        by_itself = connection.isolation_level is None or getattr(connection, "autocommit", False) is True  # 3.12
-        return by_itself and not connection.in_transaction
+        autocommit = connection.isolation_level is None or getattr(connection, "autocommit", False) is True  # 3.12
+        return autocommit and not connection.in_transaction
     if drivers & {"psycopg", "psycopg2"}:
         return bool(connection.autocommit and connection.info.transaction_status == 0)
     if drivers & {"pymysql", "MySQLdb", "aiomysql"}:
-        in_transaction = getattr(connection, "server_status", 0) & 1  # SERVER_STATUS_IN_TRANS; mysqlclient has no such
+        in_transaction = getattr(connection, "server_status", 0) & 1  # SERVER_STATUS_IN_TRANS; mysqlclient lacks it
         return bool(connection.get_autocommit()) and not in_transaction
     if "asyncpg" in drivers:
         return not connection.is_in_transaction()
@@ -88,5 +92,5 @@ def _commits_by_itself(connection: Any) -> bool:
 
 def drivers_of(connection: Any) -> set[str]:
     """Return the names of the packages that define the connection's class and its base classes, such as `psycopg`."""
-    # Unlike `type()`, `__class__` looks through proxies, such as those of OpenTelemetry's instrumentation
+    # Unlike `type()`, `__class__` sees through proxies, such as those of OpenTelemetry's instrumentation
     return {kind.__module__.partition(".")[0] for kind in connection.__class__.__mro__}

@@ -1,10 +1,10 @@
-"""Moves the messages that wait for later into the outbox when they are due, by the database's clock (O8, O9).
+"""Moves delayed messages into the outbox when they are due by the database clock (O8, O9).
 
-They wait in a table of their own, where they hold up no key, and where relays of older versions do not see them.  One
-transaction inserts a row into the outbox and deletes it here, so a message is either moved once or cancelled.
+Delayed messages have their own table, where they block no key and are invisible to relays of older versions. A single
+transaction inserts a row into the outbox and deletes it here, so a message is either moved exactly once or cancelled.
 
-Moving does not wait for the locks of users' transactions, because that could deadlock them.  It passes over a row
-whose key is locked, or that is being cancelled, and over the later rows of that key too (O3).
+Moving never waits for the locks of application transactions, because that could deadlock them. It skips a row whose
+key is locked or that is being cancelled, and also skips the subsequent rows with that key (O3).
 """
 
 from __future__ import annotations
@@ -20,13 +20,12 @@ from sqlalchemy import ColumnElement, Executable, Insert, Row, Select, case, fun
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
-from reliamq.database import MYSQL, READING, has_table, lasting_faults, now_seconds
-from reliamq.outbox.claims.plans import NO_OTHER_PLANS
+from reliamq.database import MYSQL, READING, has_table, now_seconds, permanent_errors
 from reliamq.outbox.claims.rows import COLUMNS, outbox_row
 from reliamq.outbox.key_locks import lock_free_keys, lock_number
 from reliamq.outbox.positions import Removal, by_position
-from reliamq.outbox.standstill import settings_of
 from reliamq.outbox.target import target_for
+from reliamq.outbox.transaction_settings import INDEX_SCAN_SETTINGS, set_local
 from reliamq.outbox.wakeup import wake_relays
 from reliamq.settings import TableSettings
 from reliamq.spi import ConfigurationError, Message, NotPermitted
@@ -35,18 +34,20 @@ __all__ = ["MESSAGE", "LaterRow", "LaterRows"]
 
 logger = logging.getLogger("reliamq.outbox")
 BATCH = 250
-"""The most rows that one transaction moves.  Each takes up to two of the 6,400 locks in PostgreSQL's pool."""
-LOOK_SECONDS, AGAIN_SECONDS = 0.5, 5.0
-"""How often a relay looks for new rows, and how often for a table that is missing or has failed."""
+"""The maximum number of rows moved per transaction. Each takes up to two of PostgreSQL's 6,400 shared lock slots."""
+POLL_SECONDS = 0.5
+"""How often a relay polls for due rows."""
+RETRY_SECONDS = 5.0
+"""How often a relay polls while the table is missing or its queries fail."""
 MESSAGE = COLUMNS[2:]
 """The columns of a message, without its position and its attempts."""
-# An INSERT waits for an open transaction that has added the same id to the outbox
-_FOR_MOVING = settings_of(**NO_OTHER_PLANS, lock_timeout="500ms")
+# With a lock timeout, because an INSERT waits for an open transaction that has added the same id to the outbox
+_MOVE_SETTINGS = set_local(**INDEX_SCAN_SETTINGS, lock_timeout="500ms")
 
 
 @dataclass(frozen=True, slots=True)
 class LaterRow:
-    """A message that waits for later.  due_at, created_at: in seconds since 1970 by the database's clock."""
+    """A delayed message. `due_at` and `created_at` are seconds since the Unix epoch, by the database clock."""
 
     position: int
     message: Message
@@ -55,19 +56,28 @@ class LaterRow:
 
 
 class LaterRows:
-    """Reads and moves the rows that wait for later.  A database without their table has none.
+    """Reads and moves the rows of delayed messages. A missing table counts as empty.
 
-    has_tenants: whether the outbox is a tenant's, whose keys have other locks.
+    Args:
+        engine: The database.
+        tables: The prefix and schema of the outbox.
+        has_tenants: Whether the outbox belongs to a tenant, whose keys use separate locks.
     """
 
     def __init__(self, engine: AsyncEngine, tables: TableSettings, *, has_tenants: bool = False) -> None:
         if engine.dialect.name != "sqlite":
             engine = engine.execution_options(isolation_level="READ COMMITTED")
-        self._engine, self._reading = engine, engine.execution_options(**{READING: True})
+        self._engine = engine
+        self._reading = engine.execution_options(**{READING: True})
+
         self._target = target_for(tables.prefix, tables.schema, has_tenants)
-        self._table, self._outbox = self._target.tables.later, self._target.tables.message
+        self._table = self._target.tables.later
+        self._outbox = self._target.tables.message
         self._row = self._table.c
-        self._look_at, self._is_there, self._fault = 0.0, False, ""
+
+        self._next_poll = 0.0
+        self._table_exists = False
+        self._last_error = ""
 
     # --- reading ---------------------------------------------------------------------------------------------------
 
@@ -86,8 +96,8 @@ class LaterRows:
         return int(found[0][0]) if found else 0
 
     async def overdue(self) -> tuple[int, float | None]:
-        """Return how many rows are due but not moved, and for how many seconds the oldest of them has been."""
-        query = select(func.count(), now_seconds() - func.min(self._waits_since)).where(self._is_due)
+        """Return how many rows are due but not yet moved, and the age of the oldest in seconds."""
+        query = select(func.count(), now_seconds() - func.min(self._pending_since)).where(self._is_due)
         found = await self._read(query)
         return (found[0][0], found[0][1]) if found else (0, None)
 
@@ -96,66 +106,70 @@ class LaterRows:
         return self._row.due_at <= now_seconds()
 
     @cached_property
-    def _waits_since(self) -> ColumnElement[float]:
-        """The moment from which the age of a row counts.  A row may have been added after its time."""
+    def _pending_since(self) -> ColumnElement[float]:
+        """The time from which a row's age is measured. A row may have been added after its due time."""
         row = self._row
         return case((row.due_at > row.created_at, row.due_at), else_=row.created_at)
 
     async def _read(self, query: Executable) -> Sequence[Any]:
-        """Return the rows of a query; none if the table is missing, or if this user has no right to it."""
+        """Return the rows of a query, or no rows if the table is missing or the user lacks permission to read it."""
         async with self._reading.connect() as connection:
             try:
-                with lasting_faults(self._engine.url):
-                    self._is_there = self._is_there or await connection.run_sync(has_table, self._table)
-                    return (await connection.execute(query)).all() if self._is_there else ()
-            except NotPermitted as error:  # the rights may be older than the table, and the outbox must work as before
-                self._is_there = False
+                with permanent_errors(self._engine.url):
+                    self._table_exists = self._table_exists or await connection.run_sync(has_table, self._table)
+                    return (await connection.execute(query)).all() if self._table_exists else ()
+            except NotPermitted as error:  # the grants may predate the table, and the outbox must keep working
+                self._table_exists = False
                 self._warn(error)
                 return ()
 
     def _warn(self, error: BaseException) -> None:
-        if (fault := str(error).partition("\n")[0]) != self._fault:
-            logger.warning("if messages wait for later in %s, they stay there for now: %s", self._table.name, fault)
-        self._fault = fault
+        summary = str(error).partition("\n")[0]
+        if summary != self._last_error:
+            logger.warning("cannot move delayed messages from %s, so they stay there: %s", self._table.name, summary)
+        self._last_error = summary
 
     # --- moving ----------------------------------------------------------------------------------------------------
 
     async def move_due(self) -> None:
-        """Move a batch of due rows, if it is time to look for some.  An error of the database is logged.
+        """Move a batch of due rows if the poll interval has passed. Database errors are logged.
 
-        Cancelled: all rows of the batch are moved, or none.
+        If cancelled, either the whole batch is moved or none of it.
         """
-        if time.monotonic() < self._look_at:
+        if time.monotonic() < self._next_poll:
             return
-        self._look_at = time.monotonic() + LOOK_SECONDS  # a relay claims in two tasks
-        try:
-            pause = await self._look()
-        except (DBAPIError, ConfigurationError) as error:  # the rows in the outbox must not wait for these
-            self._is_there, pause = False, AGAIN_SECONDS
-            self._warn(error)
-        self._look_at = time.monotonic() + pause
 
-    async def _look(self) -> float:
-        """Move a batch if a row is due, and return the seconds until the next look."""
-        found = await self._read(self._seconds_to_the_first)
+        self._next_poll = time.monotonic() + POLL_SECONDS  # keeps the relay's second task from polling concurrently
+        try:
+            delay = await self._poll()
+        except (DBAPIError, ConfigurationError) as error:  # a failure here must not hold up the outbox
+            self._table_exists = False
+            delay = RETRY_SECONDS
+            self._warn(error)
+        self._next_poll = time.monotonic() + delay
+
+    async def _poll(self) -> float:
+        """Move a batch if a row is due, and return the seconds until the next poll."""
+        found = await self._read(self._seconds_until_due)
         if not found:
-            return AGAIN_SECONDS
-        seconds: float = LOOK_SECONDS if found[0][0] is None else found[0][0]
+            return RETRY_SECONDS
+
+        seconds: float = POLL_SECONDS if found[0][0] is None else found[0][0]
         if seconds <= 0:
-            seconds = 0 if await self._move(self._is_due) else LOOK_SECONDS
-        self._fault = ""
-        return min(seconds, LOOK_SECONDS)
+            seconds = 0 if await self._move(self._is_due) else POLL_SECONDS
+        self._last_error = ""
+        return min(seconds, POLL_SECONDS)
 
     @cached_property
-    def _seconds_to_the_first(self) -> Select[Any]:
+    def _seconds_until_due(self) -> Select[Any]:
         return select(func.min(self._row.due_at) - now_seconds())
 
     async def release(self, rows: Sequence[LaterRow]) -> int:
-        """Move these rows into the outbox, whatever the clock says, and return how many were moved.
+        """Move these rows into the outbox, whether or not they are due, and return how many were moved.
 
-        A row stays while a transaction has locked it or its key, or while the outbox has a message with its id.
+        A row is skipped while a transaction has locked it or its key, or while the outbox has a message with its id.
         """
-        positions = [one.position for one in sorted(rows, key=lambda one: (one.due_at, one.position))]
+        positions = [row.position for row in sorted(rows, key=lambda row: (row.due_at, row.position))]
         batches = [positions[start : start + BATCH] for start in range(0, len(positions), BATCH)]
         moved = sum([await self._move(self._row.position.in_(batch)) for batch in batches])
         wake_relays(self._target.tables.settings)
@@ -165,50 +179,60 @@ class LaterRows:
         """Move the first batch of the `wanted` rows in one transaction, and return how many were moved."""
         async with self._engine.begin() as connection:
             if connection.dialect.name == "postgresql":
-                await connection.execute(_FOR_MOVING)
-            first = (await connection.execute(self._first(wanted))).all()
-            # The keys come before the rows, so that two relays cannot divide the rows of one key
-            rows = await self._lock_rows(connection, await self._lock_keys(connection, first))
+                await connection.execute(_MOVE_SETTINGS)
+            candidates = (await connection.execute(self._select_batch(wanted))).all()
+
+            # Lock the keys before the rows, so that two relays cannot split the rows of one key between them
+            rows = await self._lock_rows(connection, await self._lock_keys(connection, candidates))
             if rows:
-                chosen = self._row.position.in_([one.position for one in rows])
-                await connection.execute(self._copying(chosen))
+                chosen = self._row.position.in_([row.position for row in rows])
+                await connection.execute(self._copy_to_outbox(chosen))
                 await connection.execute(Removal(self._table).where(chosen))
         return len(rows)
 
-    def _first(self, wanted: ColumnElement[bool]) -> Select[Any]:
-        """Return a query for the first batch, without the rows whose ids must leave the outbox first."""
-        row, there = self._row, self._outbox.c
-        twin = select(there.position).where(there.message_id == row.message_id, there.topic == row.topic)
-        rows = select(row.position, row.message_id, row.topic, row.key).where(wanted, twin.scalar_subquery().is_(None))
-        return self._by_index(rows, "due").order_by(row.due_at, row.position).limit(BATCH)
+    def _select_batch(self, wanted: ColumnElement[bool]) -> Select[Any]:
+        """Return a query for the next batch, excluding rows whose id is still pending in the outbox."""
+        row = self._row
+        pending = self._outbox.c
+        duplicate = select(pending.position).where(pending.message_id == row.message_id, pending.topic == row.topic)
+        is_unique = duplicate.scalar_subquery().is_(None)
+        rows = select(row.position, row.message_id, row.topic, row.key).where(wanted, is_unique)
+        return self._force_index(rows, "due").order_by(row.due_at, row.position).limit(BATCH)
 
     async def _lock_keys(self, connection: AsyncConnection, rows: Sequence[Row[Any]]) -> Sequence[Row[Any]]:
-        """Lock the keys that are free, and return their rows, and the rows without a key."""
-        numbers = {one.position: lock_number(one.topic, one.key) for one in rows if one.key is not None}
+        """Lock the keys that are free, and return their rows together with the rows that have no key."""
+        numbers = {row.position: lock_number(row.topic, row.key) for row in rows if row.key is not None}
         locked = await lock_free_keys(connection, self._target, set(numbers.values()))
-        return [one for one in rows if one.key is None or numbers[one.position] in locked]
+        return [row for row in rows if row.key is None or numbers[row.position] in locked]
 
     async def _lock_rows(self, connection: AsyncConnection, rows: Sequence[Row[Any]]) -> Sequence[Row[Any]]:
-        """Lock the rows that are free, and return them, up to the first row of each key that is not."""
-        row, ids, positions = self._row, [one.message_id for one in rows], [one.position for one in rows]
-        # By their ids, as a cancellation finds them.  On MySQL the two would deadlock if they used different indexes
-        query = self._by_index(select(row.position).where(row.message_id.in_(ids), row.position.in_(positions)), "id")
+        """Lock and return the free rows, stopping for each key at its first row that another transaction has locked."""
+        columns = self._row
+        ids = [row.message_id for row in rows]
+        positions = [row.position for row in rows]
+
+        # Use the id index, as a cancellation does. On MySQL, the two would deadlock if they used different indexes
+        query = select(columns.position).where(columns.message_id.in_(ids), columns.position.in_(positions))
+        query = self._force_index(query, "id")
         locked = set(await connection.scalars(query.with_for_update(skip_locked=True))) if rows else set()
-        held, free = set[tuple[str, bytes]](), []
-        for one in rows:
-            if one.position in locked and (one.topic, one.key) not in held:
-                free.append(one)
-            elif one.key is not None:
-                held.add((one.topic, one.key))
+
+        blocked_keys = set[tuple[str, bytes]]()
+        free = []
+        for row in rows:
+            if row.position in locked and (row.topic, row.key) not in blocked_keys:
+                free.append(row)
+            elif row.key is not None:
+                blocked_keys.add((row.topic, row.key))
         return free
 
-    def _by_index(self, query: Select[Any], index: str) -> Select[Any]:
+    def _force_index(self, query: Select[Any], index: str) -> Select[Any]:
         for dialect in MYSQL:
             query = query.with_hint(self._table, f"FORCE INDEX ({self._table.name}_{index})", dialect)
         return query
 
-    def _copying(self, chosen: ColumnElement[bool]) -> Insert:
-        row, names = self._row, ("bucket", *MESSAGE)
-        rows = select(*[row[name] for name in names], self._waits_since, literal(0), literal(0.0)).where(chosen)
+    def _copy_to_outbox(self, chosen: ColumnElement[bool]) -> Insert:
+        row = self._row
+        names = ("bucket", *MESSAGE)
+        rows = select(*[row[name] for name in names], self._pending_since, literal(0), literal(0.0)).where(chosen)
         in_order = by_position(rows, self._table).order_by(row.due_at, row.position)
         return insert(self._outbox).from_select([*names, "created_at", "attempts", "available_at"], in_order)

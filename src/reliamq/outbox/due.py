@@ -1,4 +1,4 @@
-"""Checks the arguments for later messages and their cancellation, the same for sessions and for plain connections."""
+"""Argument checks and statements for delayed messages, shared by sessions and plain connections."""
 
 from __future__ import annotations
 
@@ -21,67 +21,68 @@ __all__ = ["Due", "cancellation", "checked_id", "due_of", "missing_table", "need
 
 @dataclass(frozen=True, slots=True)
 class Due:
-    """Says when a message is due.  seconds: since 1970, or from the database's present if it `is_delay`."""
+    """When a message is due. `seconds` is a delay from the database's current time if `is_delay`, else a Unix time."""
 
     seconds: float
     is_delay: bool
 
     @staticmethod
     def after(seconds: Any) -> ColumnElement[float]:
-        """Return SQL for the end of a delay that begins now."""
+        """Return a SQL expression for the time `seconds` from now."""
         return now_seconds() + seconds  # type: ignore[no-any-return]  # a number, or SQL for one
 
 
 def due_of(topic: str, at: datetime | None, delay: timedelta | None) -> Due | None:
-    """Return when a message is due; None: at once.  Raises ConfigurationError that names the wrong argument."""
+    """Return when a message is due, or None if it is not delayed. An invalid argument raises ConfigurationError."""
     if delay is not None:
         need(at is None, f"topic '{topic}': at", "None if there is a delay", at)
         check_time(f"topic '{topic}': delay", delay, may_be_zero=True)
         return Due(delay.total_seconds(), is_delay=True)
+
     if at is None:
         return None
+
     is_aware = isinstance(at, datetime) and at.utcoffset() is not None
     need(is_aware, f"topic '{topic}': at", "a datetime with a time zone, such as datetime.now(UTC)", at)
     return Due(at.timestamp(), is_delay=False)
 
 
 def checked_id(topic: str, id: str) -> str:
-    """Return the id of a message that is to be cancelled.  Raises ConfigurationError if no message can have it."""
+    """Return the id of a message to cancel, or raise ConfigurationError if it is not a valid message id."""
     need(isinstance(id, str) and id.isprintable(), f"topic '{topic}': id", "the text that outbox.add returned", id)
     return id
 
 
 @cache
 def cancellation(table: Table) -> Delete:
-    """Return the statement that cancels a message.  Its parameters are `topic` and `id`."""
+    """Return the statement that cancels a message. Its parameters are `topic` and `id`."""
     return delete(table).where(table.c.message_id == bindparam("id"), table.c.topic == bindparam("topic"))
 
 
 @cache
 def replacement(table: Table) -> Select[Any]:
-    """Return the query for a row that `cancellation` has missed.  It takes the same parameters.
+    """Return the query for a row that `cancellation` has missed. It takes the same parameters.
 
-    On PostgreSQL, a DELETE that waits for a transaction does not see the rows that this transaction inserts.  So it
-    deletes nothing if the transaction cancels the message and adds it again.  Callers repeat the DELETE until this
-    query finds no row, or finds the same row twice, which happens if a policy or a trigger protects the row.
+    On PostgreSQL, a DELETE that waits for a transaction does not see the rows that this transaction inserts. So it
+    deletes nothing if the transaction cancels the message and adds it again. Callers repeat the DELETE until this
     """
     return select(table.c.position).where(table.c.message_id == bindparam("id"), table.c.topic == bindparam("topic"))
 
 
 def missing_table(table: Table) -> ConfigurationError:
-    """Return the error for a table that applications may run without, as long as they do not use it."""
+    """Return the error for a missing optional table, which only some features need."""
     return ConfigurationError(
         f"the database has no table {table.fullname}; start the application once as a user who may create tables, or "
-        "let a migration make it (Alembic finds it by reliamq.metadata; with Django, run 'manage.py migrate')"
+        "create it with a migration (Alembic detects it from reliamq.metadata; with Django, run 'manage.py migrate')"
     )
 
 
 @contextmanager
 def needing(table: Table) -> Iterator[None]:
-    """Raise `missing_table` if the block fails for that reason, with an error of SQLAlchemy or of a driver."""
+    """Translate a SQLAlchemy or driver error about this missing table into the error of `missing_table`."""
     try:
         yield
-    except Exception as error:  # the errors of drivers have no base class in common
+    except Exception as error:  # driver errors have no common base class
         if lacks_table(error if isinstance(error, DBAPIError) else DBAPIError(None, None, error), table.name):
             raise missing_table(table) from error
         raise

@@ -1,4 +1,4 @@
-"""Explains or skips a message whose id is already pending in the outbox."""
+"""Handles a message whose id is already pending in the outbox: raises a clear error, or skips the message."""
 
 from __future__ import annotations
 
@@ -73,10 +73,10 @@ def _explain_duplicate(context: ExceptionContext) -> IntegrityError | None:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class IgnorableId:
-    """Takes the place of the id in a session's new row if a duplicate is to be skipped.
+    """Replaces the id in a session's new row if a duplicate should be skipped.
 
     The ORM cannot add a conflict clause to its INSERT, so `ignore_duplicates_on` replaces the statement for
-    such rows.  Instances compare by identity, which lets one session hold several rows with the same id.
+    such rows. Instances compare by identity, which lets one session hold several rows with the same id.
     """
 
     message_id: str
@@ -84,7 +84,7 @@ class IgnorableId:
 
 
 def ignore_duplicates_on(connection: Connection) -> None:
-    """Let a connection insert rows that have an `IgnorableId`.  Calling this again has no effect."""
+    """Let a connection insert rows that have an `IgnorableId`. Calling this again has no effect."""
     event.listen(connection, "before_execute", _replace_insert, retval=True)
 
 
@@ -95,7 +95,7 @@ def _replace_insert(
     if not _inserts_messages(statement) or not all(isinstance(row.get("message_id"), IgnorableId) for row in rows):
         return statement, many, single
 
-    # One statement per row, in order.  The last one takes the place of the ORM's statement
+    # One statement per row, in order. The last one takes the place of the ORM's statement
     *others, (last_statement, last_row) = [_insert_for(statement.table, row, connection.dialect.name) for row in rows]
     for other in others:
         connection.execute(*other)

@@ -1,4 +1,4 @@
-"""Finds the rows that have a message's id, for people who ask where it is.  Kept rows have no index for that."""
+"""Looks up unsent outbox rows by message id. Retained sent rows are not searched, because they have no such index."""
 
 from __future__ import annotations
 
@@ -21,7 +21,15 @@ __all__ = ["FoundRow", "find_rows"]
 
 @dataclass(frozen=True, slots=True)
 class FoundRow:
-    """A row of the outbox.  at: when it was parked, was added, or is due.  error: why the broker last rejected it."""
+    """An unsent message in the outbox.
+
+    Attributes:
+        state: Whether the message is parked, pending (`waiting`) or delayed (`later`).
+        at: When it was parked, when it was added, or when it is due, respectively.
+        message: The message.
+        attempts: How many times the broker has rejected it.
+        error: The reason for the last rejection.
+    """
 
     state: Literal["parked", "waiting", "later"]
     at: datetime
@@ -31,18 +39,18 @@ class FoundRow:
 
 
 async def find_rows(engine: AsyncEngine, tables: TableSettings, message_id: str) -> Sequence[FoundRow]:
-    """Return the rows of all topics that have this id and are not sent yet.  Raises the errors of SQLAlchemy."""
+    """Return the unsent rows with this id, in all topics. SQLAlchemy errors propagate."""
     async with engine.execution_options(**{READING: True}).connect() as connection:
         return await connection.run_sync(_find, outbox_tables(tables), message_id)
 
 
 def _find(connection: Connection, tables: OutboxTables, message_id: str) -> Sequence[FoundRow]:
-    there = [table for table in (tables.later, tables.message) if has_table(connection, table)]
-    queries = [select(table).where(table.c.message_id == message_id) for table in there]
-    return [_found(row) for query in queries for row in connection.execute(query).mappings()]
+    existing = [table for table in (tables.later, tables.message) if has_table(connection, table)]
+    queries = [select(table).where(table.c.message_id == message_id) for table in existing]
+    return [_to_found_row(row) for query in queries for row in connection.execute(query).mappings()]
 
 
-def _found(row: Any) -> FoundRow:
+def _to_found_row(row: Any) -> FoundRow:
     message = outbox_row([row.get(name, 0) for name in COLUMNS]).message
     if "due_at" in row:
         return FoundRow("later", datetime.fromtimestamp(row["due_at"], UTC), message)

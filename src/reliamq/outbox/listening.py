@@ -1,7 +1,7 @@
-"""Wakes relays in other processes when messages were committed, by LISTEN and NOTIFY of PostgreSQL.
+"""Wakes relays in other processes after a commit, with PostgreSQL's LISTEN and NOTIFY.
 
-This only saves time, because relays poll as well.  It needs a trigger, which has a price: in the whole server, only one
-transaction that notifies can commit at a time (`PreCommit_Notify` in PostgreSQL's `async.c`).
+This only reduces latency, because relays also poll. It needs a trigger, which has a cost: across the whole server, only
+one notifying transaction can commit at a time (`PreCommit_Notify` in PostgreSQL's `async.c`).
 """
 
 from __future__ import annotations
@@ -29,29 +29,35 @@ from reliamq.spi import ConfigurationError, MissingExtra
 __all__ = ["create_notify_trigger", "create_notify_trigger_async", "drop_notify_trigger", "listening"]
 
 logger = logging.getLogger("reliamq.outbox")
-AGAIN_SECONDS = 1.0
+RECONNECT_SECONDS = 1.0
 PROBE_SECONDS = 30.0
-"""After so much silence a statement tests the connection, because a half-open one would be silent for ever."""
+"""A statement probes the connection after this much silence, because a half-open connection stays silent forever."""
 
 
 def create_notify_trigger(engine: Engine, *, tables: TableSettings = DEFAULT_TABLES) -> None:
-    """Create a trigger in PostgreSQL that wakes relays in all processes when messages were committed.
+    """Create a PostgreSQL trigger that wakes the relays of all processes when messages are committed.
 
-    It wakes only relays that have the setting `relay.listen`.  tables: the prefix and the schema of the outbox.
-    Raises ConfigurationError on another database.
+    Only relays with the setting `relay.listen` are woken.
+
+    Args:
+        engine: The database.
+        tables: The prefix and schema of the outbox.
+
+    Raises:
+        ConfigurationError: The database is not PostgreSQL.
     """
     with engine.begin() as connection:
         _create(connection, tables)
 
 
 async def create_notify_trigger_async(engine: AsyncEngine, *, tables: TableSettings = DEFAULT_TABLES) -> None:
-    """Create the trigger that wakes relays, with an async engine; see `create_notify_trigger`."""
+    """Create the trigger that wakes relays, with an async engine. See `create_notify_trigger`."""
     async with engine.begin() as connection:
         await connection.run_sync(_create, tables)
 
 
 def drop_notify_trigger(engine: Engine, *, tables: TableSettings = DEFAULT_TABLES) -> None:
-    """Undo `create_notify_trigger`.  Relays then find the messages of other processes only by polling."""
+    """Undo `create_notify_trigger`. Relays then find the messages of other processes only by polling."""
     with engine.begin() as connection:
         _drop(connection, tables)
 
@@ -70,70 +76,74 @@ def _create(connection: Connection, tables: TableSettings) -> None:
 
 def _drop(connection: Connection, tables: TableSettings) -> None:
     if connection.dialect.name != "postgresql":
-        raise ConfigurationError(f"NOTIFY is PostgreSQL's; on {connection.dialect.name} relays poll")
+        raise ConfigurationError(f"NOTIFY requires PostgreSQL; on {connection.dialect.name} relays poll")
     table, trigger, function = _names(connection, tables)
     connection.exec_driver_sql(f"DROP TRIGGER IF EXISTS {trigger} ON {table}")
     connection.exec_driver_sql(f"DROP FUNCTION IF EXISTS {function}()")
 
 
 def _names(connection: Connection, tables: TableSettings) -> tuple[str, str, str]:
-    """Return the names of the outbox, of its trigger and of the trigger's function, as statements have them."""
+    """Return the SQL names of the outbox table, its trigger, and the trigger function."""
     outbox = outbox_tables(tables).message
     table = full_name(connection, outbox)
     return table, f"{outbox.name}_notify", f"{table}_notify"
 
 
 def _channel(tables: TableSettings) -> str:
-    """Return the name of the channel on which an outbox tells of new messages."""
+    """Return the name of the notification channel of an outbox."""
     name = outbox_tables(tables).message.name
-    # A channel belongs to no schema, and its name has no room for that of the schema
+    # Channels have no schema, and the name is too short to include the schema name, so it gets a checksum
     return name if tables.schema is None else f"{name}_{zlib.crc32(tables.schema.encode()):08x}"
 
 
 @asynccontextmanager
 async def listening(url: str, tables: TableSettings = DEFAULT_TABLES) -> AsyncIterator[None]:
-    """While the `with` block runs, wake the relays of this process when the database reports new messages.
+    """Wake the relays of this process on each notification, while the `with` block runs.
 
-    Raises ConfigurationError if `url` is no PostgreSQL URL that psycopg takes, MissingExtra if psycopg is missing.
+    Raises:
+        ConfigurationError: `url` is not a PostgreSQL URL that psycopg accepts.
+        MissingExtra: psycopg is not installed.
     """
-    place = parse_url(url)
-    if place.get_backend_name() != "postgresql":
-        raise ConfigurationError(f"relay.listen needs PostgreSQL, and the database is {place.get_backend_name()}")
+    parsed = parse_url(url)
+    if parsed.get_backend_name() != "postgresql":
+        raise ConfigurationError(f"relay.listen needs PostgreSQL, and the database is {parsed.get_backend_name()}")
+
     try:
         import psycopg
     except ImportError as error:
         raise MissingExtra("postgresql", "psycopg", "pip install 'reliamq[postgres]'") from error
+
     if not has_provider(url):
-        await _conninfo(psycopg, url)  # a wrong URL is refused at startup
-    async with background_tasks(_listen_for_ever(psycopg, url, tables)):
+        await _conninfo(psycopg, url)  # rejects an invalid URL at startup
+    async with background_tasks(_listen_forever(psycopg, url, tables)):
         yield
 
 
 async def _conninfo(psycopg: Any, url: str) -> str:
     """Return psycopg's connection string for a URL, with current credentials."""
-    place: URL = await asyncio.to_thread(current_url, url, is_async=True) if has_provider(url) else parse_url(url)
-    place = place.set(drivername="postgresql+psycopg")
+    parsed: URL = await asyncio.to_thread(current_url, url, is_async=True) if has_provider(url) else parse_url(url)
+    parsed = parsed.set(drivername="postgresql+psycopg")
     try:
-        # SQLAlchemy's URLs name several hosts in another way than PostgreSQL's
-        options = place.get_dialect()().create_connect_args(place)[1]
+        # SQLAlchemy URLs and libpq write host lists differently
+        options = parsed.get_dialect()().create_connect_args(parsed)[1]
         return str(psycopg.conninfo.make_conninfo(**libpq_options(options)))
     except psycopg.ProgrammingError as error:
-        raise ConfigurationError(f"relay.listen connects by psycopg, which does not take this URL: {error}") from error
+        raise ConfigurationError(f"relay.listen connects with psycopg, which rejects this URL: {error}") from error
 
 
-async def _listen_for_ever(psycopg: Any, url: str, tables: TableSettings) -> None:
+async def _listen_forever(psycopg: Any, url: str, tables: TableSettings) -> None:
     while True:
         try:
             async with await psycopg.AsyncConnection.connect(
                 await _conninfo(psycopg, url), autocommit=True, prepare_threshold=None
             ) as connection:
                 await connection.execute(f"LISTEN {_channel(tables)}")
-                wake_relays(tables)  # messages may have come while nobody listened
+                wake_relays(tables)  # messages may have been committed while disconnected
                 while True:
                     async for _ in connection.notifies(timeout=PROBE_SECONDS):
                         wake_relays(tables)
                     await connection.execute("SELECT 1")
         except (psycopg.Error, OSError) as error:
-            said = (str(error) or repr(error)).splitlines()[0]
-            logger.warning("PostgreSQL cannot tell of new messages, so the relay only polls for now: %s", said)
-            await asyncio.sleep(AGAIN_SECONDS)
+            summary = (str(error) or repr(error)).splitlines()[0]
+            logger.warning("cannot listen for PostgreSQL notifications, so the relay only polls for now: %s", summary)
+            await asyncio.sleep(RECONNECT_SECONDS)

@@ -1,4 +1,4 @@
-"""Creates the messages for the outbox, and refuses those that their broker can never accept."""
+"""Creates the messages for the outbox, and rejects messages that their broker can never accept."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def create_message(topic: Topic[M], model: M, *, id: str | None = None, headers:
 
 
 def _check(limits: KnowsLimits, topic: Topic[Any], message: Message) -> Rejection | None:
-    """Check the message with what a relay adds to it: the sequence number and the name of the tenant."""
+    """Check the message including what a relay adds to it: the sequence number and the tenant name."""
     relayed = replace(message, sequence=0)
     if topic.has_tenants:
         relayed = replace(of_tenant(LONGEST_TENANT_NAME, relayed), id=message.id)
@@ -62,7 +62,7 @@ def _check(limits: KnowsLimits, topic: Topic[Any], message: Message) -> Rejectio
 
 @cache
 def _configured_limits(broker: str | None) -> KnowsLimits | None:
-    """Return the limits for a topic without an application, whose broker is named by the environment and the files."""
+    """Return the broker limits for a topic without an application, from the environment and the settings files."""
     settings = Settings()
     url = settings.broker_urls.get(broker or DEFAULT_BROKER)
     return None if url is None else limits_of(lambda: open_backend(url, settings.backends))

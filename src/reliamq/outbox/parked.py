@@ -1,4 +1,4 @@
-"""Selects parked rows in the database, so that commands need no memory for the rows that they change."""
+"""Selects parked rows in the database, so that commands can change them without loading them into memory."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from reliamq.database import READING
 from reliamq.outbox.claims.rows import COLUMNS, outbox_row
 from reliamq.outbox.positions import CHUNK
-from reliamq.outbox.standstill import end_if_it_stands_still
 from reliamq.outbox.table import outbox_tables
+from reliamq.outbox.transaction_settings import set_idle_timeout
 from reliamq.settings import TableSettings
 from reliamq.spi import ParkedRow
 
@@ -28,7 +28,7 @@ class Selection:
     Attributes:
         counts: The number of rows of each topic.
         missing: The requested message ids that have no parked row.
-        latest: When the last of the rows was parked, in seconds since 1970 by the database's clock.
+        latest: When the last of the rows was parked, in seconds since the Unix epoch by the database clock.
     """
 
     counts: Counter[str]
@@ -37,7 +37,7 @@ class Selection:
 
 
 class ParkedRows:
-    """The parked rows of an outbox.  In all methods, `message_ids=None` selects every id."""
+    """The parked rows of an outbox. In all methods, `message_ids=None` selects every id."""
 
     def __init__(self, engine: AsyncEngine, tables: TableSettings) -> None:
         if engine.dialect.name != "sqlite":
@@ -84,7 +84,7 @@ class ParkedRows:
 
         deleted = 0
         async with self._engine.begin() as connection:
-            await end_if_it_stands_still(connection)
+            await set_idle_timeout(connection)
             for condition in self._conditions(message_ids):
                 deleted += (await connection.execute(deletion.where(condition))).rowcount
         return deleted

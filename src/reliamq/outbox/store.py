@@ -1,8 +1,8 @@
-"""Reads and changes the outbox table: claims rows for relays, stores the broker's answers, and counts the rows.
+"""The SQL outbox store: claims rows for relays, records the broker's outcomes, and reports the backlog.
 
-For each batch a relay leases *buckets*, which are parts of the keys, by the database's clock (O8).  So relays share the
-work without talking to each other, and another relay can take the buckets of a dead relay when the lease ends.  While a
-relay waits for the broker, it holds no lock and no transaction.
+Keys are hashed into *buckets*. For each batch, a relay leases buckets by the database clock (O8). Relays thus share the
+work without further coordination, and take over the buckets of a dead relay when its lease expires. A relay holds no
+lock and no transaction while it waits for the broker.
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ from typing import Any
 from sqlalchemy import Delete, Update, bindparam, case, delete, false, func, select, update
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
-from reliamq.database import READING, REPEATED, lasting_faults, now_seconds
+from reliamq.database import READING, REPEATED, now_seconds, permanent_errors
 from reliamq.database.replication import SHOW_WARNINGS, replicated_commit, touched
 from reliamq.outbox.claims import claims_on
 from reliamq.outbox.claims.linger import Linger
 from reliamq.outbox.claims.rows import outbox_row, rows_of
 from reliamq.outbox.clock_steps import ClockSteps, retry_seconds
 from reliamq.outbox.delayed import LaterRows
-from reliamq.outbox.positions import CHUNK, remove, still_there
+from reliamq.outbox.positions import CHUNK, remove, without_reused_positions
 from reliamq.outbox.sent import SentRows
-from reliamq.outbox.standstill import end_if_it_stands_still
 from reliamq.outbox.table import BUCKETS, OutboxTables, add_missing_leases, outbox_tables
+from reliamq.outbox.transaction_settings import set_idle_timeout
 from reliamq.outbox.wakeup import was_woken
 from reliamq.parts.replays import as_replayed
 from reliamq.settings import DEFAULT_TABLES, TableSettings
@@ -40,11 +40,14 @@ MAX_ERROR_CHARACTERS = 2_000
 
 
 class SqlOutboxStore:
-    """Reads and changes the outbox table of a SQL database, for relays and for the command line.
+    """The outbox in a SQL database, as used by relays and the command line.
 
-    max_attempts: a row is parked, and not sent any more, after the broker has rejected it so many times (O5).
-    keep: how long sent rows are kept so that they can be sent again (O7); 0: they are deleted at once.
-    tables: the prefix and the schema of the outbox.  has_tenants: whether the outbox is a tenant's.
+    Args:
+        engine: The database.
+        max_attempts: A row is parked, and no longer sent, after the broker has rejected it this many times (O5).
+        keep: How long sent rows are retained for replay (O7). With 0, they are deleted immediately.
+        tables: The prefix and schema of the outbox.
+        has_tenants: Whether the outbox belongs to a tenant.
     """
 
     def __init__(
@@ -58,80 +61,95 @@ class SqlOutboxStore:
     ) -> None:
         self._is_sqlite = engine.dialect.name == "sqlite"
         if not self._is_sqlite:
-            # At a stricter level, which is MySQL's default, the claim of one relay would make others fail or wait
+            # At a stricter level, such as MySQL's default, one relay's claim would make other relays fail or wait
             engine = engine.execution_options(isolation_level="READ COMMITTED")
-        self._engine, self._max_attempts = engine, max_attempts
+        self._engine = engine
         self._reading = engine.execution_options(**{READING: True})
-        self._relaying = engine.execution_options(**{REPEATED: True})  # an undone claim or settlement sends again (O4)
+        self._relaying = engine.execution_options(**{REPEATED: True})  # a lost claim or settlement only resends (O4)
+
+        self._max_attempts = max_attempts
         self._tables = outbox_tables(tables)
-        self._rows, self._row = rows_of(self._tables), self._tables.message.c
+        self._rows = rows_of(self._tables)
+        self._row = self._tables.message.c
+
         self._sent = SentRows(engine, self._tables, keep) if keep else None
-        self._trickle = Linger(pauses=self._is_sqlite)
-        self._claims, self._idle, self._replays = claims_on(engine, self._rows), True, 0
-        self._later, self._checked = LaterRows(engine, tables, has_tenants=has_tenants), False
+        self._linger = Linger(sleeps=self._is_sqlite)
+        self._claims = claims_on(engine, self._rows)
+        self._later = LaterRows(engine, tables, has_tenants=has_tenants)
         self._clock_steps = ClockSteps(engine, self._tables)
+
+        self._idle = True
+        self._replays = 0
+        self._permissions_checked = False
 
     # --- sending ---------------------------------------------------------------------------------------------------
 
     async def claim(
         self, relay: str, *, limit: int, lease: timedelta, max_bytes: int = CLAIM_BYTES, resting: Sequence[str] = ()
     ) -> Sequence[OutboxRow]:
-        """See `reliamq.spi.OutboxClaims.claim`.  It also moves due messages into the outbox."""
-        await self._check_rights()
+        """See `reliamq.spi.OutboxClaims.claim`. This also moves delayed messages that are due into the outbox."""
+        await self._check_permissions()
         if self._sent is not None:
             await self._sent.check()
         await self._clock_steps.correct(lease.total_seconds())
         await self._later.move_due()
         await self._claims.prepare(idle=self._idle)
+
         rows: Sequence[OutboxRow] = []
-        # Right after a commit it would only cost time to ask first whether a row waits
-        has_news = was_woken(self._tables.settings) and self._idle and not resting
-        if has_news or not self._expects_few or await self._anything_to_send(resting):
-            await self._trickle.let_rows_gather(lease)
+        # Right after a commit, checking for rows before claiming would only add latency
+        just_committed = was_woken(self._tables.settings) and self._idle and not resting
+        if just_committed or not self._expects_few or await self._has_sendable_rows(resting):
+            await self._linger.wait_for_rows(lease)
             rows = await self._claim(relay, limit, lease, max(1, max_bytes), resting)
+
         self._idle = not rows
-        self._trickle.note(rows, limit=limit, max_bytes=max_bytes)
+        self._linger.record_claim(rows, limit=limit, max_bytes=max_bytes)
         return rows
 
     @property
     def _expects_few(self) -> bool:
-        return self._idle or (self._is_sqlite and self._trickle.is_on)
+        return self._idle or (self._is_sqlite and self._linger.is_active)
 
-    async def _check_rights(self) -> None:
-        """Raise NotPermitted if the user may not delete or change rows, ConfigurationError if the URL is wrong."""
-        if self._checked:
+    async def _check_permissions(self) -> None:
+        """Raise NotPermitted if the user may not delete or update rows, or ConfigurationError if the URL is wrong."""
+        if self._permissions_checked:
             return
-        # Without these rights, the same rows would be sent for ever
-        with lasting_faults(self._engine.url):
+
+        # Without these permissions, the same rows would be sent forever
+        with permanent_errors(self._engine.url):
             async with self._engine.begin() as connection:
-                for change in _every_kind_of_change(self._tables):
-                    await connection.execute(change.where(false()))
-        self._checked = True
+                for probe in _permission_probes(self._tables):
+                    await connection.execute(probe.where(false()))
+        self._permissions_checked = True
 
     async def _claim(
-        self, relay: str, limit: int, lease: timedelta, max_bytes: int, resting: Sequence[str]
+        self, relay: str, limit: int, lease: timedelta, max_bytes: int, excluded: Sequence[str]
     ) -> Sequence[OutboxRow]:
-        """Lease buckets to a relay, and return their first rows to send, except those of `resting` topics."""
+        """Lease buckets to a relay, and return their first sendable rows, except those of `excluded` topics."""
         rows: Sequence[OutboxRow] = []
-        seconds, shares = lease.total_seconds(), not self._trickle.is_on
+        seconds = lease.total_seconds()
+        take_half = not self._linger.is_active
+
         async with self._relaying.connect() as connection:
-            # A short transaction of its own, because other relays can lease no bucket before it ends
+            # A short, separate transaction, because other relays cannot lease a bucket until it ends
             async with connection.begin():
-                buckets = await self._claims.lease(connection, relay, seconds, resting, shares=shares)
-                # Another transaction costs more than a few rows.  But a server that cannot get a large answer to a
-                # frozen relay would keep these locks for ever
+                buckets = await self._claims.lease(connection, relay, seconds, excluded, take_half=take_half)
+                # A second transaction costs more than reading a few rows here. Only on SQLite, because a server that
+                # cannot deliver a large result to a frozen relay would hold these locks forever
                 if buckets and self._is_sqlite and self._expects_few:
-                    rows = await self._first_rows(connection, buckets, limit, max_bytes, resting)
+                    rows = await self._first_rows(connection, buckets, limit, max_bytes, excluded)
             if rows:
                 return rows
             if not buckets:
                 await self._check_leases(connection)
                 return []
+
             await connection.execution_options(**{READING: True})
-            rows = await self._first_rows(connection, buckets, limit, max_bytes, resting)
+            rows = await self._first_rows(connection, buckets, limit, max_bytes, excluded)
             if rows and await self._claims.has_synchronous_standby(connection):
                 await self._confirm_replication(connection, buckets[0])
-        if not rows:  # another relay has sent them just now, and nobody should wait for a lease on empty buckets
+
+        if not rows:  # another relay has just sent them, so release the empty buckets
             await self.settle(relay, confirmed=(), rejected=())
         return rows
 
@@ -153,91 +171,100 @@ class SqlOutboxStore:
             await connection.commit()
 
     async def _check_leases(self, connection: AsyncConnection) -> None:
-        """Add the rows that are missing in the table of leases, which needs one for each bucket."""
-        # Without them nothing is sent, for example after a test has emptied all tables
+        """Recreate missing rows in the lease table, which needs a row for each bucket."""
+        # Without them nothing is sent, for example after a test has truncated all tables
         async with connection.begin():
             if (await connection.scalar(select(func.count()).select_from(self._tables.lease)) or 0) < BUCKETS:
-                logger.warning("the rows of %s are gone; they are made again", self._tables.lease.name)
+                logger.warning("rows are missing from %s; recreating them", self._tables.lease.name)
                 await connection.run_sync(add_missing_leases, self._tables)
 
     async def _first_rows(
-        self, connection: AsyncConnection, buckets: Sequence[int], limit: int, max_bytes: int, resting: Sequence[str]
+        self, connection: AsyncConnection, buckets: Sequence[int], limit: int, max_bytes: int, excluded: Sequence[str]
     ) -> list[OutboxRow]:
-        # A replay puts rows back below the floors, so the rows are valid only if no replay is found after reading them
+        # A replay puts rows back below the low watermarks, so the rows are valid only if no new replay is found after
+        # reading them
         while True:
             known_replays = self._replays
-            found = await self._claims.first_rows(connection, buckets, limit, max_bytes, resting)
+            found = await self._claims.first_rows(connection, buckets, limit, max_bytes, excluded)
             replays, is_recent = (0, False) if self._sent is None else await self._sent.last_replay(connection)
             if replays == known_replays:
                 break
 
             self._replays = replays
-            self._claims.forget()
+            self._claims.reset()
 
-        rows = [outbox_row(one, replays) for one in found]
+        rows = [outbox_row(values, replays) for values in found]
 
-        # Not only the replayed rows: after a restore, unsent and delayed rows may have been sent before, too
+        # Mark all rows, because after a database restore, pending and delayed rows may also have been sent before
         return [replace(row, message=as_replayed(row.message)) for row in rows] if is_recent else rows
 
-    async def _anything_to_send(self, resting: Sequence[str]) -> bool:
-        async with self._reading.connect() as connection:  # no write lock, because idle relays ask many times a second
-            return await self._claims.anything(connection, resting)
+    async def _has_sendable_rows(self, excluded: Sequence[str]) -> bool:
+        async with self._reading.connect() as connection:  # no write lock, because idle relays poll many times a second
+            return await self._claims.has_sendable_rows(connection, excluded)
 
     async def settle(
         self, relay: str, *, confirmed: Sequence[OutboxRow], rejected: Sequence[tuple[OutboxRow, Rejection]]
     ) -> None:
         """See `reliamq.spi.OutboxClaims.settle`."""
         if confirmed:
-            await self._trickle.let_handlers_write()
-        else:  # the pause may have used up the relay's deadline, and would do so again and again
-            self._trickle.end()
+            await self._linger.yield_to_handlers()
+        else:  # lingering may have used up the relay's deadline, and would do so on every claim
+            self._linger.reset()
+
         table = self._tables.message
         async with self._relaying.begin() as connection:
-            replays = 0 if self._sent is None else await self._sent.hold(connection)
+            replays = 0 if self._sent is None else await self._sent.block_replays(connection)
             await self._claims.plan_settlement(connection)
-            confirmed = await still_there(connection, table, confirmed)
-            if self._sent is None:
-                await remove(connection, table, [one.position for one in confirmed])
-            else:
-                await self._sent.take_over(connection, confirmed, replays)
-            for one, rejection in rejected:
-                if rejection.reason.judges_message:
-                    await connection.execute(self._after_rejection(one, rejection))
-            await connection.execute(_giving_back(self._tables), {"relay": relay})
 
-    def _after_rejection(self, one: OutboxRow, rejection: Rejection) -> Any:
-        row = self._row
-        change = update(self._tables.message).where(row.position == one.position, row.message_id == one.message.id)
+            confirmed = await without_reused_positions(connection, table, confirmed)
+            if self._sent is None:
+                await remove(connection, table, [row.position for row in confirmed])
+            else:
+                await self._sent.retain(connection, confirmed, replays)
+
+            for row, rejection in rejected:
+                if rejection.reason.judges_message:
+                    await connection.execute(self._retry_or_park(row, rejection))
+            await connection.execute(_release_leases(self._tables), {"relay": relay})
+
+    def _retry_or_park(self, row: OutboxRow, rejection: Rejection) -> Any:
+        table = self._tables.message
+        change = update(table).where(table.c.position == row.position, table.c.message_id == row.message.id)
         error = f"{rejection.reason}: {rejection.detail}"[:MAX_ERROR_CHARACTERS]
-        attempts = one.attempts + 1
+        attempts = row.attempts + 1
         if attempts >= self._max_attempts:
             return change.values(error=error, attempts=attempts, parked_at=now_seconds())
+
         delay = retry_seconds(attempts)
         return change.values(error=error, attempts=attempts, available_at=now_seconds() + delay)
 
-    # --- looking after ---------------------------------------------------------------------------------------------
+    # --- operations ------------------------------------------------------------------------------------------------
 
     async def status(self) -> OutboxStatus:
-        """See `reliamq.spi.OutboxStore.status`.  A message for later counts as waiting once it is due."""
+        """See `reliamq.spi.OutboxStore.status`. A delayed message counts as pending once it is due."""
         if self._sent is not None:
             await self._sent.check()
-        row, waiting = self._row, self._rows.waiting
+
+        row = self._row
+        pending = self._rows.not_parked
         query = select(
             func.count(),
             func.count(row.parked_at),
-            now_seconds() - func.min(case((waiting, row.created_at))),
-            func.count(case((waiting & (row.attempts > 0), 1))),
-            func.max(case((waiting, row.attempts))),
+            now_seconds() - func.min(case((pending, row.created_at))),
+            func.count(case((pending & (row.attempts > 0), 1))),
+            func.max(case((pending, row.attempts))),
         ).select_from(self._tables.message)
-        due, due_for = await self._later.overdue()  # first, so that a row that is moved meanwhile is not missed
+
+        due, due_for = await self._later.overdue()  # first, so that a row that is moved in between is not missed
         async with self._reading.connect() as connection:
-            every, parked, oldest, retrying, attempts = (await connection.execute(query)).one()
+            total, parked, oldest, retrying, attempts = (await connection.execute(query)).one()
             kept, since = (0, None) if self._sent is None else await self._sent.count(connection)
-        age = max((max(0.0, float(one)) for one in (oldest, due_for) if one is not None), default=None)
-        return OutboxStatus(every - parked + due, parked, age, kept, since, retrying, attempts or 0)
+
+        age = max((max(0.0, float(seconds)) for seconds in (oldest, due_for) if seconds is not None), default=None)
+        return OutboxStatus(total - parked + due, parked, age, kept, since, retrying, attempts or 0)
 
     async def later(self) -> int:
-        """Return how many messages wait for a time that has not come yet."""
+        """Return the number of delayed messages that are not due yet."""
         return await self._later.count()
 
     async def parked(self, *, limit: int) -> Sequence[ParkedRow]:
@@ -251,13 +278,17 @@ class SqlOutboxStore:
         )
         async with self._reading.connect() as connection:
             found = (await connection.execute(query)).all()
-        return [ParkedRow(outbox_row(one), error or "", datetime.fromtimestamp(at, UTC)) for error, at, *one in found]
+
+        return [
+            ParkedRow(outbox_row(values), error or "", datetime.fromtimestamp(parked_at, UTC))
+            for error, parked_at, *values in found
+        ]
 
     async def requeue(self, message_ids: Sequence[str] | None, *, topics: Collection[str] | None = None) -> int:
         """See `reliamq.spi.OutboxStore.requeue`."""
-        back = update(self._tables.message).values(parked_at=None, attempts=0, available_at=0.0)
-        requeued = await self._change_parked(back, message_ids, topics)
-        self._claims.forget()
+        unpark = update(self._tables.message).values(parked_at=None, attempts=0, available_at=0.0)
+        requeued = await self._change_parked(unpark, message_ids, topics)
+        self._claims.reset()
         return requeued
 
     async def purge(self, message_ids: Sequence[str] | None, *, topics: Collection[str] | None = None) -> int:
@@ -267,18 +298,20 @@ class SqlOutboxStore:
     async def _change_parked(
         self, change: Update | Delete, message_ids: Sequence[str] | None, topics: Collection[str] | None
     ) -> int:
-        """Run `change` on the parked rows with these ids and topics, and return how many there were.  None: all."""
+        """Apply `change` to the parked rows with these ids and topics (None matches all), and return their number."""
         row = self._row
         change = change.where(row.parked_at.is_not(None))
         if topics is not None:
             change = change.where(row.topic.in_(topics))
-        parts = [change]
+
+        statements = [change]
         if message_ids is not None:
             starts = range(0, len(message_ids), CHUNK)
-            parts = [change.where(row.message_id.in_(message_ids[start : start + CHUNK])) for start in starts]
+            statements = [change.where(row.message_id.in_(message_ids[start : start + CHUNK])) for start in starts]
+
         async with self._engine.begin() as connection:
-            await end_if_it_stands_still(connection)
-            return sum([int((await connection.execute(part)).rowcount) for part in parts])
+            await set_idle_timeout(connection)
+            return sum([int((await connection.execute(statement)).rowcount) for statement in statements])
 
     # --- sent rows -------------------------------------------------------------------------------------------------
 
@@ -293,7 +326,7 @@ class SqlOutboxStore:
     ) -> int:
         """See `reliamq.spi.OutboxStore.replay`."""
         replayed = await self._sent_rows().replay(since, until, topic)
-        self._claims.forget()
+        self._claims.reset()
         return replayed
 
     async def clean(self, *, limit: int) -> int:
@@ -303,20 +336,21 @@ class SqlOutboxStore:
     def _sent_rows(self) -> SentRows:
         if self._sent is None:
             raise ConfigurationError(
-                "sent rows are not kept, so there is nothing to send again; set outbox.keep, such as '1d', and what is "
-                "sent from then on can be"
+                "sent rows are not kept, so there is nothing to replay; set outbox.keep, such as '1d', to keep the "
+                "rows that are sent from then on"
             )
         return self._sent
 
 
-def _every_kind_of_change(tables: OutboxTables) -> Sequence[Update | Delete]:
-    """Return a statement for each right that a relay needs."""
-    row, lease = tables.message, tables.lease
-    return delete(row), update(row).values(attempts=row.c.attempts), update(lease).values(owner=lease.c.owner)
+def _permission_probes(tables: OutboxTables) -> Sequence[Update | Delete]:
+    """Return a statement for each permission that a relay needs."""
+    outbox = tables.message
+    lease = tables.lease
+    return delete(outbox), update(outbox).values(attempts=outbox.c.attempts), update(lease).values(owner=lease.c.owner)
 
 
 @cache
-def _giving_back(tables: OutboxTables) -> Update:
-    """Return the statement that ends all leases of the relay whose name is the parameter `relay`."""
+def _release_leases(tables: OutboxTables) -> Update:
+    """Return the statement that releases all leases of the relay in the bind parameter `relay`."""
     lease = tables.lease
     return update(lease).where(lease.c.owner == bindparam("relay")).values(owner=None, until=now_seconds())

@@ -1,13 +1,15 @@
-"""The tables of the outbox, as SQLAlchemy metadata.
+"""The outbox tables, as SQLAlchemy metadata.
 
-`reliamq_outbox` has a row for each message that is not sent yet.  `reliamq_outbox_lease` says which relay sends
-which bucket, a part of the keys.  If sent rows are kept (O7), there are `reliamq_outbox_sent` and
-`reliamq_outbox_replay` too.  `reliamq_outbox_later` has the messages that are not due yet, and
-`reliamq_outbox_schedule` says how far each schedule has got.  Times are seconds since 1970 by the database's clock,
-except in the column `time`: it has the message's own time as text.
+- `reliamq_outbox` has a row for each unsent message.
+- `reliamq_outbox_lease` records which relay owns each bucket of keys.
+- `reliamq_outbox_key_lock` provides the key locks on MySQL and MariaDB.
+- `reliamq_outbox_sent` and `reliamq_outbox_replay` exist if sent rows are retained (O7).
+- `reliamq_outbox_later` holds the delayed messages that are not due yet.
+- `reliamq_outbox_schedule` records the progress of each cron schedule.
 
-The classes define the tables with their default names.  Statements use `OutboxTables`, which has the names that
-the settings give.
+Times are seconds since the Unix epoch by the database clock, except in the column `time`, which holds the message's own
+timestamp as text. The classes define the tables with their default names. Statements use `OutboxTables`, which applies
+the configured prefix and schema.
 """
 
 from __future__ import annotations
@@ -50,8 +52,8 @@ from reliamq.database import (
     create_alone,
     create_missing_tables,
     has_table,
-    lasting_faults,
     now_seconds,
+    permanent_errors,
     renamed,
 )
 from reliamq.settings import DEFAULT_TABLES, TableSettings
@@ -79,9 +81,9 @@ __all__ = [
 
 logger = logging.getLogger("reliamq.outbox")
 KEY_LOCKS = 1024
-"""How many rows `reliamq_outbox_key_lock` has for all keys.  Transactions whose keys share a row wait in turn."""
+"""The number of rows in `reliamq_outbox_key_lock`. Transactions whose keys hash to the same row block each other."""
 BUCKETS = 64
-"""How many buckets the keys are spread over.  It cannot change, because each row carries the number of its bucket."""
+"""The number of buckets that keys are hashed into. It cannot change, because each row stores its bucket number."""
 
 
 class _Tables(DeclarativeBase):
@@ -92,7 +94,7 @@ metadata = _Tables.metadata
 
 
 class _MessageColumns:
-    """The columns that all tables of messages have in common."""
+    """The columns that all message tables share."""
 
     bucket: Mapped[int] = mapped_column(Integer)
     topic: Mapped[str] = mapped_column(String(255))
@@ -107,19 +109,22 @@ class _MessageColumns:
 
 
 class OutboxMessage(_MessageColumns, _Tables):
-    """A message that waits to be sent, or that is parked because the broker has rejected it too often (O5).
+    """A message that is pending, or that is parked because the broker has rejected it too often (O5).
 
-    position: grows within a key in the order of commits.  bucket: the part of the keys that one relay sends at a time.
-    attempts, error: how often the broker has rejected the message, and why it did so last.
-    available_at: when the message may be sent again; 0: at once.  parked_at: when it was parked, or None.
+    Attributes:
+        position: Increases in commit order within a key.
+        bucket: The hash bucket of the key. Only one relay at a time sends the rows of a bucket.
+        attempts: How many times the broker has rejected the message.
+        error: The reason for the last rejection.
+        available_at: When the message may be retried, or 0 if it can be sent immediately.
+        parked_at: When the message was parked, or None.
     """
 
     __tablename__ = "reliamq_outbox"
     __table_args__ = (
-        # An id is unique within its topic.  It comes first in the index, because people ask for rows by their id.
+        # An id is unique within its topic. It comes first in the index, because operators look up rows by id.
         UniqueConstraint("message_id", "topic"),
-        # A relay reads the rows of a bucket in order.  Where the database has partial indexes, parked rows are not in
-        # its way.
+        # A relay reads the rows of a bucket in order. A partial index, where supported, leaves out parked rows.
         Index(
             "reliamq_outbox_waiting",
             "bucket",
@@ -127,7 +132,7 @@ class OutboxMessage(_MessageColumns, _Tables):
             sqlite_where=text("parked_at IS NULL"),
             postgresql_where=text("parked_at IS NULL"),
         ),
-        # Few rows wait for another attempt, so this index stays nearly empty.
+        # Few rows are waiting for a retry, so this index stays nearly empty.
         Index(
             "reliamq_outbox_retrying",
             "bucket",
@@ -150,7 +155,7 @@ class OutboxMessage(_MessageColumns, _Tables):
 
 
 class OutboxLease(_Tables):
-    """Says which relay may send the rows of a bucket, and until when."""
+    """The lease of a bucket: which relay may send its rows, and until when."""
 
     __tablename__ = "reliamq_outbox_lease"
     __table_args__ = BY_BYTES
@@ -161,10 +166,11 @@ class OutboxLease(_Tables):
 
 
 class SentMessage(_MessageColumns, _Tables):
-    """A message that a broker has confirmed, kept so that it can be sent again (O7).
+    """A message that the broker has confirmed, retained so that it can be replayed (O7).
 
-    position: the row's position in `reliamq_outbox`, which it gets back when the message is sent again.
-    sent_at: when the relay noted that the broker had confirmed the message.
+    Attributes:
+        position: The row's position in `reliamq_outbox`, which a replay restores.
+        sent_at: When the relay recorded the broker's confirmation.
     """
 
     __tablename__ = "reliamq_outbox_sent"
@@ -173,12 +179,12 @@ class SentMessage(_MessageColumns, _Tables):
     position: Mapped[int] = mapped_column(
         BigInteger().with_variant(Integer, "sqlite"), primary_key=True, autoincrement=False
     )
-    message_id: Mapped[str] = mapped_column(String(200))  # not unique: after it was sent, a program may use it again
+    message_id: Mapped[str] = mapped_column(String(200))  # not unique: an id may be reused once its message is sent
     sent_at: Mapped[float] = mapped_column(Double)
 
 
 class OutboxReplay(_Tables):
-    """Has in its only row the number of the last replay: its time in milliseconds, or a count in older versions."""
+    """A single row with the number of the last replay: its time in milliseconds, or a counter in older versions."""
 
     __tablename__ = "reliamq_outbox_replay"
     __table_args__ = BY_BYTES
@@ -196,8 +202,8 @@ class OutboxKeyLock(_Tables):
     slot: Mapped[int] = mapped_column(Integer, primary_key=True, autoincrement=False)
 
 
-class LaterMessage(_MessageColumns, _Tables):
-    """A message that gets into the outbox at `due_at`.  position: orders the messages that are due together."""
+class DelayedMessage(_MessageColumns, _Tables):
+    """A delayed message, which moves to the outbox at `due_at`. `position` orders messages with the same due time."""
 
     __tablename__ = "reliamq_outbox_later"
     __table_args__ = (
@@ -215,9 +221,11 @@ class LaterMessage(_MessageColumns, _Tables):
 
 
 class OutboxSchedule(_Tables):
-    """Says that each run of a schedule up to `done_until` was added to the outbox, or was left out.
+    """The progress of a cron schedule.
 
-    rule: a checksum of the expression and the zone with which the row was last written.
+    Attributes:
+        rule: A checksum of the cron expression and the time zone with which the row was last written.
+        done_until: Every run up to this time was either added to the outbox or skipped.
     """
 
     __tablename__ = "reliamq_outbox_schedule"
@@ -229,30 +237,35 @@ class OutboxSchedule(_Tables):
 
 
 class OutboxTables:
-    """The tables of one outbox, with the prefix and in the schema that `settings` name."""
+    """The tables of one outbox, with the prefix and schema in `settings`."""
 
     def __init__(self, settings: TableSettings) -> None:
-        self.settings, is_default = settings, settings == DEFAULT_TABLES
-        self.metadata = metadata if is_default else renamed(metadata, settings.prefix, settings.schema)
-        named = {table.name.removeprefix(settings.prefix): table for table in self.metadata.sorted_tables}
-        self.message, self.lease, self.key_lock = named["outbox"], named["outbox_lease"], named["outbox_key_lock"]
-        self.sent, self.replay = named["outbox_sent"], named["outbox_replay"]
-        self.later, self.schedule = named["outbox_later"], named["outbox_schedule"]
+        self.settings = settings
+        self.metadata = metadata if settings == DEFAULT_TABLES else renamed(metadata, settings.prefix, settings.schema)
+
+        by_name = {table.name.removeprefix(settings.prefix): table for table in self.metadata.sorted_tables}
+        self.message = by_name["outbox"]
+        self.lease = by_name["outbox_lease"]
+        self.key_lock = by_name["outbox_key_lock"]
+        self.sent = by_name["outbox_sent"]
+        self.replay = by_name["outbox_replay"]
+        self.later = by_name["outbox_later"]
+        self.schedule = by_name["outbox_schedule"]
 
     @property
     def optional(self) -> Sequence[Table]:
-        """The tables that the first release did not have.  An application that does not use them runs without them."""
+        """The tables that were added after the first release. An application needs them only if it uses them."""
         return self.later, self.schedule
 
     @property
     def kept(self) -> Sequence[Table]:
-        """The tables that are needed only where sent rows are kept."""
+        """The tables that are needed only if sent rows are retained."""
         return self.sent, self.replay
 
 
-@cache  # statements are cached for each of these objects
+@cache  # statements are cached per `OutboxTables` instance
 def outbox_tables(settings: TableSettings) -> OutboxTables:
-    """Return the tables of the outbox that these settings name."""
+    """Return the outbox tables for these settings."""
     return OutboxTables(settings)
 
 
@@ -278,13 +291,13 @@ def columns_of(message: Message) -> dict[str, Any]:
 
 def bucket_of(message: Message) -> int:
     """Return the number of the bucket to which a message belongs."""
-    # Messages with the same topic and key share a bucket.  One relay at a time sends a bucket, and so keeps their order
-    what = message.id.encode() if message.key is None else message.topic.encode() + b"\0" + message.key
-    return zlib.crc32(what) % BUCKETS
+    # Messages with the same topic and key share a bucket. Only one relay at a time sends a bucket, which keeps order
+    hashed = message.id.encode() if message.key is None else message.topic.encode() + b"\0" + message.key
+    return zlib.crc32(hashed) % BUCKETS
 
 
 def what_keeping_lacks(connection: Connection, tables: OutboxTables) -> list[str]:
-    """Return, in words, which tables or rows the database lacks to keep sent messages."""
+    """Describe each table or row that the database lacks for retaining sent messages."""
     missing = [f"table {table.name}" for table in tables.kept if not has_table(connection, table)]
     if not missing and connection.scalar(select(tables.replay.c.only)) is None:
         return [f"row in table {tables.replay.name}"]
@@ -292,75 +305,81 @@ def what_keeping_lacks(connection: Connection, tables: OutboxTables) -> list[str
 
 
 def create_tables(engine: Engine, *, keep: bool = False, tables: TableSettings = DEFAULT_TABLES) -> None:
-    """Create the tables of the outbox that are missing, and the rows that must be in some of them.
+    """Create the missing outbox tables and their initial rows.
 
-    keep: also create the tables for sent rows, which the setting `outbox.keep` needs (O7).
-    tables: their prefix and their schema, such as `app.settings.tables`.  A missing schema is created too.
-    Raises ConfigurationError if the user may not create a table, or if an existing table lacks a column or an index.
-    For the tables of later messages and of schedules, such a fault is only logged.
+    A failure with the optional tables, for delayed messages and schedules, is only logged.
+
+    Args:
+        engine: The database.
+        keep: Also create the tables for sent rows, which the setting `outbox.keep` needs (O7).
+        tables: The table prefix and schema, such as `app.settings.tables`. A missing schema is created too.
+
+    Raises:
+        ConfigurationError: The user may not create a table, or an existing table lacks a column or an index.
     """
-    with lasting_faults(engine.url), engine.begin() as connection:
+    with permanent_errors(engine.url), engine.begin() as connection:
         _create(connection, outbox_tables(tables), keep)
 
 
 async def create_tables_async(
     engine: AsyncEngine, *, keep: bool = False, tables: TableSettings = DEFAULT_TABLES
 ) -> None:
-    """Create the missing tables of the outbox with an async engine; see `create_tables`."""
-    with lasting_faults(engine.url):
+    """Create the missing outbox tables with an async engine. See `create_tables`."""
+    with permanent_errors(engine.url):
         async with engine.begin() as connection:
             await connection.run_sync(_create, outbox_tables(tables), keep)
 
 
 def add_missing_leases(connection: Connection, tables: OutboxTables) -> None:
-    """Make sure that the table of leases has a row for each bucket."""
+    """Ensure that the lease table has a row for each bucket."""
     _add_missing(connection, tables.lease.c.bucket, BUCKETS)
 
 
 def _create(connection: Connection, tables: OutboxTables, keep: bool) -> None:
     create_alone(connection)
     locks_keys = connection.dialect.name in MYSQL
-    # A new database gets the table of key locks in any case, so that Alembic finds nothing to add
+    # A new database always gets the key lock table, so that Alembic detects no difference
     key_lock = [tables.key_lock] if not has_table(connection, tables.message) or locks_keys else []
     create_missing_tables(connection, tables.metadata, [tables.message, tables.lease, *key_lock])
+
     if locks_keys:
         _add_missing(connection, tables.key_lock.c.slot, KEY_LOCKS)
     add_missing_leases(connection, tables)
     if keep:
-        _create_for_keeping(connection, tables, what_keeping_lacks(connection, tables))
+        _create_retention_tables(connection, tables, what_keeping_lacks(connection, tables))
     _create_optional(connection, tables)
 
 
 def _create_optional(connection: Connection, tables: OutboxTables) -> None:
-    """Create the optional tables, or log why not, because an application that does not use them must still start."""
-    # On PostgreSQL an error would end the whole transaction
-    apart = connection.begin_nested() if connection.dialect.name == "postgresql" else nullcontext()
+    """Create the optional tables, and only log a failure, because an application that does not use them must start."""
+    # On PostgreSQL, an error outside of a savepoint would abort the whole transaction
+    savepoint = connection.begin_nested() if connection.dialect.name == "postgresql" else nullcontext()
     try:
-        with lasting_faults(connection.engine.url), apart:
+        with permanent_errors(connection.engine.url), savepoint:
             create_missing_tables(connection, tables.metadata, tables.optional)
     except NotPermitted as error:
-        logger.info("messages for later and schedules need tables that this user cannot make: %s", error.right)
-    except (ConfigurationError, DBAPIError) as error:  # for example, MySQL has made a table but refused its indexes
+        logger.info("delayed messages and schedules need tables that this user cannot create: %s", error.right)
+    except (ConfigurationError, DBAPIError) as error:  # for example, MySQL created a table but refused its indexes
         if connection.invalidated:
             raise
-        logger.warning("messages for later and schedules cannot be used yet: %s", str(error).partition("\n")[0])
+        logger.warning("delayed messages and schedules cannot be used yet: %s", str(error).partition("\n")[0])
 
 
 def _add_missing(connection: Connection, column: Column[int], count: int) -> None:
     """Insert a row for each number below `count` that `column` lacks."""
-    there = set(connection.scalars(select(column)))
-    if missing := [{column.key: number} for number in range(count) if number not in there]:
+    existing = set(connection.scalars(select(column)))
+    if missing := [{column.key: number} for number in range(count) if number not in existing]:
         connection.execute(insert(column.table), missing)
 
 
-def _create_for_keeping(connection: Connection, tables: OutboxTables, lacking: Sequence[str]) -> None:
+def _create_retention_tables(connection: Connection, tables: OutboxTables, lacking: Sequence[str]) -> None:
     try:
         create_missing_tables(connection, tables.metadata, tables.kept)
     except DBAPIError as error:
-        said = str(error.orig).splitlines()[0]
+        summary = str(error.orig).splitlines()[0]
         raise ConfigurationError(
-            f"outbox.keep is set, but the database has no {' and no '.join(lacking)}, and it cannot be made: {said}; "
-            "let a migration make it from reliamq.metadata"
+            f"outbox.keep is set, but the database has no {' and no '.join(lacking)}, and it cannot be created: "
+            f"{summary}; add the tables of reliamq.metadata with a migration"
         ) from error
     if connection.scalar(select(tables.replay.c.only)) is None:
         connection.execute(insert(tables.replay).values(only=1))

@@ -1,4 +1,4 @@
-"""Decides to which outbox a topic's messages are added: to that of the application to which the topic belongs."""
+"""Selects the outbox that a topic's messages are added to."""
 
 from __future__ import annotations
 
@@ -15,10 +15,12 @@ __all__ = ["Target", "target_for", "target_of"]
 
 @dataclass(frozen=True, eq=False)
 class Target:
-    """An outbox as those see it who add messages.
+    """An outbox from the producer's point of view.
 
-    has_own_locks: whether its locks on keys are kept apart from those of other outboxes in the database.  The default
-        outbox has fixed locks, because processes of all versions must take the same ones.
+    Attributes:
+        tables: Its tables.
+        has_own_locks: Whether its key locks are separate from those of other outboxes in the database. The default
+            outbox has fixed lock numbers, because processes of all versions must take the same locks.
     """
 
     tables: OutboxTables
@@ -26,18 +28,18 @@ class Target:
 
 
 def target_of(topic: Topic[Any]) -> Target:
-    """Return the outbox of a topic's application.  Without an application, the environment and the files name it."""
+    """Return the outbox of the topic's application, or the configured outbox if the topic has no application."""
     tables = configured_tables() if topic.home is None else topic.home.settings.tables
     return target_for(tables.prefix, tables.schema, topic.has_tenants)
 
 
 @cache
 def configured_tables() -> TableSettings:
-    """Return the section `tables` of the environment and the files, which are read once."""
+    """Return the `tables` section of the environment and the settings files, which are read only once."""
     return Settings().tables
 
 
-@cache  # by texts, because comparing settings would cost a third of what an INSERT does
+@cache  # keyed by strings, because comparing settings objects would cost a third as much as an INSERT
 def target_for(prefix: str, schema: str | None, has_tenants: bool) -> Target:
     """Return the outbox with this prefix and schema."""
     tables = TableSettings(prefix=prefix, schema=schema)

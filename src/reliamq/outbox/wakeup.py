@@ -1,7 +1,7 @@
-"""Wakes the relays of this process when a transaction of this process has committed messages.
+"""Wakes the relays of this process when one of its transactions has committed messages.
 
-This only saves time.  If another process commits the messages, or if this process dies before it wakes a relay, the
-relays find the messages when they next look at the table.
+This only reduces latency. If another process commits the messages, or this process dies before it wakes a relay, the
+relays find the messages on their next poll.
 """
 
 from __future__ import annotations
@@ -17,57 +17,59 @@ __all__ = ["Wakeup", "ringing", "wake_relays", "was_woken"]
 
 
 class Wakeup:
-    """An event by which any thread can wake one relay of this process.  tables: its outbox; None: any outbox."""
+    """An event with which any thread can wake one relay. `tables` identifies its outbox, and None matches any."""
 
     def __init__(self, tables: TableSettings | None = None) -> None:
         self.tables = tables
         self._loop = asyncio.get_running_loop()
-        self._rung = asyncio.Event()
+        self._event = asyncio.Event()
 
     def ring(self) -> None:
-        """End the relay's `wait`.  If the relay is not waiting, its next `wait` ends at once."""
+        """Wake the relay. If it is not waiting, its next `wait` returns immediately."""
         if not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(self._rung.set)
+            self._loop.call_soon_threadsafe(self._event.set)
 
     async def wait(self) -> None:
-        """Wait until the bell is rung."""
-        await self._rung.wait()
-        self._rung.clear()  # not if this is cancelled, so that a ring is not lost, but ends the next wait
+        """Wait for a notification."""
+        await self._event.wait()
+        self._event.clear()  # skipped on cancellation, so that the notification is kept for the next wait
 
 
-_bells: set[Wakeup] = set()  # needs no lock, because adding, discarding and copying are atomic
+_wakeups: set[Wakeup] = set()  # needs no lock, because adding, discarding and copying are atomic
 _woken: set[TableSettings | None] = set()
 if hasattr(os, "register_at_fork"):  # a forked child has none of its parent's relays
-    os.register_at_fork(after_in_child=_bells.clear)
+    os.register_at_fork(after_in_child=_wakeups.clear)
 
 
 @contextmanager
 def ringing(tables: TableSettings | None = None) -> Iterator[Wakeup]:
-    """Give the `with` block a bell, which `wake_relays` rings.  tables: only for this outbox; None: for all."""
-    bell = Wakeup(tables)
-    _bells.add(bell)
+    """Yield a `Wakeup` that `wake_relays` notifies, for the outbox in `tables` or, by default, for all outboxes."""
+    wakeup = Wakeup(tables)
+    _wakeups.add(wakeup)
     try:
-        yield bell
+        yield wakeup
     finally:
-        _bells.discard(bell)
+        _wakeups.discard(wakeup)
 
 
 def wake_relays(tables: TableSettings | None = None) -> None:
-    """Make the relays of this process look for new messages at once.  Any thread may call this.
+    """Make the relays of this process poll for new messages immediately. This is thread-safe.
 
-    Commits of SQLAlchemy sessions and of Django call it by themselves.  After a commit on a plain connection, call it
-    yourself; otherwise a relay finds the messages when it next looks.  A relay that pauses because the broker or the
-    database failed looks only after its pause.
-    tables: wake only the relays of the outbox with this prefix and schema; None: wake all.
+    Commits of SQLAlchemy sessions and of Django call this automatically. Call it yourself after a commit on a plain
+    connection; otherwise a relay finds the messages on its next poll. A relay that is backing off after a broker or
+    database failure finishes its backoff first.
+
+    Args:
+        tables: Wake only the relays of the outbox with this prefix and schema. By default, wake all relays.
     """
     _woken.add(tables)
-    for bell in _bells.copy():
-        if tables is None or bell.tables in (None, tables):
-            bell.ring()
+    for wakeup in _wakeups.copy():
+        if tables is None or wakeup.tables in (None, tables):
+            wakeup.ring()
 
 
 def was_woken(tables: TableSettings) -> bool:
-    """Return whether `wake_relays` has named this outbox since the last call of this function."""
+    """Return whether `wake_relays` was called for this outbox since the last call of this function."""
     found = tables in _woken
     _woken.discard(tables)
     return found

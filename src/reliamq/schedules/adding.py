@@ -17,8 +17,8 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine, AsyncSession
 from reliamq import outbox
 from reliamq.database import READING, lasting_faults, now_seconds
 from reliamq.outbox.due import needing
-from reliamq.outbox.standstill import end_if_it_stands_still
 from reliamq.outbox.table import outbox_tables
+from reliamq.outbox.transaction_settings import set_idle_timeout
 from reliamq.runtime.clock import Clock
 from reliamq.schedules.schedule import Progress, Schedule, ScheduledRun
 from reliamq.settings import TableSettings
@@ -71,13 +71,13 @@ class Runs:
     async def _begin(self, name: str, progress: Progress) -> None:
         with suppress(IntegrityError):  # another worker came first
             async with self._engine.begin() as connection:
-                await end_if_it_stands_still(connection)
+                await set_idle_timeout(connection)
                 await connection.execute(insert(self._table).values(name=name, **progress._asdict()))
 
     async def _replace(self, connection: AsyncConnection, name: str, old: Progress, new: Progress) -> bool:
         """Replace a schedule's progress, and return True, unless another worker has changed it."""
         row = self._table.c
-        await end_if_it_stands_still(connection)
+        await set_idle_timeout(connection)
         as_read = row.name == name, row.rule == old.rule, row.done_until == old.done_until
         return (await connection.execute(update(self._table).where(*as_read).values(new._asdict()))).rowcount == 1
 

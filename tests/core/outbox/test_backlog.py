@@ -58,8 +58,8 @@ async def test_what_was_planned_for_a_small_table_does_not_read_a_large_one(
 
     Each claim of an idle relay looks whether there is anything, and where rows begin.
     """
-    monkeypatch.setattr("reliamq.outbox.claims.watermarks.LOOK_SECONDS", 0.0)
-    monkeypatch.setattr("reliamq.outbox.claims.watermarks.WHOLE_SECONDS", 0.0)
+    monkeypatch.setattr("reliamq.outbox.claims.watermarks.REFRESH_SECONDS", 0.0)
+    monkeypatch.setattr("reliamq.outbox.claims.watermarks.FULL_SCAN_SECONDS", 0.0)
     store = SqlOutboxStore(engine)
 
     async def claim() -> int:

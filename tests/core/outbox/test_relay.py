@@ -18,7 +18,7 @@ from reliamq.backends import open_backend
 from reliamq.database import now_seconds, open_engine
 from reliamq.outbox import OutboxMessage, Relay, SqlOutboxStore
 from reliamq.outbox.table import OutboxLease, columns_of
-from reliamq.outbox.topic_backoff import Resting
+from reliamq.outbox.topic_backoff import TopicBackoff
 from reliamq.outbox.wakeup import was_woken
 from reliamq.settings import DEFAULT_TABLES
 from reliamq.spi import (
@@ -399,29 +399,29 @@ async def test_a_topic_that_takes_nothing_holds_up_no_other_however_many_rows_wa
 
 
 async def test_a_topic_rests_twice_as_long_each_time_until_it_takes_something() -> None:
-    resting, rests = Resting(), list[float]()
+    backoff, rests = TopicBackoff(), list[float]()
     for _ in range(8):
-        resting.judge({"a", "b"}, took={"b"})
-        rests.append(resting._rests["a"][0] - time.monotonic())
-        assert resting.topics() == ["a"]
+        backoff.record_send({"a", "b"}, available={"b"})
+        rests.append(backoff._backoffs["a"][0] - time.monotonic())
+        assert backoff.excluded_topics() == ["a"]
 
     assert rests == pytest.approx([0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 5, 5], abs=0.05)
-    resting.judge({"a"}, took={"a"})
-    assert (resting.topics(), resting.seconds()) == ([], 0)
+    backoff.record_send({"a"}, available={"a"})
+    assert (backoff.excluded_topics(), backoff.sleep_seconds()) == ([], 0)
 
 
 async def test_looking_past_a_topic_that_rests_takes_a_twentieth_of_the_time_if_there_is_nothing_to_find() -> None:
-    resting = Resting()
-    resting.looked(0.1, found=False)
-    assert resting.may_look()
+    backoff = TopicBackoff()
+    backoff.record_claim(0.1, found=False)
+    assert backoff.may_claim()
     for _ in range(7):
-        resting.judge({"a"}, took=set())
-    assert (resting.may_look(), resting.seconds()) == (False, pytest.approx(1.9, abs=0.05))
-    resting.looked(0.01, found=True)
+        backoff.record_send({"a"}, available=set())
+    assert (backoff.may_claim(), backoff.sleep_seconds()) == (False, pytest.approx(1.9, abs=0.05))
+    backoff.record_claim(0.01, found=True)
     await anyio.sleep(0.02)
-    assert resting.may_look()
-    resting.looked(0.001, found=False)
-    assert (resting.may_look(), resting.seconds()) == (False, pytest.approx(1.0, abs=0.05))
+    assert backoff.may_claim()
+    backoff.record_claim(0.001, found=False)
+    assert (backoff.may_claim(), backoff.sleep_seconds()) == (False, pytest.approx(1.0, abs=0.05))
 
 
 # --- sizes ------------------------------------------------------------------------------------------------------------
@@ -749,9 +749,9 @@ async def test_a_stopping_relay_finishes_its_batch_and_frees_its_claim(
 
 
 def test_a_relay_whose_send_timed_out_leaves_the_topic_to_other_relays_for_a_while() -> None:
-    resting = Resting()
+    backoff = TopicBackoff()
     before = time.monotonic()
 
-    resting.judge({"a"}, took=set(), held_seconds=7.5)
+    backoff.record_send({"a"}, available=set(), held_seconds=7.5)
 
-    assert before + 2 <= resting._rests["a"][0] <= time.monotonic() + 2
+    assert before + 2 <= backoff._backoffs["a"][0] <= time.monotonic() + 2

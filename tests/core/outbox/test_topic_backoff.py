@@ -17,7 +17,7 @@ pytestmark = pytest.mark.anyio
 async def test_a_backlog_beside_a_topic_that_rests_is_sent_without_pauses(
     engine: AsyncEngine, store: SqlOutboxStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in ("FIRST_REST_SECONDS", "LONGEST_REST_SECONDS", "IDLE_AFTER_ROWS"):
+    for name in ("FIRST_BACKOFF_SECONDS", "MAX_BACKOFF_SECONDS", "THROTTLE_AFTER_ROWS"):
         monkeypatch.setattr(topic_backoff, name, 1e9)  # a pause after a claim that found rows would never end
 
     def judge(message: Message) -> Outcome | None:

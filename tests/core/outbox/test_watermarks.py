@@ -37,8 +37,8 @@ LEASE, ACCOUNTS = timedelta(seconds=30), 300
 @pytest.fixture(autouse=True)
 def _eager(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each claim looks where rows begin, and none from the beginning."""
-    monkeypatch.setattr(watermarks, "LOOK_SECONDS", 0.0)
-    monkeypatch.setattr(watermarks, "WHOLE_SECONDS", 1e9)
+    monkeypatch.setattr(watermarks, "REFRESH_SECONDS", 0.0)
+    monkeypatch.setattr(watermarks, "FULL_SCAN_SECONDS", 1e9)
 
 
 async def send_all(store: SqlOutboxStore, name: str = "one") -> list[OutboxRow]:
@@ -110,12 +110,12 @@ async def test_a_slow_look_learns_nothing_from_another_one_of_the_same_relay(
         tasks.start_soon(send_slowly)
         with anyio.fail_after(10):
             await answered.wait()
-        monkeypatch.setattr(watermarks, "LOOK_SECONDS", 1e9)
+        monkeypatch.setattr(watermarks, "REFRESH_SECONDS", 1e9)
         outbox.add(late, orders, Order(account="late", number=1))
         await late.flush()
         await add_everywhere(engine, 1)
         assert await store.claim("one", limit=1_000, lease=LEASE)
-        monkeypatch.setattr(watermarks, "LOOK_SECONDS", 0.0)
+        monkeypatch.setattr(watermarks, "REFRESH_SECONDS", 0.0)
         await send_all(store)  # would note a position behind the late one, and who is at work
         may_go_on.set()
     await add(engine, ("late", 2))
@@ -150,7 +150,7 @@ async def test_what_is_rolled_back_keeps_nothing_back(engine: AsyncEngine, store
         await add_everywhere(engine, number)
         assert len(await send_all(store)) == ACCOUNTS
 
-    assert min(store._claims._floors.positions) > 2 * ACCOUNTS  # type: ignore[attr-defined]
+    assert min(store._claims._watermarks.positions) > 2 * ACCOUNTS  # type: ignore[attr-defined]
 
 
 @pytest.mark.parametrize(
@@ -180,7 +180,7 @@ async def test_a_claim_does_not_look_at_removed_rows_that_an_open_transaction_mi
         assert len(await store.claim("one", limit=ACCOUNTS, lease=LEASE)) > ACCOUNTS // 4
         read, where = await rows_read(engine) - before, await reads_by_index(engine) - where
 
-    assert read < 10 * ACCOUNTS, (where, store._claims._floors.positions)  # type: ignore[attr-defined]
+    assert read < 10 * ACCOUNTS, (where, store._claims._watermarks.positions)  # type: ignore[attr-defined]
 
 
 async def reads_by_index(engine: AsyncEngine) -> Counter[str]:
@@ -198,7 +198,7 @@ async def test_rows_that_are_put_back_by_somebody_else_are_found_again(
     assert await SqlOutboxStore(engine).requeue(None) == 1
     assert await send_all(store) == []
 
-    monkeypatch.setattr(watermarks, "WHOLE_SECONDS", 0.0)
+    monkeypatch.setattr(watermarks, "FULL_SCAN_SECONDS", 0.0)
     assert numbers_of("a", await send_all(store)) == [1]
 
 
@@ -219,7 +219,7 @@ async def test_a_prepared_transaction_is_still_at_work_also_after_a_restart(
                 await session.flush()
                 await add_everywhere(engine, 1)
                 with monkeypatch.context() as seldom:
-                    seldom.setattr(watermarks, "LOOK_SECONDS", 1e9)
+                    seldom.setattr(watermarks, "REFRESH_SECONDS", 1e9)
                     await send_all(store)
                 await add_everywhere(engine, 2)  # it looks, and knows of a later position by now
                 await send_all(store)
@@ -248,7 +248,7 @@ async def test_rows_that_are_put_back_are_found_also_while_a_writer_stays(
         outbox.add(late, orders, Order(account="late", number=1))
         await late.flush()
         assert await SqlOutboxStore(engine).requeue(None) == 1
-        monkeypatch.setattr(watermarks, "WHOLE_SECONDS", 0.0)
+        monkeypatch.setattr(watermarks, "FULL_SCAN_SECONDS", 0.0)
         assert numbers_of("a", await send_all(store)) == [1]
 
 
@@ -261,10 +261,10 @@ async def test_positions_that_begin_anew_are_found(
         await send_all(store)
     async with engine.begin() as connection:
         await connection.execute(text("TRUNCATE reliamq_outbox RESTART IDENTITY"))
-    monkeypatch.setattr(watermarks, "WHOLE_SECONDS", 0.0)
+    monkeypatch.setattr(watermarks, "FULL_SCAN_SECONDS", 0.0)
     await add(engine, ("a", 1))
     assert numbers_of("a", await send_all(store)) == [1]
-    monkeypatch.setattr(watermarks, "WHOLE_SECONDS", 1e9)
+    monkeypatch.setattr(watermarks, "FULL_SCAN_SECONDS", 1e9)
     for number in range(3):
         await add_everywhere(engine, number)
         assert len(await send_all(store)) == ACCOUNTS

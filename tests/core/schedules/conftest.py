@@ -31,7 +31,7 @@ only_postgresql = pytest.mark.parametrize("database", ["psycopg"], indirect=True
 @pytest.fixture(autouse=True)
 def _relays_look_often(monkeypatch: pytest.MonkeyPatch) -> None:
     """Relays pause by the machine's clock, which does not jump when a test sets the database's."""
-    monkeypatch.setattr(delayed, "LOOK_SECONDS", 0.0)
+    monkeypatch.setattr(delayed, "POLL_SECONDS", 0.0)
 
 
 class DatabaseClock:

@@ -180,7 +180,7 @@ def test_where_rows_are_not_kept_it_says_how_to_keep_them(run: Run, sent: Sent, 
     done = run("outbox", "replay", "--since", "2h", "--app", "orders:app")
 
     assert done.returncode == 2
-    assert "sent rows are not kept, so there is nothing to send again; set outbox.keep" in done.stderr
+    assert "sent rows are not kept, so there is nothing to replay; set outbox.keep" in done.stderr
 
 
 def test_an_older_database_is_told_what_it_lacks_until_the_application_was_started(run: Run, folder: Path) -> None:

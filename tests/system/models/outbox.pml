@@ -7,10 +7,10 @@
  *
  * Sources:
  *   src/reliamq/outbox/relay.py          Relay._turn, Relay._relay
- *   src/reliamq/outbox/store.py            SqlOutboxStore._claim, _first_rows, settle
- *   src/reliamq/outbox/sent.py           SentRows.hold, take_over, replay
+ *   src/reliamq/outbox/store.py          SqlOutboxStore._claim, _first_rows, settle
+ *   src/reliamq/outbox/sent.py           SentRows.block_replays, retain, replay
  *   src/reliamq/outbox/claims/rows.py    Rows.free_buckets
- *   src/reliamq/outbox/claims/watermarks.py  Floors
+ *   src/reliamq/outbox/claims/watermarks.py  LowWatermarks
  *
  * Properties:
  *   nothing_lost  Each committed message is in the outbox, on the broker, or kept for a replay that is still to come.

@@ -1,7 +1,7 @@
-"""The queries that find the outbox rows which a relay may send now, written for each database.
+"""The claim queries, which find the outbox rows that a relay may send now, for each database.
 
-A database plans a query by its statistics.  For a table that is mostly empty, they say nothing about a backlog.  So
-each query is written in a way that makes the database use the index, however wrong it guesses the number of rows (O6).
+The statistics of a table that is usually empty say nothing about a backlog. Each query is therefore written so that the
+planner uses the index, however wrong its row estimates are (O6).
 """
 
 from __future__ import annotations
@@ -21,51 +21,62 @@ __all__ = ["Claims", "claims_on"]
 
 
 class Claims(Protocol):
-    """The queries by which an outbox takes rows for a relay, written for one kind of database."""
+    """The database-specific queries with which a relay claims rows.
+
+    In all methods, `excluded` names the topics that are backing off. Their rows are ignored.
+    """
 
     async def prepare(self, *, idle: bool) -> None:
-        """Find out where the next claim begins to read each bucket.  idle: True if the last claim found no row."""
+        """Determine where the next claim starts reading each bucket. `idle` means that the last claim was empty."""
         ...
 
-    def forget(self) -> None:
-        """After rows were put back into the outbox, make the next claim read each bucket from its beginning."""
+    def reset(self) -> None:
+        """Make the next claim read each bucket from the start. Call this after a requeue or a replay."""
         ...
 
     async def plan_settlement(self, connection: AsyncConnection) -> None:
-        """Until the transaction ends, make the database find rows by an index, and not read the whole table."""
+        """Make the planner use indexes instead of table scans until the transaction ends."""
         ...
 
-    async def anything(self, connection: AsyncConnection, resting: Sequence[str]) -> bool:
-        """Return whether there is a row to send now, in a topic that is not `resting`."""
+    async def has_sendable_rows(self, connection: AsyncConnection, excluded: Sequence[str]) -> bool:
+        """Return whether any row can be sent now."""
         ...
 
     async def lease(
-        self, connection: AsyncConnection, relay: str, seconds: float, resting: Sequence[str], *, shares: bool
+        self, connection: AsyncConnection, relay: str, seconds: float, excluded: Sequence[str], *, take_half: bool
     ) -> Sequence[int]:
-        """Lease to a relay the free buckets that have rows to send, and return their numbers.
+        """Lease the free buckets that have sendable rows, and return their numbers.
 
-        seconds: how long the lease lasts.  resting: topics whose rows do not count.
-        shares: take only the half that has been free longest, so that other relays find some too.
+        Args:
+            connection: A connection in a transaction.
+            relay: The name of the lease owner.
+            seconds: The lease duration.
+            excluded: The topics to ignore.
+            take_half: Lease only the half that has been free longest, leaving the rest for other relays.
         """
         ...
 
     async def first_rows(
-        self, connection: AsyncConnection, buckets: Sequence[int], limit: int, max_bytes: int, resting: Sequence[str]
+        self, connection: AsyncConnection, buckets: Sequence[int], limit: int, max_bytes: int, excluded: Sequence[str]
     ) -> Sequence[Sequence[Any]]:
-        """Return the first rows to send in these buckets, ordered by position, as values of `Rows.columns`.
+        """Return the first sendable rows of the buckets, ordered by position, as values of `Rows.columns`.
 
-        limit: the most rows of all buckets together.  resting: topics whose rows are left out.
-        max_bytes: when the bodies together have this size, no more rows are taken.
+        Args:
+            connection: The connection to read with.
+            buckets: The leased buckets.
+            limit: The maximum number of rows across all buckets.
+            max_bytes: No further rows are returned once the bodies reach this total size.
+            excluded: The topics to ignore.
         """
         ...
 
     async def has_synchronous_standby(self, connection: AsyncConnection) -> bool:
-        """Return whether commits wait for a standby.  Call this after `lease`."""
+        """Return whether commits wait for a standby. Call this after `lease`."""
         ...
 
 
 def claims_on(engine: AsyncEngine, rows: Rows) -> Claims:
-    """Return the queries that are written for the engine's database."""
+    """Return the claim queries for the engine's database."""
     if engine.dialect.name == "postgresql":
         return PostgresqlClaims(engine, rows)
     return MysqlClaims(rows) if engine.dialect.name in MYSQL else SqliteClaims(rows)

@@ -1,12 +1,12 @@
-"""Tells a trickle, in which rows come all the time but only a few at once, and lets such rows gather on SQLite.
+"""Detects light, steady load, and on SQLite waits briefly so that each claim gets more rows.
 
-In a trickle a relay takes all free buckets.  If it left half of them to other relays, a bucket that it has just served
-would lose against every other one that gets a row, and could wait for seconds.
+Under such load, a relay leases all free buckets. If it left half of them to other relays, a bucket that it has just
+served would lose to every other bucket that receives a row, and could starve for seconds.
 
-On SQLite a relay takes the application's only write lock twice for each batch, however small the batch is.  Without a
-pause it would take that lock about as often as the application does.  The pause grows with the time for which the relay
-has never found the outbox empty, so a lone message does not wait, and neither does a backlog.  The handler of a lone
-message needs that lock too, and gets it before the relay removes the row.
+On SQLite, a relay takes the application's only write lock twice per batch, however small the batch is. Without
+lingering, it would take the lock about as often as the application does. The delay grows with the time since the outbox
+was last empty, so neither a single message nor a backlog is delayed. The handler of a single message needs the lock
+too, and gets it before the relay deletes the row.
 """
 
 from __future__ import annotations
@@ -21,42 +21,49 @@ from reliamq.spi import OutboxRow
 __all__ = ["Linger"]
 
 FEW_ROWS = 100
-PART, LONGEST_SECONDS = 0.1, 0.05
-"""A pause is a tenth of the time that the trickle has lasted, or of a lease, and at most a twentieth of a second."""
+LINGER_FRACTION = 0.1
+"""The delay as a fraction of how long the light load has lasted, or of the lease if that is shorter."""
+MAX_LINGER_SECONDS = 0.05
 HANDLER_SECONDS = 0.01
 
 
 class Linger:
-    """Knows since when every claim has found a few rows.  pauses: whether it lets rows gather."""
+    """Tracks how long every claim has returned only a few rows.
 
-    def __init__(self, *, pauses: bool) -> None:
-        self._pauses, self._has_just_begun = pauses, False
+    Args:
+        sleeps: Whether to delay claims, or only to detect the load.
+    """
+
+    def __init__(self, *, sleeps: bool) -> None:
+        self._sleeps = sleeps
+        self._just_started = False
         self._since: float | None = None
 
     @property
-    def is_on(self) -> bool:
-        """True if the last claim found a few rows."""
+    def is_active(self) -> bool:
+        """Whether the last claim returned a few rows: at least one, but no backlog."""
         return self._since is not None
 
-    def note(self, rows: Sequence[OutboxRow], *, limit: int, max_bytes: int) -> None:
-        """Note what a claim has found.  limit, max_bytes: how much it could have taken."""
-        self._has_just_begun = False
-        if not 0 < len(rows) < min(limit, FEW_ROWS) or sum(len(one.message.body) for one in rows) >= max_bytes:
-            self.end()
+    def record_claim(self, rows: Sequence[OutboxRow], *, limit: int, max_bytes: int) -> None:
+        """Record the result of a claim that had these limits."""
+        self._just_started = False
+        if not 0 < len(rows) < min(limit, FEW_ROWS) or sum(len(row.message.body) for row in rows) >= max_bytes:
+            self.reset()
         elif self._since is None:
-            self._since, self._has_just_begun = time.monotonic(), True
+            self._since = time.monotonic()
+            self._just_started = True
 
-    def end(self) -> None:
-        """Let the next claim begin without a pause."""
+    def reset(self) -> None:
+        """Let the next claim start without a delay."""
         self._since = None
 
-    async def let_rows_gather(self, lease: timedelta) -> None:
-        """Pause if the last claim found a few rows.  lease: that of the next claim, whose time runs already."""
-        if self._pauses and self._since is not None:
+    async def wait_for_rows(self, lease: timedelta) -> None:
+        """Sleep if the last claim returned a few rows. The sleep counts against `lease`, the next claim's lease."""
+        if self._sleeps and self._since is not None:
             seconds = min(time.monotonic() - self._since, lease.total_seconds())
-            await asyncio.sleep(min(PART * seconds, LONGEST_SECONDS))
+            await asyncio.sleep(min(LINGER_FRACTION * seconds, MAX_LINGER_SECONDS))
 
-    async def let_handlers_write(self) -> None:
-        """Pause after the first rows of a trickle were sent."""
-        if self._pauses and self._has_just_begun:
+    async def yield_to_handlers(self) -> None:
+        """Sleep after the first small batch was sent, so that its handlers get the write lock first."""
+        if self._sleeps and self._just_started:
             await asyncio.sleep(HANDLER_SECONDS)

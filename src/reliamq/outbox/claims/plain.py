@@ -1,4 +1,4 @@
-"""What the claims on SQLite and on MySQL have in common: they read each bucket from its beginning."""
+"""The base of the claim queries for SQLite and MySQL, which read each bucket from the start."""
 
 from __future__ import annotations
 
@@ -11,90 +11,109 @@ from typing import Any
 from sqlalchemy import Integer, Select, bindparam, select, union_all
 from sqlalchemy.ext.asyncio import AsyncConnection
 
-from reliamq.outbox.claims.rows import LIMIT, MAX_BYTES, SHARE, Rows, bytes_before, resting_parameters, share_of
+from reliamq.outbox.claims.rows import (
+    BUCKET_LIMIT,
+    LIMIT,
+    MAX_BYTES,
+    Rows,
+    bucket_limit,
+    bytes_before,
+    exclusion_parameters,
+)
 
 __all__ = ["PlainClaims"]
 
 First = Callable[[Rows, Any, Any, bool], Select[Any]]
-"""Takes an outbox, a bucket's number, a limit and `some_rest`.  Returns a query for the bucket's first positions."""
+"""Builds the query for a bucket's first positions from `Rows`, the bucket number, a limit and `has_excluded`."""
 
 
 class PlainClaims(ABC):
     """See `reliamq.outbox.claims.Claims`.
 
-    first: returns the query for the first positions of one bucket.
+    Args:
+        rows: The query fragments of the outbox.
+        first: Builds the query for the first positions of one bucket.
     """
 
     def __init__(self, rows: Rows, first: First) -> None:
-        self._rows, self._first = rows, first
-        self._lease = rows.lease(rows.lease_of.bucket.in_(bindparam("buckets", expanding=True)))
+        self._rows = rows
+        self._first = first
+        self._lease = rows.lease(rows.lease_row.bucket.in_(bindparam("buckets", expanding=True)))
 
-    async def prepare(self, *, idle: bool) -> None:  # noqa: B027  # the databases with these claims need none of it
+    async def prepare(self, *, idle: bool) -> None:  # noqa: B027  # no subclass needs to override these
         """Do nothing, because these queries need no preparation."""
 
-    def forget(self) -> None:  # noqa: B027
-        """Do nothing, because these claims read each bucket from its beginning anyway."""
+    def reset(self) -> None:  # noqa: B027
+        """Do nothing, because these queries always read each bucket from the start."""
 
     async def plan_settlement(self, connection: AsyncConnection) -> None:  # noqa: B027
-        """Do nothing: SQLite uses the index by itself, and the statements have a hint for MySQL."""
+        """Do nothing: SQLite uses the index anyway, and the statements have an index hint for MySQL."""
 
-    async def anything(self, connection: AsyncConnection, resting: Sequence[str]) -> bool:
-        """See `reliamq.outbox.claims.Claims.anything`."""
-        return await connection.scalar(_anything(self._rows, bool(resting)), resting_parameters(resting)) is not None
+    async def has_sendable_rows(self, connection: AsyncConnection, excluded: Sequence[str]) -> bool:
+        """See `reliamq.outbox.claims.Claims.has_sendable_rows`."""
+        query = _any_sendable_row(self._rows, bool(excluded))
+        return await connection.scalar(query, exclusion_parameters(excluded)) is not None
 
     async def lease(
-        self, connection: AsyncConnection, relay: str, seconds: float, resting: Sequence[str], *, shares: bool
+        self, connection: AsyncConnection, relay: str, seconds: float, excluded: Sequence[str], *, take_half: bool
     ) -> Sequence[int]:
         """See `reliamq.outbox.claims.Claims.lease`."""
-        free = await self.free_buckets(connection, relay, resting)
-        taken = free[: (len(free) + 1) // 2] if shares else free
+        free = await self.free_buckets(connection, relay, excluded)
+        taken = free[: (len(free) + 1) // 2] if take_half else free
         if taken:
             await connection.execute(self._lease, {"buckets": taken, "relay": relay, "seconds": seconds})
         return taken
 
     async def has_synchronous_standby(self, connection: AsyncConnection) -> bool:
-        """Return False, which is the answer for SQLite."""
+        """Return False, because SQLite has no standby."""
         del connection
         return False
 
     @abstractmethod
-    async def free_buckets(self, connection: AsyncConnection, relay: str, resting: Sequence[str]) -> Sequence[int]:
-        """Lock the free buckets that have rows to send, and return their numbers, the longest free first.
+    async def free_buckets(self, connection: AsyncConnection, relay: str, excluded: Sequence[str]) -> Sequence[int]:
+        """Lock the free buckets that have sendable rows, and return their numbers, longest free first.
 
-        relay: the name of the relay, whose own buckets count as free.  resting: topics whose rows do not count.
+        Buckets that `relay` already holds count as free. Rows of `excluded` topics are ignored.
         """
 
     async def first_rows(
-        self, connection: AsyncConnection, buckets: Sequence[int], limit: int, max_bytes: int, resting: Sequence[str]
+        self, connection: AsyncConnection, buckets: Sequence[int], limit: int, max_bytes: int, excluded: Sequence[str]
     ) -> Sequence[Sequence[Any]]:
         """See `reliamq.outbox.claims.Claims.first_rows`."""
-        # Filled up to a power of two with a bucket that does not exist, because each new query is slow to compile
-        room = 1 << (len(buckets) - 1).bit_length()
-        chosen = {f"bucket_{number}": bucket for number, bucket in zip_longest(range(room), buckets, fillvalue=-1)}
-        parameters = {**chosen, "share": share_of(buckets, limit), "limit": limit, "max_bytes": max_bytes}
-        question = _chosen_rows(self._rows, room, self._first, bool(resting))
-        found: Sequence[Any] = (await connection.execute(question, {**parameters, **resting_parameters(resting)})).all()
+        # Pad to a power of two with a nonexistent bucket, because each distinct query is slow to compile
+        padded = 1 << (len(buckets) - 1).bit_length()
+        chosen = {f"bucket_{number}": bucket for number, bucket in zip_longest(range(padded), buckets, fillvalue=-1)}
+        parameters = {
+            **chosen,
+            "bucket_limit": bucket_limit(buckets, limit),
+            "limit": limit,
+            "max_bytes": max_bytes,
+            **exclusion_parameters(excluded),
+        }
+
+        query = _first_rows(self._rows, padded, self._first, bool(excluded))
+        found: Sequence[Any] = (await connection.execute(query, parameters)).all()
         return found
 
 
 @cache
-def _anything(rows: Rows, some_rest: bool) -> Select[Any]:
-    """Return a query that finds one row to send, if there is any.  some_rest: True leaves out resting topics."""
-    return select(rows.row.bucket).where(*rows.may_go(some_rest)).order_by(rows.row.bucket, rows.row.position).limit(1)
-
-
-@cache  # for each number of buckets, because making the query anew costs more than the database's work
-def _chosen_rows(rows: Rows, buckets: int, first: First, some_rest: bool) -> Select[Any]:
-    """Return the query for the first rows of several buckets.
-
-    buckets: how many there are.  some_rest: True leaves out resting topics.
-    """
-    numbers = [bindparam(f"bucket_{number}", type_=Integer) for number in range(buckets)]
-    # Each bucket is read by the index: one ORDER BY over all of them would sort the whole backlog
-    union = union_all(*[select(first(rows, number, SHARE, some_rest).subquery()) for number in numbers]).subquery()
-    chosen = select(union.c.position).order_by(union.c.position).limit(LIMIT).subquery()
+def _any_sendable_row(rows: Rows, has_excluded: bool) -> Select[Any]:
     row = rows.row
-    # Only lengths are read here, or the database would copy the bodies to a table on disk
+    return select(row.bucket).where(*rows.sendable(has_excluded)).order_by(row.bucket, row.position).limit(1)
+
+
+@cache  # building the query costs more than executing it
+def _first_rows(rows: Rows, bucket_count: int, first: First, has_excluded: bool) -> Select[Any]:
+    """Return the query for the first sendable rows of `bucket_count` buckets."""
+    numbers = [bindparam(f"bucket_{number}", type_=Integer) for number in range(bucket_count)]
+
+    # Read each bucket through the index, because a single ORDER BY over all buckets would sort the whole backlog
+    per_bucket = [select(first(rows, number, BUCKET_LIMIT, has_excluded).subquery()) for number in numbers]
+    union = union_all(*per_bucket).subquery()
+    chosen = select(union.c.position).order_by(union.c.position).limit(LIMIT).subquery()
+
+    # Read only the lengths here, or the database would copy the bodies to a temporary table on disk
+    row = rows.row
     before = bytes_before(row.body, row.position).label("before")
     sized = select(row.position, before).join(chosen, chosen.c.position == row.position).subquery()
     fits = (sized.c.position == row.position) & (sized.c.before < MAX_BYTES)

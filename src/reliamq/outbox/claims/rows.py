@@ -1,7 +1,7 @@
-"""The SQL conditions for rows that a relay may send, as far as they are the same for all databases.
+"""Query fragments for sendable rows that are common to all databases.
 
-A topic *rests* while it cannot be published to.  `some_rest` says whether there are such topics.  If so, the query
-leaves out their rows, and has a bind parameter `resting` with the names of the topics.
+Claims exclude a topic while the relay is backing off from it. `has_excluded` says whether there are such topics. If so,
+the query has a bind parameter `excluded_topics` with their names.
 """
 
 from __future__ import annotations
@@ -35,119 +35,149 @@ from reliamq.outbox.table import OutboxTables
 from reliamq.spi import Message, OutboxRow
 from reliamq.spi.messages import NO_HEADERS
 
-__all__ = ["COLUMNS", "LIMIT", "MAX_BYTES", "SHARE", "Rows", "bytes_before", "outbox_row", "resting_parameters"]
-__all__ += ["rows_of", "share_of"]
+__all__ = [
+    "BUCKET_LIMIT",
+    "COLUMNS",
+    "LIMIT",
+    "MAX_BYTES",
+    "Rows",
+    "bucket_limit",
+    "bytes_before",
+    "exclusion_parameters",
+    "outbox_row",
+    "rows_of",
+]
 
 FAIRNESS = 4
-"""One bucket may fill up to four times its even part of a claim, so that a full bucket gets on."""
+"""A bucket may fill up to four times its even portion of a claim, so that a hot bucket makes progress."""
 
 COLUMNS = (
-    *("position", "attempts", "topic", "body", "message_id", "type", "source", "time"),
-    *("key", "content_type", "only_group", "headers"),
+    "position",
+    "attempts",
+    "topic",
+    "body",
+    "message_id",
+    "type",
+    "source",
+    "time",
+    "key",
+    "content_type",
+    "only_group",
+    "headers",
 )
-SHARE, LIMIT = bindparam("share", type_=Integer), bindparam("limit", type_=Integer)
-"""The parameters for the most rows of one bucket, and of a whole claim."""
+BUCKET_LIMIT = bindparam("bucket_limit", type_=Integer)
+"""The maximum number of rows from one bucket."""
+LIMIT = bindparam("limit", type_=Integer)
+"""The maximum number of rows in a claim."""
 MAX_BYTES = bindparam("max_bytes", type_=BigInteger)
-"""The parameter for the most bytes: a row with so many `bytes_before` does not belong to the claim."""
+"""The size limit of a claim. A row is left out if its `bytes_before` reaches this value."""
 
 
 class Rows:
-    """Makes the parts of queries for one outbox.
+    """Builds query fragments for one outbox.
 
-    row, lease_of: the columns of its messages and of its leases.  columns: those that `outbox_row` reads.
-    earlier: the columns of another row, in a subquery.  waiting, due: the conditions that a row is not parked, and
-        that it waits for no retry either.
-    idle_since: since when a free bucket has had no relay; 0, if the clock was set back since.
+    Attributes:
+        tables: The tables of the outbox.
+        row: The columns of the message table.
+        lease_row: The columns of the lease table.
+        columns: The columns that `outbox_row` reads.
+        earlier: The columns of the message table under an alias, for subqueries.
+        not_parked: The condition that a row is not parked.
+        due: The conditions that a row is neither parked nor waiting for a retry.
+        idle_since: The time since which a free bucket has had no owner, or 0 if the clock has stepped back since.
     """
 
     def __init__(self, tables: OutboxTables) -> None:
-        self.tables, self.row, self.lease_of = tables, tables.message.c, tables.lease.c
+        self.tables = tables
+        self.row = tables.message.c
+        self.lease_row = tables.lease.c
         self.columns: Sequence[ColumnElement[Any]] = [self.row[name] for name in COLUMNS]
         self.earlier = tables.message.alias("earlier").c
-        self.waiting = self.row.parked_at.is_(None)
-        self.due = (self.waiting, self.row.available_at <= now_seconds())
-        self.idle_since = case((self.lease_of.until > now_seconds(), 0.0), else_=self.lease_of.until)
+        self.not_parked = self.row.parked_at.is_(None)
+        self.due = (self.not_parked, self.row.available_at <= now_seconds())
+        self.idle_since = case((self.lease_row.until > now_seconds(), 0.0), else_=self.lease_row.until)
 
     def waiting_for_retry(self, bucket: Any, not_parked: Any = None) -> Select[Any]:
-        """Return a subquery for rows that wait for a retry and have the same key as the row of the outer query.
+        """Return a subquery for rows that are waiting for a retry and have the same key as the outer query's row.
 
-        While there are any, that row must wait too (O3).  bucket: the number of the key's bucket, in SQL.
-        not_parked: the condition that a row of the subquery is not parked, in SQL; None: the plain one.
+        While such a row exists, the outer row is blocked too (O3).
+
+        Args:
+            bucket: A SQL expression for the key's bucket number.
+            not_parked: An alternative form of the condition that a row of the subquery is not parked.
         """
         earlier = self.earlier
         return select(earlier.position).where(
-            # Only if the bucket is a constant does MySQL use the whole index (bucket, available_at)
+            # MySQL uses the full index (bucket, available_at) only if the bucket is a constant
             earlier.bucket == bucket,
             earlier.parked_at.is_(None) if not_parked is None else not_parked,
-            text("earlier.available_at > 0"),  # in the words of the partial index
+            text("earlier.available_at > 0"),  # must match the predicate of the partial index
             earlier.available_at > now_seconds(),
             earlier.key == self.row.key,
             earlier.topic == self.row.topic,
         )
 
-    def awake(self, some_rest: bool) -> tuple[ColumnElement[bool], ...]:
-        """Return the condition that leaves out resting topics, if there are any (`some_rest`)."""
-        # The condition costs time, because the database reads every row of these topics
-        return (self.row.topic.not_in(bindparam("resting", type_=String, expanding=True)),) if some_rest else ()
+    def not_excluded(self, has_excluded: bool) -> tuple[ColumnElement[bool], ...]:
+        """Return the condition that filters out the excluded topics, or no condition if there are none."""
+        if not has_excluded:  # the condition is expensive, because the database reads every row of these topics
+            return ()
+        return (self.row.topic.not_in(bindparam("excluded_topics", type_=String, expanding=True)),)
 
-    def may_go(self, some_rest: bool) -> tuple[ColumnElement[bool], ...]:
-        """Return the conditions for rows that may be sent now.  some_rest: True leaves out resting topics."""
-        held_back = self.waiting_for_retry(self.row.bucket).exists()
-        return (*self.due, *self.awake(some_rest), ~held_back)  # the last condition costs the most
+    def sendable(self, has_excluded: bool) -> tuple[ColumnElement[bool], ...]:
+        """Return the conditions for rows that may be sent now."""
+        blocked = self.waiting_for_retry(self.row.bucket).exists()
+        return (*self.due, *self.not_excluded(has_excluded), ~blocked)  # the most expensive condition comes last
 
     def first_positions(self, bucket: Any, *conditions: Any) -> Select[Any]:
-        """Return a query for the positions of the rows in one bucket that fulfil the conditions, lowest first."""
-        # With BETWEEN, not `=`, and sorted as the index is, the database uses the index, and does not read the whole
-        # table when it guesses wrong how full a bucket is
+        """Return a query for the positions of a bucket's rows that meet the conditions, in ascending order."""
+        # BETWEEN instead of `=`, with the index's sort order, makes the planner use the index even if it misjudges how
+        # full the bucket is
         first = select(self.row.position).where(self.row.bucket.between(bucket, bucket), *conditions)
         return first.order_by(self.row.bucket, self.row.position)
 
     def free_buckets(self, has_rows: ColumnElement[bool]) -> Select[int]:
         """Return a query that locks the buckets that a relay may lease, and returns their numbers, longest free first.
 
-        has_rows: the SQL condition that a bucket has rows to send.  The parameter `relay` is the relay's name.
+        `has_rows` is the condition that a bucket has sendable rows. The bind parameter `relay` is the relay's name.
         """
-        lease_of = self.lease_of
-        of_this_relay = lease_of.owner == bindparam("relay", type_=String)
-        free = or_(lease_of.owner.is_(None), lease_of.until <= now_seconds(), of_this_relay)
-        query = select(lease_of.bucket).where(free, has_rows).order_by(self.idle_since)
+        lease_row = self.lease_row
+        of_this_relay = lease_row.owner == bindparam("relay", type_=String)
+        free = or_(lease_row.owner.is_(None), lease_row.until <= now_seconds(), of_this_relay)
+        query = select(lease_row.bucket).where(free, has_rows).order_by(self.idle_since)
         return query.with_for_update(skip_locked=True, of=self.tables.lease)
 
     def lease(self, chosen: ColumnElement[bool]) -> Update:
-        """Return an UPDATE that leases buckets to a relay.  chosen: the condition for these buckets, in SQL.
+        """Return an UPDATE that leases the buckets that match `chosen`.
 
-        Its parameters are `relay`, the relay's name, and `seconds`, the length of the lease.
+        Its bind parameters are `relay`, the relay's name, and `seconds`, the lease duration.
         """
         until = now_seconds() + bindparam("seconds", type_=Double)
         return update(self.tables.lease).where(chosen).values(owner=bindparam("relay"), until=until)
 
 
-@cache  # queries are cached for each of these objects
+@cache  # queries are cached per `Rows` instance
 def rows_of(tables: OutboxTables) -> Rows:
-    """Return the parts of queries for the outbox with these tables."""
+    """Return the query fragments for the outbox with these tables."""
     return Rows(tables)
 
 
-def resting_parameters(resting: Sequence[str]) -> dict[str, Any]:
-    """Return the bind parameter that tells a query which topics are resting."""
-    return {"resting": list(resting)} if resting else {}
+def exclusion_parameters(excluded: Sequence[str]) -> dict[str, Any]:
+    """Return the bind parameter that names the excluded topics, if there are any."""
+    return {"excluded_topics": list(excluded)} if excluded else {}
 
 
 def bytes_before(body: Any, position: Any) -> ColumnElement[int]:
-    """Return SQL for a running total: at each row of a query, the bytes of all bodies before it.
-
-    A claim ends where this reaches its limit.  body, position: the columns to use.
-    """
+    """Return a SQL expression for the total size of the bodies of all preceding rows, ordered by `position`."""
     return func.coalesce(func.sum(func.length(body)).over(order_by=position, rows=(None, -1)), 0)
 
 
-def share_of(buckets: Sequence[int], limit: int) -> int:
-    """Return the most rows that a claim takes from one of these buckets.  limit: the most rows of the whole claim."""
+def bucket_limit(buckets: Sequence[int], limit: int) -> int:
+    """Return the maximum number of rows per bucket, for a claim of at most `limit` rows from these buckets."""
     return limit if len(buckets) == 1 else FAIRNESS * limit // len(buckets) + 1
 
 
 def outbox_row(found: Sequence[Any], replays: int = 0) -> OutboxRow:
-    """Make an OutboxRow of the values of `Rows.columns`.  replays: how many replays there were before the claim."""
+    """Build an `OutboxRow` from the values of `Rows.columns`. `replays` identifies the last replay before the claim."""
     position, attempts, topic, body, message_id, kind, source, time, key, content_type, only_group, headers = found
     message = Message(
         topic,

@@ -1,4 +1,4 @@
-"""The queries by which a relay claims rows of the outbox on SQLite."""
+"""Claim queries for SQLite."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from sqlalchemy import Select
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from reliamq.outbox.claims.plain import PlainClaims
-from reliamq.outbox.claims.rows import Rows, resting_parameters
+from reliamq.outbox.claims.rows import Rows, exclusion_parameters
 
 __all__ = ["SqliteClaims"]
 
@@ -21,17 +21,17 @@ class SqliteClaims(PlainClaims):
     def __init__(self, rows: Rows) -> None:
         super().__init__(rows, _first)
 
-    async def free_buckets(self, connection: AsyncConnection, relay: str, resting: Sequence[str]) -> Sequence[int]:
+    async def free_buckets(self, connection: AsyncConnection, relay: str, excluded: Sequence[str]) -> Sequence[int]:
         """See `PlainClaims.free_buckets`."""
-        parameters = {"relay": relay, **resting_parameters(resting)}
-        return (await connection.scalars(_free_buckets(self._rows, bool(resting)), parameters)).all()
+        parameters = {"relay": relay, **exclusion_parameters(excluded)}
+        return (await connection.scalars(_free_buckets(self._rows, bool(excluded)), parameters)).all()
 
 
-def _first(rows: Rows, bucket: Any, limit: Any, some_rest: bool) -> Select[Any]:
-    """Return a query for the positions of a bucket's first rows to send.  some_rest: True leaves out resting topics."""
-    return rows.first_positions(bucket, *rows.may_go(some_rest)).limit(limit)
+def _first(rows: Rows, bucket: Any, limit: Any, has_excluded: bool) -> Select[Any]:
+    """Return a query for the positions of a bucket's first sendable rows."""
+    return rows.first_positions(bucket, *rows.sendable(has_excluded)).limit(limit)
 
 
 @cache
-def _free_buckets(rows: Rows, some_rest: bool) -> Select[int]:
-    return rows.free_buckets(_first(rows, rows.lease_of.bucket, 1, some_rest).scalar_subquery().is_not(None))
+def _free_buckets(rows: Rows, has_excluded: bool) -> Select[int]:
+    return rows.free_buckets(_first(rows, rows.lease_row.bucket, 1, has_excluded).scalar_subquery().is_not(None))
