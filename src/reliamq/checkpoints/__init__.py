@@ -1,8 +1,8 @@
 """Detects that a broker or the database went back in time, even if no process was running when it happened (S5).
 
-A server that was restored from a backup is consistent in itself, so the evidence has to be kept elsewhere. Workers
-store a growing number for each consumer group, the checkpoint, in three steps: they *reserve* it in the application's
-database, write it to the broker, and *confirm* it in the database. Wherever a worker stops,
+A server that was restored from a backup is internally consistent, so the evidence has to be kept elsewhere. Workers
+store an increasing number for each consumer group, the checkpoint, in three steps: they *reserve* it in the
+application's database, write it to the broker, and *confirm* it in the database. At whichever step a worker stops,
 
     confirmed <= the broker's checkpoint <= reserved.
 

@@ -13,7 +13,7 @@ from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.checkpoints.protocols import DatabaseState, GroupKey
-from reliamq.database import READING, lacks_table, lasting_faults, now_seconds
+from reliamq.database import READING, lacks_table, now_seconds, permanent_errors
 from reliamq.idempotency.tables import lock, placed
 from reliamq.idempotency.versions import retry_on_conflict
 from reliamq.outbox.transaction_settings import set_idle_timeout
@@ -27,7 +27,7 @@ TIMEOUT_SECONDS = 10.0
 
 
 class DatabaseCheckpoints:
-    """Stores the checkpoints of one broker. Its methods raise the errors of the database, and TimeoutError.
+    """Stores the checkpoints of one broker. Its methods raise database errors and TimeoutError.
 
     The column `until` of a reserved checkpoint holds its lead; see `DatabaseState`.
     """
@@ -41,7 +41,7 @@ class DatabaseCheckpoints:
         self._broker_url = broker_url
 
     async def read(self, groups: Sequence[GroupKey]) -> DatabaseState:
-        with lasting_faults(self._engine.url):
+        with permanent_errors(self._engine.url):
             async with asyncio.timeout(TIMEOUT_SECONDS), self._reading.connect() as connection:
                 return await self._read(connection, groups, locks=False)
 
@@ -49,13 +49,13 @@ class DatabaseCheckpoints:
         """Reserve the next checkpoint for the groups, and return it once the commit is durable.
 
         Args:
-            groups: The groups.
-            above: The checkpoint is higher than this, and than all that the database has for the groups.
+            groups: The consumer groups.
+            above: The new checkpoint exceeds this value and every stored checkpoint of the groups.
             inspect: Called with the state that is about to be overwritten, even if the commit then fails.
         """
         attempt = partial(self._reserve, groups, above, inspect)
 
-        with lasting_faults(self._engine.url):
+        with permanent_errors(self._engine.url):
             async with asyncio.timeout(TIMEOUT_SECONDS):
                 try:
                     return await retry_on_conflict(attempt)
@@ -63,7 +63,7 @@ class DatabaseCheckpoints:
                     return await retry_on_conflict(attempt)
 
     async def confirm(self, groups: Sequence[GroupKey], value: int) -> None:
-        """Note that the broker has stored a checkpoint that `reserve` returned."""
+        """Record that the broker has stored a checkpoint that `reserve` returned."""
         table = self._table
         names = [self._confirmed_name(group) for group in groups]
         advance = update(table).where(table.c.name.in_(names), table.c.token < value).values(token=value)
@@ -73,7 +73,7 @@ class DatabaseCheckpoints:
                 await set_idle_timeout(connection)
                 await connection.execute(advance)
 
-        with lasting_faults(self._engine.url):
+        with permanent_errors(self._engine.url):
             async with asyncio.timeout(TIMEOUT_SECONDS):
                 await retry_on_conflict(attempt)
 

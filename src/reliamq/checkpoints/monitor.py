@@ -35,7 +35,7 @@ SHUTDOWN_SECONDS = 2.0
 
 
 class CheckpointMonitor:
-    """Monitors the consumer groups of one worker on one broker. No failure of it affects consumption.
+    """Monitors the consumer groups of one worker on one broker. Its failures never affect consumption.
 
     Args:
         backend: The broker.
@@ -61,8 +61,8 @@ class CheckpointMonitor:
         self._broker: Checkpoints | None = None
         self._groups_with_inbox = groups_with_inbox
         self._reporter = reporter
-        self._expected = dict.fromkeys(self._groups, 0)  # the least that the broker must have
-        self._reserved = dict.fromkeys(self._groups, 0)  # the least that the database must have
+        self._expected = dict.fromkeys(self._groups, 0)  # lower bounds for the checkpoints on the broker
+        self._reserved = dict.fromkeys(self._groups, 0)  # lower bounds for the checkpoints in the database
         self._written_at = dict.fromkeys(self._groups, -inf)
         self._state: DatabaseState | None = None
         self._lead = 0.0
@@ -76,7 +76,7 @@ class CheckpointMonitor:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Monitor during the block. After a clean exit, write a last checkpoint for the next worker."""
+        """Monitor during the block. After a clean exit, write a final checkpoint for the next worker."""
         async with background_tasks(self._run(), name="reliamq checkpoints"):
             yield
 
@@ -126,18 +126,18 @@ class CheckpointMonitor:
         expected = dict(self._expected)
         activity = {group: pulse.active_at for group, pulse in self._pulses.items()}
         due = set(self._active_groups())
-        began = time.monotonic()
-        reads_all = began >= self._read_all_at + IDLE_READ_SECONDS
+        started = time.monotonic()
+        reads_all = started >= self._read_all_at + IDLE_READ_SECONDS
         groups = self._groups if reads_all else sorted(due)
         stored = dict(zip(groups, await broker.read(groups), strict=True))
 
         for group, value in stored.items():
             if value < expected[group]:
-                self._report(group, value, expected[group])
+                self._report_broker_loss(group, value, expected[group])
                 due.add(group)
-            self._note_stored(group, value)
+            self._record_stored(group, value)
 
-            is_stale = began >= self._written_at[group] + IDLE_WRITE_SECONDS
+            is_stale = started >= self._written_at[group] + IDLE_WRITE_SECONDS
             if is_stale or self._may_be_missing_in_database(group):
                 due.add(group)
 
@@ -146,11 +146,11 @@ class CheckpointMonitor:
 
         self._activity = activity
         if reads_all:
-            self._read_all_at = began
+            self._read_all_at = started
         self._failing.discard("broker")
         return True
 
-    def _note_stored(self, group: GroupKey, value: int) -> None:
+    def _record_stored(self, group: GroupKey, value: int) -> None:
         self._expected[group] = max(self._expected[group], value)
         if value % 2:
             self._reserved[group] = max(self._reserved[group], value)
@@ -186,12 +186,12 @@ class CheckpointMonitor:
             value += value % 2
 
         if database is not None:
-            # The reservation takes time. A restore meanwhile must be seen before the write destroys its evidence
+            # The reservation takes time. A concurrent restore must be detected before the write hides it
             await self._compare_broker(broker, groups)
 
         await broker.write(groups, value)
         for group in groups:
-            self._note_stored(group, value)
+            self._record_stored(group, value)
             self._written_at[group] = time.monotonic()
 
         if database is not None:
@@ -208,7 +208,7 @@ class CheckpointMonitor:
         expected = dict(self._expected)
         for group, value in zip(groups, await broker.read(groups), strict=True):
             if value < expected[group]:
-                self._report(group, value, expected[group])
+                self._report_broker_loss(group, value, expected[group])
 
     async def _load(self) -> bool:
         """Read the checkpoints that all workers have left in the database.
@@ -255,7 +255,7 @@ class CheckpointMonitor:
         """Return Unix time, without any step forward that the clock has made since the start."""
         return min(time.time(), self._clock_offset + time.monotonic())
 
-    def _report(self, group: GroupKey, stored: int, expected: int) -> None:
+    def _report_broker_loss(self, group: GroupKey, stored: int, expected: int) -> None:
         if self._reported.get(group) == expected:
             return
 

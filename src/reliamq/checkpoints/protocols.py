@@ -18,8 +18,8 @@ class DatabaseState:
     Attributes:
         reserved: The reserved checkpoint of each group that has one.
         confirmed: The confirmed checkpoint of each group that has one.
-        lead: The most seconds by which a checkpoint has ever been ahead of the database's clock. Since a checkpoint
-            was written, the clock has never shown a time earlier than the checkpoint minus the lead.
+        lead: The maximum number of seconds by which a checkpoint has been ahead of the database's clock. Since a
+            checkpoint was written, the clock has never shown a time earlier than the checkpoint minus the lead.
         now: The database's clock, in Unix seconds.
     """
 

@@ -18,7 +18,7 @@ logger = logging.getLogger("reliamq.checkpoints")
 
 
 class DatabaseLossReporter:
-    """Logs the losses of one database. A loss that closely follows another one is logged after a delay.
+    """Logs data loss in one database. A loss that closely follows another is logged after a delay.
 
     Args:
         settings: The application's settings.

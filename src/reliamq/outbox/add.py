@@ -19,7 +19,7 @@ from sqlalchemy.orm import Session, class_mapper, object_session
 from reliamq.database import has_table
 from reliamq.outbox.awaiting import explain_if_awaited
 from reliamq.outbox.connections import refuse_autocommit, require_transaction
-from reliamq.outbox.due import Due, cancellation, checked_id, due_of, missing_table, needing, replacement
+from reliamq.outbox.due import Due, cancellation, checked_id, due_of, explain_missing_table, missing_table, replacement
 from reliamq.outbox.duplicates import SESSION_TABLE, IgnorableId, ignore_duplicates_on
 from reliamq.outbox.key_locks import check_locked, key_locks, lock_number, locked_position
 from reliamq.outbox.messages import create_message
@@ -256,7 +256,7 @@ def _cancel(session: Session, topic: Topic[Any], id: str) -> bool:
     connection = session.connection(bind_arguments={"mapper": class_mapper(OutboxMessage)})
     _require_transaction(connection)
 
-    with needing(table):
+    with explain_missing_table(table):
         missed = None
         while not connection.execute(cancellation(table), parameters).rowcount:
             if connection.dialect.name != "postgresql":

@@ -16,7 +16,7 @@ from reliamq.database import lacks_table, now_seconds
 from reliamq.spi import ConfigurationError
 from reliamq.spi.arguments import check_time, need
 
-__all__ = ["Due", "cancellation", "checked_id", "due_of", "missing_table", "needing", "replacement"]
+__all__ = ["Due", "cancellation", "checked_id", "due_of", "explain_missing_table", "missing_table", "replacement"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +78,7 @@ def missing_table(table: Table) -> ConfigurationError:
 
 
 @contextmanager
-def needing(table: Table) -> Iterator[None]:
+def explain_missing_table(table: Table) -> Iterator[None]:
     """Translate a SQLAlchemy or driver error about this missing table into the error of `missing_table`."""
     try:
         yield

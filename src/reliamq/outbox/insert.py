@@ -19,7 +19,7 @@ from sqlalchemy.engine import Compiled
 from sqlalchemy.sql.compiler import SQLCompiler
 
 from reliamq.outbox.connections import dialect_of, drivers_of, require_transaction
-from reliamq.outbox.due import Due, cancellation, checked_id, due_of, needing, replacement
+from reliamq.outbox.due import Due, cancellation, checked_id, due_of, explain_missing_table, replacement
 from reliamq.outbox.duplicates import describe_duplicate, insert_or_skip, is_duplicate
 from reliamq.outbox.key_locks import check_locked, key_locks, lock_number, locked_position
 from reliamq.outbox.messages import create_message
@@ -80,7 +80,11 @@ def insert(
     target = target_of(topic)
 
     if (due := due_of(topic.name, at, delay)) is not None:
-        with needing(target.tables.later), _explain_duplicates(message), closing(driver_connection.cursor()) as cursor:
+        with (
+            explain_missing_table(target.tables.later),
+            _explain_duplicates(message),
+            closing(driver_connection.cursor()) as cursor,
+        ):
             cursor.execute(*_delayed_statement(target.tables.later, message, due, dialect, ignore_duplicate))
         return message.id
 
@@ -122,7 +126,7 @@ async def insert_async(
 
     if (due := due_of(topic.name, at, delay)) is not None:
         text, parameters = _delayed_statement(target.tables.later, message, due, dialect, ignore_duplicate)
-        with needing(target.tables.later), _explain_duplicates(message):
+        with explain_missing_table(target.tables.later), _explain_duplicates(message):
             await _execute(connection, dialect, text, parameters)
         return message.id
 
@@ -139,7 +143,7 @@ def cancel_inserted(connection: Any, topic: Topic[Any], id: str) -> bool:
     table = target_of(topic).tables.later
     names = {"topic": topic.name, "id": checked_id(topic.name, id)}
 
-    with needing(table), closing(driver_connection.cursor()) as cursor:
+    with explain_missing_table(table), closing(driver_connection.cursor()) as cursor:
         missed = None
         while True:
             cursor.execute(*_compile(cancellation(table), names, dialect))
@@ -159,7 +163,7 @@ async def cancel_inserted_async(connection: Any, topic: Topic[Any], id: str) -> 
     table = target_of(topic).tables.later
     names = {"topic": topic.name, "id": checked_id(topic.name, id)}
 
-    with needing(table):
+    with explain_missing_table(table):
         missed = None
         while not await _execute(connection, dialect, *_compile(cancellation(table), names, dialect)):
             found = await _fetch_one(connection, dialect, *_compile(replacement(table), names, dialect))

@@ -1,4 +1,4 @@
-"""Schedules: functions that run at the times of a cron expression.  Each run is a message that goes through the outbox.
+"""Cron schedules. Each run of a scheduled function is a message that goes through the outbox.
 
 Only `reliamq.schedules.adding` loads SQLAlchemy.
 """

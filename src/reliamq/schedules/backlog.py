@@ -11,7 +11,7 @@ __all__ = ["Backlog"]
 
 
 class Backlog:
-    """Tracks the runs of one schedule in one process. All times are whole seconds since 1970.
+    """Tracks the runs of one schedule in one process. All times are whole seconds since the Unix epoch.
 
     It reads no clock. A run is skipped only if a later one has been added to the outbox, so the latest run is never
     skipped, however slow the relay is and whatever the worker's clock says.
@@ -34,7 +34,7 @@ class Backlog:
 
     @contextmanager
     def running(self, due_at: int) -> Iterator[None]:
-        """Enclose a run. If several runs are added meanwhile, all queued runs but the newest are superseded."""
+        """Wrap a run. If several runs are added in the meantime, all queued runs but the newest are superseded."""
         added_before = self.added_until
         try:
             yield

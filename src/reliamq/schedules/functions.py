@@ -1,4 +1,4 @@
-"""Makes a handler of a scheduled function, which need not take the message that a handler must take."""
+"""Wraps a scheduled function as a handler. Unlike a handler, the function need not accept the message."""
 
 from __future__ import annotations
 
@@ -26,9 +26,10 @@ DELIVERY = "reliamq_delivery"
 
 
 def effects_for(function: Callable[..., Any]) -> Effects:
-    """Return the safest effects that a function can have: a transaction if it takes a session, or else a lease."""
+    """Return the safest `effects` for a function: a transaction if it takes a session, and otherwise a lease."""
     if "sqlalchemy.orm" not in sys.modules:  # a function with a session has loaded it
         return "lease"
+
     from sqlalchemy.ext.asyncio import AsyncSession
     from sqlalchemy.orm import Session
 
@@ -82,6 +83,6 @@ def _takes(function: Callable[..., Any], *kinds: type) -> bool:
 def _hints(function: Callable[..., Any]) -> dict[str, Any]:
     try:
         return typing.get_type_hints(function)
-    except Exception as error:  # an annotation that is text is evaluated here, and may raise anything
+    except Exception as error:  # string annotations are evaluated here, and may raise anything
         fault = f"has an annotation that cannot be resolved where it stands: {type(error).__name__}: {error}"
         raise HandlerSignatureError(label_of(function), None, fault) from error

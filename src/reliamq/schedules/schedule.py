@@ -1,4 +1,4 @@
-"""Decides which runs of a schedule are due.  All times are whole seconds since 1970."""
+"""Decides which runs of a schedule are due. All times are whole seconds since the Unix epoch."""
 
 from __future__ import annotations
 
@@ -18,13 +18,17 @@ __all__ = ["Missed", "Progress", "Schedule", "ScheduledRun"]
 
 Missed = Literal["latest", "all", "skip"]
 ON_TIME_SECONDS = 60
-"""A run that no worker has added so long after its time is missed."""
-MOST_RUNS = 500
-"""The most runs that one transaction adds."""
+"""A run counts as missed if no worker has added it this long after its due time."""
+MAX_RUNS_PER_TRANSACTION = 500
 
 
 class ScheduledRun(BaseModel):
-    """One run of a schedule.  schedule: its name.  due_at: the time for which it runs, in UTC; it may start later."""
+    """One run of a schedule.
+
+    Attributes:
+        schedule: The name of the schedule.
+        due_at: The scheduled time, in UTC. The run may start later.
+    """
 
     model_config = ConfigDict(frozen=True, defer_build=True)
 
@@ -33,40 +37,46 @@ class ScheduledRun(BaseModel):
 
 
 class Progress(NamedTuple):
-    """Says that each run up to `done_until` was added or left out.  rule: see `Times`."""
+    """Every run up to `done_until` was added or skipped. `rule` is the checksum `Times.rule`."""
 
     rule: int
     done_until: int
 
 
 class Schedule:
-    """A schedule, and the topic of its runs; see `reliamq.Reliamq.every`."""
+    """A cron schedule and the topic of its runs. See `reliamq.Reliamq.every`."""
 
     def __init__(self, name: str, times: Times, missed: Missed, broker: str | None) -> None:
         check_name("every: name", name)
         need(missed in get_args(Missed), f"schedule '{name}': missed", f"one of {get_args(Missed)}", missed)
-        self.name, self.times, self.missed = name, times, missed
+
+        self.name = name
+        self.times = times
+        self.missed = missed
         self.backlog = Backlog(times)
-        # All runs have one key, so that they are handled one after another
+        # All runs share one key, so that they are handled sequentially
         self.topic = Topic(f"schedule.{name}", ScheduledRun, key=lambda run: run.schedule, source=None, broker=broker)
 
     def advance(self, progress: Progress | None, now: int) -> tuple[Sequence[ScheduledRun], Progress]:
-        """Return the runs to add now, and the progress to store with them.  progress: None at the first start."""
+        """Return the runs to add now, and the progress to store with them. `progress` is None on the first start."""
         if progress is None:
             return (), Progress(self.times.rule, now)
+
         since = progress.done_until
-        # A new expression has missed nothing.  The progress does not jump to the present, because workers with the
-        # old and the new expression may run side by side, and must not pass over each other's runs
+        # A new expression has no missed runs. The progress does not jump to the present, because workers with the old
+        # and the new expression may run side by side, and must not skip each other's runs
         if progress.rule != self.times.rule or self.missed == "skip":
             since = max(since, now - ON_TIME_SECONDS)
+
         due = self._due(since, now)
         if not due and progress.rule == self.times.rule:
             return (), progress
+
         runs = [ScheduledRun(schedule=self.name, due_at=datetime.fromtimestamp(moment, UTC)) for moment in due]
         return runs, Progress(self.times.rule, max(due, default=since))
 
     def _due(self, since: int, now: int) -> Sequence[int]:
         if self.missed == "all":
-            return list(islice(self.times.between(since, now), MOST_RUNS))
+            return list(islice(self.times.between(since, now), MAX_RUNS_PER_TRANSACTION))
         last = self.times.last_between(since, now)
         return [] if last is None else [last]

@@ -1,4 +1,4 @@
-"""Finds the times that a cron expression names in a time zone.  All times are whole seconds since 1970."""
+"""Evaluates a cron expression in a time zone. All times are whole seconds since the Unix epoch."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from reliamq.spi.arguments import need, shown
 __all__ = ["Times"]
 
 FORM = "a cron expression (minute, hour, day, month, weekday), such as '0 3 * * *'"
-NICKNAMES = {
+ALIASES = {
     "@hourly": "0 * * * *",
     "@daily": "0 0 * * *",
     "@midnight": "0 0 * * *",
@@ -30,9 +30,13 @@ UNTIL_SUNDAY = re.compile(r"\b([1-6]|MON|TUE|WED|THU|FRI|SAT)-(?:SUN|0)\b", re.I
 
 
 class Times:
-    """The times of a schedule.  Raises ConfigurationError that names the wrong argument.
+    """The due times of a cron expression.
 
-    rule: a number that changes when the expression or the zone does.
+    Attributes:
+        rule: A checksum that changes with the expression or the time zone.
+
+    Raises:
+        ConfigurationError: The expression or the time zone is invalid.
     """
 
     def __init__(self, expression: str, zone: str | ZoneInfo) -> None:
@@ -41,19 +45,21 @@ class Times:
         need(isinstance(expression, str), "every: expression", FORM, expression)
         self.expression = _normalized(expression)
         self.zone = _zone_of(zone)
+
         try:
             first = next(self.after(int(time.time())), None)
         except CronSimError as error:
             raise ConfigurationError(f"every: expression must be {FORM}, not {shown(expression)}: {error}") from error
-        need(first is not None, "every: expression", "one whose time comes within 50 years", expression)
+        need(first is not None, "every: expression", "an expression that matches within 50 years", expression)
+
         self.rule = zlib.crc32(f"{self.expression} {self.zone.key}".encode())
 
     def after(self, moment: int) -> Iterator[int]:
-        """Yield the times after a moment, in their order."""
+        """Yield the due times after `moment`, in ascending order."""
         from cronsim import CronSim
 
         for found in CronSim(self.expression, datetime.fromtimestamp(moment, self.zone)):
-            # From within the second of two equal hours, cronsim finds the times of the first one again
+            # In the hour that repeats when daylight saving time ends, cronsim yields the first hour's times again
             if found.timestamp() > moment:
                 moment = int(found.timestamp())
                 yield moment
@@ -64,7 +70,7 @@ class Times:
 
     def last_between(self, since: int, until: int) -> int | None:
         """Return the last time of `between`, or None."""
-        # It looks back further and further, because a long standstill may have millions of times
+        # Search backwards in growing spans, because a long downtime may contain millions of due times
         span = 1
         while (last := max(self.between(max(since, until - span), until), default=None)) is None:
             if until - span <= since:
@@ -77,10 +83,9 @@ def _normalized(expression: str) -> str:
     """Return an expression in the form that cronsim reads."""
     fields = re.sub(r"\s*,\s*", ",", expression).split()
     if len(fields) == 1 and fields[0].startswith("@"):
-        need(
-            fields[0].lower() in NICKNAMES, "every: expression", f"{FORM}, or one of {', '.join(NICKNAMES)}", expression
-        )
-        return NICKNAMES[fields[0].lower()]
+        alias = fields[0].lower()
+        need(alias in ALIASES, "every: expression", f"{FORM}, or one of {', '.join(ALIASES)}", expression)
+        return ALIASES[alias]
 
     if fields:
         fields[-1] = UNTIL_SUNDAY.sub(r"\1-7", fields[-1])  # a range must ascend, and Sunday is both 0 and 7
@@ -92,5 +97,5 @@ def _zone_of(zone: object) -> ZoneInfo:
     try:
         return ZoneInfo(name)
     except (ZoneInfoNotFoundError, ValueError, TypeError, OSError) as error:
-        wanted = "the name of a time zone, such as 'Europe/Berlin' (a system without any needs the package tzdata)"
+        wanted = "the name of a time zone, such as 'Europe/Berlin' (install tzdata if the system has no time zones)"
         raise ConfigurationError(f"every: zone must be {wanted}, not {shown(zone)}") from error
