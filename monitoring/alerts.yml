@@ -1,7 +1,7 @@
-# Alerts for Prometheus: name this file under rule_files, or put its groups into a PrometheusRule.
+# Alerts for Prometheus: list this file under rule_files, or put its groups into a PrometheusRule.
 #
-# Every process tells the same gauges of broker and outbox, so they are read with max and not with sum.  The job is left
-# out because workers and relays usually are two jobs; if several systems share a Prometheus, add your own label to "by".
+# Every process reports the same broker and outbox gauges, so they are aggregated with max, not sum. The job label is
+# omitted because workers and relays are usually two jobs. If several systems share a Prometheus, add a label to "by".
 groups:
   - name: reliamq
     rules:
@@ -11,7 +11,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: >-
-            Group {{ $labels.messaging_consumer_group_name }} has not finished a message of
+            Group {{ $labels.messaging_consumer_group_name }} has had a pending message on
             {{ $labels.messaging_destination_name }} for {{ $value | humanizeDuration }}
           description: A handler hangs or keeps failing, workers are missing, or the group is paused. See reliamq status and the workers' log.
 
@@ -21,7 +21,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: A committed message has waited in the outbox for {{ $value | humanizeDuration }}
-          description: No relay runs, or the broker is away or rejects it. See reliamq outbox status and the relays' log.
+          description: No relay is running, or the broker is unavailable or rejects the message. See reliamq outbox status and the relays' log.
 
       - alert: ReliamqDeadLetters
         expr: >-
@@ -31,29 +31,29 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: >-
-            Group {{ $labels.messaging_consumer_group_name }} gave up messages of
+            Group {{ $labels.messaging_consumer_group_name }} has dead letters from
             {{ $labels.messaging_destination_name }}
-          description: They take no effect until somebody replays them. See reliamq dead-letters list.
+          description: The messages stay in the dead-letter queue, unprocessed, until they are replayed. See reliamq dead-letters list.
 
       - alert: ReliamqParkedRows
         expr: max(reliamq_outbox_parked) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} committed messages are parked in the outbox"
-          description: The broker rejected them, and they are not sent until somebody requeues them. See reliamq outbox parked.
+          description: The broker rejected them, and they are not sent until they are requeued. See reliamq outbox parked.
 
       - alert: ReliamqWorkersKeepDying
         expr: increase(reliamq_worker_restarts_total[10m]) > 3
         labels: {severity: warning}
         annotations:
-          summary: The workers of {{ $labels.instance }} end again and again
-          description: A message kills its process, memory runs out, or a server cannot be reached. See the log of reliamq run.
+          summary: The workers of {{ $labels.instance }} keep restarting
+          description: A poison message crashes the process, memory runs out, or a server is unreachable. See the log of reliamq run.
 
-      # Without this one the alerts above would be silent just when nobody can tell what waits.
+      # Without this alert, the ones above would be silent exactly when the backlog cannot be measured.
       - alert: ReliamqCannotSee
         expr: max by (reliamq_broker) (reliamq_broker_up) == 0 or max(reliamq_outbox_up) == 0 or absent(reliamq_broker_up)
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: Nobody can tell how many messages wait
-          description: The broker or the database does not answer or refuses a right, or no worker and no relay is scraped.
+          summary: Consumer lag or outbox backlog cannot be measured
+          description: The broker or the database is unavailable or denies a permission, or no worker or relay is scraped.

@@ -1,4 +1,4 @@
-"""Audits all that an application relies on: its brokers, its database, and those of its tenants."""
+"""Audits everything that an application relies on: its brokers, its database, and its tenants' databases."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ __all__ = ["audit_all", "audit_databases"]
 
 
 async def audit_all(app: Reliamq) -> Sequence[Finding]:
-    """Return which live settings can lose messages, and change nothing (S2).  Raises if a server does not answer."""
+    """Report the live settings that can lose messages, and change nothing (S2). Raise if a server is unavailable."""
     asked = [one for each in each_backend(app.backend) for one in audit_durability(each, app.settings.durability)]
     return [*asked, *await app.audit(), *await audit_databases(app)]
 
 
 async def audit_databases(app: Reliamq) -> Sequence[Finding]:
-    """Return the findings of the databases alone."""
+    """Audit only the databases."""
     findings: list[Finding] = []
     if app.settings.database is not None:
         async with open_engine(app.settings.database) as engine:
@@ -31,12 +31,12 @@ async def audit_databases(app: Reliamq) -> Sequence[Finding]:
     if app.tenants is not None:
         tenants = await list_tenants(app.tenants, app.settings)
         for url in dict.fromkeys(one.database for one in tenants.values() if one.database != app.settings.database):
-            findings += () if url is None else await _of_tenants_database(url, app.settings.tables)
+            findings += () if url is None else await _audit_tenant_database(url, app.settings.tables)
     return findings
 
 
-async def _of_tenants_database(url: str, tables: TableSettings) -> Sequence[Finding]:
-    """Audit the database of a tenant.  If it cannot be opened, that is a finding, so that the others are audited."""
+async def _audit_tenant_database(url: str, tables: TableSettings) -> Sequence[Finding]:
+    """Report a failure to open the database as a finding, so that the other tenants are still audited."""
     try:
         async with open_engine(url) as engine:
             return await audit_database(engine, tables=tables)

@@ -1,12 +1,12 @@
-"""The operators' page: what waits, what failed and why, and the means to replay, drop and pause.
+"""The dashboard: shows consumer lag and failed messages, and lets operators replay, drop and pause.
 
-It stores nothing.  What it shows comes from broker and database, and is kept in memory only to answer quickly.
+The dashboard stores nothing. It reads everything from the broker and the database, and caches it only in memory.
 """
 
 from reliamq.spi import MissingExtra
 
 try:
-    import jinja2  # noqa: F401  # a missing one is said here, once
+    import jinja2  # noqa: F401  # report a missing extra here, once
     import starlette  # noqa: F401
 except ModuleNotFoundError as error:
     raise MissingExtra("ui", error.name or "", "pip install 'reliamq[ui]'") from error

@@ -1,4 +1,4 @@
-"""Decides who has sent a request, and whether that user may do what it asks."""
+"""Authentication and authorization for the dashboard."""
 
 from __future__ import annotations
 
@@ -16,17 +16,23 @@ from starlette.requests import Request
 from reliamq.settings import UiSettings
 from reliamq.ui.text import as_json
 
-__all__ = ["Access", "User", "is_loopback"]
+__all__ = ["NO_LOGIN", "Access", "User", "is_loopback"]
 
 logger = logging.getLogger("reliamq.ui")
-LONGEST_NAME = 60
-FORWARDING = ("forwarded", "x-forwarded-for", "x-forwarded-host", "x-real-ip")
+
+MAX_NAME_LENGTH = 60
+FORWARDING_HEADERS = ("forwarded", "x-forwarded-for", "x-forwarded-host", "x-real-ip")
 NO_LOGIN = "set ui.password, ui.token or ui.user_header"
 
 
 @dataclass(frozen=True, slots=True)
 class User:
-    """Somebody who may read.  name: empty without a login.  may_change: whether this user may also replay and so on."""
+    """A user with read access.
+
+    Attributes:
+        name: Empty for an anonymous user.
+        may_change: Whether the user is an operator, who may also replay, drop and pause.
+    """
 
     name: str
     may_change: bool = False
@@ -34,65 +40,77 @@ class User:
 
 @dataclass(frozen=True, slots=True)
 class Access:
-    """Checks requests.  open_on_loopback: whether people on this machine may read without a login."""
+    """Checks the credentials and permissions of requests.
+
+    Attributes:
+        open_on_loopback: Whether local users may read without logging in.
+    """
 
     settings: UiSettings
     open_on_loopback: bool
 
-    def user_of(self, request: Request) -> User:
-        """Return who has sent a request.  Raises HTTPException if that user may not even read."""
-        user = self._named_by_the_proxy(request) or self._by_secret(request)
+    def authenticate(self, request: Request) -> User:
+        """Return the user who sent a request. Raise HTTPException if that user has no read access."""
+        user = self._user_from_proxy(request) or self._user_from_credentials(request)
         if user is None and self.open_on_loopback and _is_local(request):
             return User("")
         if user is None:
-            raise self.asking_for_a_login()
-        return User(user.name[:LONGEST_NAME], user.may_change and not self.settings.read_only)
+            raise self.login_required()
+        return User(user.name[:MAX_NAME_LENGTH], user.may_change and not self.settings.read_only)
 
-    def check_change(self, request: Request, user: User) -> None:
-        """Raise HTTPException unless this request may change something."""
-        if _is_from_another_site(request):
+    def authorize_change(self, request: Request, user: User) -> None:
+        """Raise HTTPException unless this request may make changes."""
+        if _is_cross_site(request):
             raise HTTPException(403, "The request came from another site, so nothing was done.")
         if self.settings.read_only:
-            raise HTTPException(403, "This page is read-only, so nothing was done.")
+            raise HTTPException(403, "The dashboard is read-only, so nothing was done.")
         if not user.name:
-            raise self.asking_for_a_login()
+            raise self.login_required()
         if not user.may_change:
-            raise HTTPException(403, "You are signed in as a reader, so nothing was done.")
+            raise HTTPException(403, "You are logged in as a reader, so nothing was done.")
 
-    def asking_for_a_login(self) -> HTTPException:
-        """Return the error for a request that needs a login and has none."""
+    def login_required(self) -> HTTPException:
+        """Return the error for a request that lacks valid credentials."""
         if not self.settings.has_login:
-            return HTTPException(403, f"This needs a login, and the page has none; {NO_LOGIN}.")
+            return HTTPException(403, f"This requires a login, but none is configured; {NO_LOGIN}.")
+
         has_password = bool(self.settings.password or self.settings.reader_password)
         challenge = 'Basic realm="reliamq", charset="UTF-8"' if has_password else "Bearer"
-        how = "Sign in with your name and the page's password." if has_password else "This needs a login."
-        return HTTPException(401, how, {"www-authenticate": challenge})
+        detail = "Log in with your name and the dashboard's password." if has_password else "This requires a login."
+        return HTTPException(401, detail, {"www-authenticate": challenge})
 
-    def _named_by_the_proxy(self, request: Request) -> User | None:
+    def _user_from_proxy(self, request: Request) -> User | None:
         settings = self.settings
         names = request.headers.getlist(settings.user_header) if settings.user_header else []
-        # With two such headers, the proxy has added its own to one that the client has made up
-        if len(names) != 1 or not names[0] or not _is_among(_client_of(request), settings.proxies):
+
+        # Two values mean that the proxy appended its header to one that the client forged
+        if len(names) != 1 or not names[0] or not _is_in_networks(_client_address(request), settings.proxies):
             return None
         return User(names[0], names[0] in settings.operators or "*" in settings.operators)
 
-    def _by_secret(self, request: Request) -> User | None:
-        """Return the user whose password or token a request has; None if it has none.  A wrong one is refused."""
-        settings, (scheme, _, given) = self.settings, request.headers.get("authorization", "").partition(" ")
+    def _user_from_credentials(self, request: Request) -> User | None:
+        """Return the user of a password or token, or None if there is neither. Raise HTTPException for a wrong one."""
+        scheme, _, credentials = request.headers.get("authorization", "").partition(" ")
         if scheme.lower() == "basic":
-            name, secret = _name_and_password(given)
-            operators, readers = settings.password, settings.reader_password
+            name, secret = _decode_basic_credentials(credentials)
+            operator_secret = self.settings.password
+            reader_secret = self.settings.reader_password
         elif scheme.lower() == "bearer":
-            name, secret, operators, readers = "token", given, settings.token, settings.reader_token
+            name = "token"
+            secret = credentials
+            operator_secret = self.settings.token
+            reader_secret = self.settings.reader_token
         else:
             return None
-        if name and (_is(secret, operators) or _is(secret, readers)):
-            return User(name, _is(secret, operators))
-        logger.warning("a login from %s was refused", as_json(_client_of(request)))
-        raise self.asking_for_a_login()
+
+        if name and (_matches(secret, operator_secret) or _matches(secret, reader_secret)):
+            return User(name, _matches(secret, operator_secret))
+
+        logger.warning("a login from %s was refused", as_json(_client_address(request)))
+        raise self.login_required()
 
 
-def _name_and_password(encoded: str) -> tuple[str, str]:
+def _decode_basic_credentials(encoded: str) -> tuple[str, str]:
     try:
         name, _, password = base64.b64decode(encoded).decode().partition(":")
     except ValueError:
@@ -100,40 +118,42 @@ def _name_and_password(encoded: str) -> tuple[str, str]:
     return name.strip(), password
 
 
-def _is(given: str, secret: SecretStr) -> bool:
+def _matches(given: str, secret: SecretStr) -> bool:
     return bool(secret) and hmac.compare_digest(given.encode(), secret.get_secret_value().encode())
 
 
-def _is_from_another_site(request: Request) -> bool:
-    """Return whether a browser says so.  Only browsers add a login by themselves, and they all send one of these."""
+def _is_cross_site(request: Request) -> bool:
+    """Detect CSRF. Only browsers attach credentials automatically, and they all send one of these two headers."""
     if (site := request.headers.get("sec-fetch-site")) is not None:
         return site not in ("same-origin", "none")
+
     origin = request.headers.get("origin")
     return origin is not None and origin.partition("://")[2] != request.headers.get("host")
 
 
 def _is_local(request: Request) -> bool:
-    """Return whether a request comes from this machine, and neither through a proxy nor by a name of another site."""
+    """Return whether a request comes from this machine, and neither through a proxy nor by DNS rebinding."""
     try:
         host = urlsplit(f"//{request.headers.get('host', '')}").hostname or ""
     except ValueError:
         return False
-    is_forwarded = any(name in request.headers for name in FORWARDING)
-    return is_loopback(_client_of(request)) and is_loopback(host) and not is_forwarded
+
+    is_forwarded = any(name in request.headers for name in FORWARDING_HEADERS)
+    return is_loopback(_client_address(request)) and is_loopback(host) and not is_forwarded
 
 
 def is_loopback(host: str) -> bool:
-    """Return whether a name or an address can only mean this machine."""
-    return host == "localhost" or _is_among(host, ("127.0.0.0/8", "::1"))
+    """Return whether a host name or address can only refer to this machine."""
+    return host == "localhost" or _is_in_networks(host, ("127.0.0.0/8", "::1"))
 
 
-def _is_among(address: str, networks: tuple[str, ...]) -> bool:
+def _is_in_networks(address: str, networks: tuple[str, ...]) -> bool:
     try:
-        found = ip_address(address.removeprefix("::ffff:"))
+        parsed = ip_address(address.removeprefix("::ffff:"))
     except ValueError:
         return False
-    return any(found in ip_network(network, strict=False) for network in networks)
+    return any(parsed in ip_network(network, strict=False) for network in networks)
 
 
-def _client_of(request: Request) -> str:
+def _client_address(request: Request) -> str:
     return "" if request.client is None else request.client.host

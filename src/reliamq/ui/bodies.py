@@ -1,4 +1,4 @@
-"""Lays out the body of a message for people: as a tree if it is JSON, and as bytes."""
+"""Formats a message body for display: as a tree if it is JSON, and as a hex dump."""
 
 from __future__ import annotations
 
@@ -8,64 +8,88 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import count
 
-__all__ = ["Node", "hex_lines", "tree_of"]
+__all__ = ["Node", "hex_dump", "json_tree"]
 
-MOST_NODES, DEEPEST, LONGEST_TEXT = 2000, 16, 10_000
-MOST_BYTES, WIDTH = 4096, 16
+MAX_NODES = 2000
+MAX_DEPTH = 16
+MAX_TEXT_LENGTH = 10_000
+MAX_DUMP_BYTES = 4096
+BYTES_PER_LINE = 16
 
 
 @dataclass(frozen=True, slots=True)
 class Node:
-    """A value of JSON.  children: None unless it is an object or a list.  left_out: how many children are not shown."""
+    """A JSON value.
+
+    Attributes:
+        name: Its key or index in its parent.
+        kind: Its CSS class.
+        text: The value of a scalar, or the size of a container.
+        children: None unless the value is an object or an array.
+        omitted: The number of children that are not shown.
+    """
 
     name: str
     kind: str
     text: str
     children: list[Node] | None = None
-    left_out: int = 0
+    omitted: int = 0
 
 
 class _Number(str):
-    """Keeps the digits of a number as they were sent, because a float would round an amount."""
+    """A JSON number with its original digits, because a float would round an amount of money."""
 
     __slots__ = ()
 
 
 class _Pairs(list[tuple[str, object]]):
-    """Keeps the fields of an object as they were sent, also a name that comes twice."""
+    """A JSON object with its original members, including duplicate names."""
 
 
-def tree_of(body_base64: str) -> Node | None:
-    """Return the tree of a body, or None if it is no JSON."""
+def json_tree(body_base64: str) -> Node | None:
+    """Return the tree of a body, or None if the body is not JSON."""
     body = base64.b64decode(body_base64)
     try:
         value = json.loads(body, object_pairs_hook=_Pairs, parse_int=_Number, parse_float=_Number)
     except (ValueError, RecursionError):
         return None
-    return _node("", value, DEEPEST, count())
+    return _build_node("", value, MAX_DEPTH, count())
 
 
-def _node(name: str, value: object, depth: int, made: Iterator[int]) -> Node:
+def _build_node(name: str, value: object, depth_left: int, node_counter: Iterator[int]) -> Node:
     if not isinstance(value, list):
-        kind = "number" if isinstance(value, _Number) else "text" if isinstance(value, str) else "word"
-        text = value if isinstance(value, str) else json.dumps(value)
-        return Node(name, kind, text[:LONGEST_TEXT] + ("…" if len(text) > LONGEST_TEXT else ""))
+        return _build_scalar(name, value)
+
     children: list[Node] = []
-    for its_name, child in value if isinstance(value, _Pairs) else enumerate(value):
-        if not depth or next(made) >= MOST_NODES:
+    members = value if isinstance(value, _Pairs) else enumerate(value)
+    for child_name, child in members:
+        if not depth_left or next(node_counter) >= MAX_NODES:
             break
-        children.append(_node(str(its_name), child, depth - 1, made))
+        children.append(_build_node(str(child_name), child, depth_left - 1, node_counter))
+
     summary = f"{{{len(value)}}}" if isinstance(value, _Pairs) else f"[{len(value)}]"
     return Node(name, "many", summary, children, len(value) - len(children))
 
 
-def hex_lines(body_base64: str) -> str:
-    """Return the first 4 KiB of a body as lines of offset, hexadecimal digits and ASCII."""
+def _build_scalar(name: str, value: object) -> Node:
+    if not isinstance(value, str):  # true, false or null
+        return Node(name, "word", json.dumps(value))
+
+    kind = "number" if isinstance(value, _Number) else "text"
+    ellipsis = "…" if len(value) > MAX_TEXT_LENGTH else ""
+    return Node(name, kind, value[:MAX_TEXT_LENGTH] + ellipsis)
+
+
+def hex_dump(body_base64: str) -> str:
+    """Return the first 4 KiB of a body as lines with an offset, hexadecimal digits and ASCII."""
     body = base64.b64decode(body_base64)
-    rows = ((start, body[start : start + WIDTH]) for start in range(0, min(len(body), MOST_BYTES), WIDTH))
-    lines = [f"{start:04x}  {row.hex(' '):<47}  {''.join(map(_letter, row))}" for start, row in rows]
-    return "\n".join([*lines, *([f"… and {len(body) - MOST_BYTES} more bytes"] if len(body) > MOST_BYTES else [])])
 
+    lines = []
+    for offset in range(0, min(len(body), MAX_DUMP_BYTES), BYTES_PER_LINE):
+        chunk = body[offset : offset + BYTES_PER_LINE]
+        text = "".join(chr(byte) if 32 <= byte < 127 else "." for byte in chunk)
+        lines.append(f"{offset:04x}  {chunk.hex(' '):<47}  {text}")
 
-def _letter(byte: int) -> str:
-    return chr(byte) if 32 <= byte < 127 else "."
+    if len(body) > MAX_DUMP_BYTES:
+        lines.append(f"… and {len(body) - MAX_DUMP_BYTES} more bytes")
+    return "\n".join(lines)

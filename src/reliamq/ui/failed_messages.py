@@ -12,7 +12,7 @@ from reliamq.app import Reliamq
 from reliamq.operations.failures import DeadLetterQueue, ParkedMessages, ProgressCallback
 from reliamq.spi import DeadLetterRecord, Message, ParkedRow
 from reliamq.tenancy.listing import list_tenants
-from reliamq.ui.background import in_time
+from reliamq.ui.background import with_timeout
 
 __all__ = ["FailedMessage", "FailedMessages", "Place", "failed_messages_in", "tenant_names"]
 
@@ -88,7 +88,7 @@ class _ParkedRows:
 
     async def scan(self) -> AsyncGenerator[Sequence[FailedMessage], None]:
         for tenant in await tenant_names(self._app):
-            rows = await in_time(ParkedMessages(self._app, tenant).oldest(MAX_PARKED_ROWS))
+            rows = await with_timeout(ParkedMessages(self._app, tenant).oldest(MAX_PARKED_ROWS))
             self.is_truncated |= len(rows) == MAX_PARKED_ROWS
             yield [FailedMessage(_as_record(row), tenant) for row in rows]
 
@@ -110,7 +110,7 @@ class _ParkedRows:
 
         done = 0
         for tenant, batch in by_tenant.items():
-            await change(ParkedMessages(self._app, tenant), batch, progress=partial(report, done), wrap=in_time)
+            await change(ParkedMessages(self._app, tenant), batch, progress=partial(report, done), wrap=with_timeout)
             done += len(batch)
 
 

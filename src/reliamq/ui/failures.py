@@ -1,31 +1,37 @@
-"""The pages that list failures: in groups by error and handler, and one by one."""
+"""The views that list failed messages: grouped by error and handler, or individually."""
 
 from __future__ import annotations
 
 import heapq
+import math
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
 from pydantic import Field
 
 from reliamq.ui.filters import Failure, Filter
-from reliamq.ui.readings import Kind, Reading, hour_of
+from reliamq.ui.scans import Bucket, Scan, epoch_hour
 
-__all__ = ["FailureGroups", "FailureList", "Paged", "groups_in", "list_in"]
+__all__ = ["FailureGroups", "FailureList", "PagedFilter", "group_failures", "list_failures"]
 
-MOST_GROUPS, PAGE_SIZE, HOURS = 200, 50, 24
+MAX_GROUPS = 200
+PAGE_SIZE = 50
+TREND_HOURS = 24
 
 
-class Paged(Filter):
+class PagedFilter(Filter):
     page: int = Field(default=1, ge=1, le=100_000)
 
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """How far the reading is.  Ask again until it is complete.  trouble: why it broke off, or empty.
+    """The progress of the scan behind a list. Repeat the request until the scan is complete.
 
-    is_cut: whether an outbox may have more parked rows than the first 10,000, which were read.
-    away: those of several brokers that do not answer, so that their dead letters may be missing.
+    Attributes:
+        read: The number of messages scanned so far.
+        trouble: The error that aborted the scan, or an empty string.
+        is_cut: Whether an outbox may have more parked rows than the 10,000 that were read.
+        away: With several brokers, the unavailable ones. Their dead letters may be missing.
     """
 
     began_at: datetime
@@ -36,14 +42,19 @@ class Progress:
     away: list[str]
 
     @classmethod
-    def of(cls, reading: Reading, away: list[str]) -> Progress:
-        is_complete = reading.has_ended.is_set() and not reading.trouble
-        return cls(reading.began_at, reading.read, is_complete, reading.trouble, reading.is_cut, away)
+    def of(cls, scan: Scan, unavailable: list[str]) -> Progress:
+        is_complete = scan.finished.is_set() and not scan.error
+        return cls(scan.started_at, scan.scanned, is_complete, scan.error, scan.is_truncated, unavailable)
 
 
 @dataclass(frozen=True, slots=True)
 class FailureGroup:
-    """The failures of one kind.  latest: an example.  trend: how many failed in each of the last 24 hours."""
+    """The failures with the same topic, group, handler and error.
+
+    Attributes:
+        latest: The most recent failure, as an example.
+        trend: The number of failures in each of the last 24 hours.
+    """
 
     kind: str
     count: int
@@ -52,15 +63,20 @@ class FailureGroup:
     trend: list[int]
 
     @classmethod
-    def of(cls, kind: Kind) -> FailureGroup:
-        now = hour_of(datetime.now(UTC))
-        trend = [kind.hours[hour] for hour in range(now - HOURS + 1, now + 1)]
-        return cls(kind.last.kind, len(kind.failures), kind.first.failed_at, kind.last, trend)
+    def of(cls, bucket: Bucket) -> FailureGroup:
+        now = epoch_hour(datetime.now(UTC))
+        trend = [bucket.per_hour[hour] for hour in range(now - TREND_HOURS + 1, now + 1)]
+        return cls(bucket.last.kind, len(bucket.failures), bucket.first.failed_at, bucket.last, trend)
 
 
 @dataclass(frozen=True, slots=True)
 class FailureGroups:
-    """The 200 largest groups of failures.  count, kinds: how many messages and groups there are in all."""
+    """The 200 largest groups of failures.
+
+    Attributes:
+        count: The total number of matching messages.
+        kinds: The total number of matching groups.
+    """
 
     count: int
     kinds: int
@@ -70,7 +86,11 @@ class FailureGroups:
 
 @dataclass(frozen=True, slots=True)
 class FailureList:
-    """Fifty failures, the latest first.  count: how many match in all."""
+    """A page of up to 50 failures, newest first.
+
+    Attributes:
+        count: The total number of matching messages.
+    """
 
     count: int
     page: int
@@ -79,15 +99,21 @@ class FailureList:
     reading: Progress
 
 
-def groups_in(reading: Reading, wanted: Filter, away: list[str]) -> FailureGroups:
-    kinds = reading.kinds(wanted)
-    largest = heapq.nlargest(MOST_GROUPS, kinds, key=lambda kind: len(kind.failures))
-    count = sum(len(kind.failures) for kind in kinds)
-    return FailureGroups(count, len(kinds), [FailureGroup.of(kind) for kind in largest], Progress.of(reading, away))
+def group_failures(scan: Scan, params: Filter, unavailable: list[str]) -> FailureGroups:
+    buckets = scan.buckets(params)
+    largest = heapq.nlargest(MAX_GROUPS, buckets, key=lambda bucket: len(bucket.failures))
+    return FailureGroups(
+        count=sum(len(bucket.failures) for bucket in buckets),
+        kinds=len(buckets),
+        groups=[FailureGroup.of(bucket) for bucket in largest],
+        reading=Progress.of(scan, unavailable),
+    )
 
 
-def list_in(reading: Reading, wanted: Paged, away: list[str]) -> FailureList:
-    every = sorted(reading.failures(wanted), key=lambda failure: failure.failed_at, reverse=True)
-    pages = max(1, -(-len(every) // PAGE_SIZE))
-    page = min(wanted.page, pages)
-    return FailureList(len(every), page, pages, every[(page - 1) * PAGE_SIZE :][:PAGE_SIZE], Progress.of(reading, away))
+def list_failures(scan: Scan, params: PagedFilter, unavailable: list[str]) -> FailureList:
+    failures = sorted(scan.failures(params), key=lambda failure: failure.failed_at, reverse=True)
+    pages = max(1, math.ceil(len(failures) / PAGE_SIZE))
+    page = min(params.page, pages)
+
+    start = (page - 1) * PAGE_SIZE
+    return FailureList(len(failures), page, pages, failures[start : start + PAGE_SIZE], Progress.of(scan, unavailable))

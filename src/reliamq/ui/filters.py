@@ -1,4 +1,4 @@
-"""Says which failed messages a user means."""
+"""Summaries of failed messages, and the filters that select them."""
 
 from __future__ import annotations
 
@@ -7,29 +7,29 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from datetime import datetime
 
-from pydantic import BaseModel, ConfigDict, Field
+from pydantic import Field
 
+from reliamq.app import Reliamq
 from reliamq.spi import Message
 from reliamq.ui.failed_messages import FailedMessage, Place
-from reliamq.ui.text import key_text, reference
+from reliamq.ui.params import Params
+from reliamq.ui.text import key_text, short_hash
 
-__all__ = ["Failure", "Filter", "Question", "has_text", "ref_of"]
+__all__ = ["Failure", "Filter", "contains_text", "failure_ref", "non_sensitive_topics"]
 
-LONGEST_ERROR, LONGEST_REASON = 100, 300
-
-
-class Question(BaseModel):
-    """The parameters of a request.  An unknown one is refused, because a misspelt filter would match everything."""
-
-    model_config = ConfigDict(extra="forbid", frozen=True)
+MAX_ERROR_LENGTH = 100
+MAX_REASON_LENGTH = 300
 
 
 @dataclass(frozen=True, slots=True)
 class Failure:
     """A failed message, without its body.
 
-    ref: names it in `only`.  kind: names all failures with its topic, group, handler and error.
-    error: the class of the exception.  reason: the beginning of its text.
+    Attributes:
+        ref: Identifies this failure in the `only` parameter.
+        kind: Identifies all failures with the same topic, group, handler and error.
+        error: The exception class.
+        reason: The beginning of the error message.
     """
 
     ref: str
@@ -47,45 +47,67 @@ class Failure:
 
     @classmethod
     def of(cls, failed: FailedMessage) -> Failure:
-        record, message, tenant = failed.record, failed.record.message, failed.tenant
-        topic, group, handler, error = message.topic, record.group, record.handler, _error_in(record.reason)
-        ref, kind = ref_of(message, group, tenant), reference(topic, group, handler, error)
-        names = message.id, key_text(message.key), topic, group, tenant, handler
-        return cls(ref, kind, *names, error, record.reason[:LONGEST_REASON], record.attempts, record.died_at)
+        record = failed.record
+        message = record.message
+        error = _error_signature(record.reason)
+        return cls(
+            ref=failure_ref(message, record.group, failed.tenant),
+            kind=short_hash(message.topic, record.group, record.handler, error),
+            id=message.id,
+            key=key_text(message.key),
+            topic=message.topic,
+            group=record.group,
+            tenant=failed.tenant,
+            handler=record.handler,
+            error=error,
+            reason=record.reason[:MAX_REASON_LENGTH],
+            attempts=record.attempts,
+            failed_at=record.died_at,
+        )
 
 
-def ref_of(message: Message, group: str, tenant: str | None) -> str:
-    """Return the name by which an order selects a failure.  group: empty for a row of the outbox."""
-    return reference(message.topic, group, tenant, message.id)
+def failure_ref(message: Message, group: str, tenant: str | None) -> str:
+    """Return the `Failure.ref` of a message. The group is empty for an outbox row."""
+    return short_hash(message.topic, group, tenant, message.id)
 
 
-def _error_in(reason: str) -> str:
-    """Return what failures of one kind have in common: the class, or a sentence without its numbers."""
-    first = reason[:LONGEST_ERROR].partition(":")[0]
-    return re.sub(r"\d+", "N", first) if " " in first else first
+def _error_signature(reason: str) -> str:
+    """Return the text by which failures are grouped: the exception class, or a sentence with its numbers masked."""
+    prefix = reason[:MAX_ERROR_LENGTH].partition(":")[0]
+    return re.sub(r"\d+", "N", prefix) if " " in prefix else prefix
 
 
-class Filter(Question):
-    """Chooses failed messages.  Each field that is not empty must match."""
+class Filter(Params):
+    """Selects failed messages. Every non-empty field must match."""
 
-    place: Place = Field(default="dead-letters", description="Dead letters on the broker, or parked outbox rows.")
+    place: Place = Field(default="dead-letters", description="The dead-letter queue, or the parked outbox rows.")
     topic: str = ""
     group: str = ""
     kind: str = Field(default="", description="The kind of a group of failures.")
-    q: str = Field(default="", max_length=500, description="Text in id, key, error, traceback or body, in any case.")
+    q: str = Field(
+        default="", max_length=500, description="Case-insensitive text in id, key, error, traceback or body."
+    )
 
-    def admits(self, failure: Failure) -> bool:
-        """Return whether a failure matches, apart from the text, which needs the whole message."""
+    def matches(self, failure: Failure) -> bool:
+        """Check all fields except `q`, which needs the whole message."""
         return (
             self.kind in ("", failure.kind) and self.topic in ("", failure.topic) and self.group in ("", failure.group)
         )
 
 
-def has_text(failed: FailedMessage, text: str, plain: Collection[str]) -> bool:
-    """Return whether a message has a text.  plain: the topics whose bodies may be searched."""
-    if not (wanted := text.strip().casefold()):
+def contains_text(failed: FailedMessage, text: str, searchable_topics: Collection[str]) -> bool:
+    """Return whether a failed message contains `text`. Its body is searched only in `searchable_topics`."""
+    needle = text.strip().casefold()
+    if not needle:
         return True
-    record, message = failed.record, failed.record.message
-    body = message.body if message.topic in plain else b""
-    places = message.id, key_text(message.key) or "", record.reason, record.traceback, body.decode(errors="replace")
-    return any(wanted in place.casefold() for place in places)
+
+    record = failed.record
+    message = record.message
+    body = message.body if message.topic in searchable_topics else b""
+    fields = (message.id, key_text(message.key) or "", record.reason, record.traceback, body.decode(errors="replace"))
+    return any(needle in field.casefold() for field in fields)
+
+
+def non_sensitive_topics(app: Reliamq) -> set[str]:
+    """Return the topics whose bodies every user may see. Topics of other applications may be sensitive."""
+    return {name for name, topic in app.topics.items() if not topic.sensitive}

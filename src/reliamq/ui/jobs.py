@@ -1,6 +1,7 @@
-"""Replays, requeues and drops failed messages beside the requests, so that a job goes on when its page is closed.
+"""Replays, requeues and drops failed messages in background jobs, which continue after the browser disconnects.
 
-A job has no state that a crash could lose: a message leaves its shelf only when its part of the job is done (C5).
+A job has no state that a crash could lose: a message leaves the dead-letter queue or the parked rows only once it has
+been processed (C5).
 """
 
 from __future__ import annotations
@@ -20,67 +21,81 @@ from starlette.exceptions import HTTPException
 
 from reliamq.app import Reliamq
 from reliamq.spi import ReliamqError
-from reliamq.ui.background import Background, in_words
+from reliamq.ui.background import BackgroundTasks, describe_cause
 from reliamq.ui.failed_messages import FailedMessage, failed_messages_in
-from reliamq.ui.filters import Failure, Filter, has_text
-from reliamq.ui.readings import Reading, plain_topics
+from reliamq.ui.filters import Failure, Filter, contains_text, non_sensitive_topics
+from reliamq.ui.scans import Scan
 from reliamq.ui.text import as_json
 
-__all__ = ["Count", "Job", "Jobs", "Order", "count_in"]
+__all__ = ["Count", "Job", "JobRunner", "Order", "count_matches"]
 
 logger = logging.getLogger("reliamq.ui")
 Action = Literal["replay", "requeue", "drop"]
 State = Literal["waiting", "finding", "running", "cancelling", "done", "cancelled", "failed"]
-KEPT_JOBS, MOST_OPEN = 50, 10
-ROUND_BYTES, OVERHEAD_BYTES = 256 * 2**20, 1000
-"""A job has messages of about this size in memory, and then reads the shelf again for the next ones."""
+
+MAX_FINISHED_JOBS = 50
+MAX_ACTIVE_JOBS = 10
+MAX_EXAMPLES = 5
+BATCH_BYTES = 256 * 2**20
+"""A job holds about this many bytes of messages in memory, and scans again for each further batch."""
+MESSAGE_OVERHEAD_BYTES = 1000
 
 
 class Order(Filter):
-    """Says what to do with which messages.  Without `until` they are only counted."""
+    """An action and the messages to apply it to. Without `until`, the messages are only counted."""
 
-    action: Action = Field(description="replay is for dead letters, and requeue for parked rows.")
-    scope: Literal["all", "only"] = Field(description="All that match, or of these only those in 'only'.")
-    only: list[str] = Field(default=[], max_length=1000, description="The refs of single failures.")
-    until: AwareDatetime | None = Field(default=None, description="From the count.  Later failures are left alone.")
-    count: int | None = Field(default=None, ge=0, description="From the count.  If more match, the job does nothing.")
+    action: Action = Field(description="Use replay for dead letters, and requeue for parked rows.")
+    scope: Literal["all", "only"] = Field(description="All matching messages, or only the ones listed in 'only'.")
+    only: list[str] = Field(default=[], max_length=1000, description="The refs of individual failures.")
+    until: AwareDatetime | None = Field(default=None, description="From the count. Later failures are not affected.")
+    count: int | None = Field(default=None, ge=0, description="From the count. If more match, the job does nothing.")
 
     @model_validator(mode="after")
-    def _fits(self) -> Self:
-        if self.action not in ("drop", again := "replay" if self.place == "dead-letters" else "requeue"):
-            raise ValueError(f"action must be '{again}' or 'drop' for place '{self.place}'")
+    def _check_consistency(self) -> Self:
+        resend = "replay" if self.place == "dead-letters" else "requeue"
+        if self.action not in ("drop", resend):
+            raise ValueError(f"action must be '{resend}' or 'drop' for place '{self.place}'")
         if (self.scope == "only") != bool(self.only):
             raise ValueError("no message is selected" if self.scope == "only" else "scope must be 'only' with 'only'")
         return self
 
     def covers(self, failure: Failure) -> bool:
-        is_in_time = self.until is None or failure.failed_at <= self.until
-        return self.admits(failure) and is_in_time and (self.scope == "all" or failure.ref in self.only)
+        is_before_cutoff = self.until is None or failure.failed_at <= self.until
+        return self.matches(failure) and is_before_cutoff and (self.scope == "all" or failure.ref in self.only)
 
 
 @dataclass(frozen=True, slots=True)
 class Count:
-    """How many messages an order would change.  To start it, send it again with this `count` and `until`."""
+    """The number of messages that a job would change. To start it, repeat the request with `count` and `until`."""
 
     count: int
     until: datetime | None
     examples: list[Failure]
 
 
-def count_in(reading: Reading, order: Order) -> Count:
-    """Count what an order covers.  Raises HTTPException if the reading broke off, so that the number is unknown."""
-    if reading.trouble:
-        raise HTTPException(503, f"The messages cannot be counted, so nothing was done: {reading.trouble}")
-    covered = [one for one in reading.failures(order) if order.covers(one)]
-    if order.scope == "all":  # of what has failed since the reading began, it has seen only a part
-        covered = [one for one in covered if one.failed_at <= reading.began_at]
-    latest = heapq.nlargest(5, covered, key=lambda one: one.failed_at)
+def count_matches(scan: Scan, order: Order) -> Count:
+    """Count the messages that an order covers. Raise HTTPException if the scan failed, so the number is unknown."""
+    if scan.error:
+        raise HTTPException(503, f"The messages cannot be counted, so nothing was done: {scan.error}")
+
+    covered = [failure for failure in scan.failures(order) if order.covers(failure)]
+    if order.scope == "all":  # the scan has seen only some of the messages that failed while it ran
+        covered = [failure for failure in covered if failure.failed_at <= scan.started_at]
+
+    latest = heapq.nlargest(MAX_EXAMPLES, covered, key=lambda failure: failure.failed_at)
     return Count(len(covered), latest[0].failed_at if latest else None, latest)
 
 
 @dataclass(slots=True)
 class Job:
-    """An order that is carried out.  total: how many messages were found for it so far.  trouble: why it failed."""
+    """A replay, requeue or drop that runs in the background.
+
+    Attributes:
+        by: The user who started the job.
+        done: The number of messages processed so far.
+        total: The number of messages found so far.
+        trouble: The error, if the job has failed.
+    """
 
     action: Action
     place: str
@@ -93,108 +108,151 @@ class Job:
     trouble: str = ""
 
 
-class Jobs:
-    """Runs jobs one after another.  changed: is called at the end of each."""
+class JobRunner:
+    """Runs jobs one at a time, and calls `on_finished` after each."""
 
-    def __init__(self, app: Reliamq, background: Background, changed: Callable[[], None]) -> None:
-        self._app, self._background, self._changed, self._turn = app, background, changed, asyncio.Lock()
-        self._jobs, self._tasks = dict[str, Job](), dict[str, asyncio.Task[None]]()
+    def __init__(self, app: Reliamq, background: BackgroundTasks, on_finished: Callable[[], None]) -> None:
+        self._app = app
+        self._background = background
+        self._on_finished = on_finished
+        self._lock = asyncio.Lock()
+        self._jobs: dict[str, Job] = {}
+        self._tasks: dict[str, asyncio.Task[None]] = {}
 
     def __iter__(self) -> Iterator[Job]:
         return reversed(self._jobs.values())
 
-    def named(self, id: str) -> Job:
-        if id not in self._jobs:
-            raise HTTPException(404, "This process knows no such job.  It forgets its jobs when it ends.")
-        return self._jobs[id]
+    def get(self, job_id: str) -> Job:
+        if job_id not in self._jobs:
+            raise HTTPException(404, "There is no such job in this process. Jobs are forgotten at a restart.")
+        return self._jobs[job_id]
 
     def start(self, order: Order, by: str) -> Job:
-        if len(self._tasks) >= MOST_OPEN:
-            raise HTTPException(429, f"{MOST_OPEN} jobs are open, so nothing was done; wait for them, or cancel some.")
+        if len(self._tasks) >= MAX_ACTIVE_JOBS:
+            raise HTTPException(
+                429, f"{MAX_ACTIVE_JOBS} jobs are active, so nothing was done; wait for them, or cancel some."
+            )
+
         job = Job(order.action, order.place, by)
-        what = as_json(order.model_dump(exclude_defaults=True, exclude={"action"}))
-        logger.warning("%s has started job %s: %s %s", as_json(by), job.id, job.action, what)
-        self._jobs[job.id], self._tasks[job.id] = job, self._background.start(self._run(job, order))
-        self._tasks[job.id].add_done_callback(lambda _: self._end(job))
-        for old in [one for one in self._jobs if one not in self._tasks][:-KEPT_JOBS]:
-            del self._jobs[old]
+        selection = as_json(order.model_dump(exclude_defaults=True, exclude={"action"}))
+        logger.warning("%s has started job %s: %s %s", as_json(by), job.id, job.action, selection)
+
+        task = self._background.start(self._run(job, order))
+        task.add_done_callback(lambda _: self._finish(job))
+        self._jobs[job.id] = job
+        self._tasks[job.id] = task
+
+        finished = [job_id for job_id in self._jobs if job_id not in self._tasks]
+        for job_id in finished[:-MAX_FINISHED_JOBS]:
+            del self._jobs[job_id]
         return job
 
-    def cancel(self, id: str, by: str) -> Job:
-        """Let a job end soon.  What it has done stays done, and the other messages stay where they are."""
-        job = self.named(id)
+    def cancel(self, job_id: str, by: str) -> Job:
+        """Request the cancellation of a job. Its changes are not undone, and unprocessed messages stay in place."""
+        job = self.get(job_id)
         if job.state in ("waiting", "finding", "running"):
-            logger.warning("%s has cancelled job %s", as_json(by), id)
+            logger.warning("%s has cancelled job %s", as_json(by), job_id)
             job.state = "cancelling"
-            self._tasks[id].cancel()
+            self._tasks[job_id].cancel()
         return job
 
     async def _run(self, job: Job, order: Order) -> None:
         try:
-            async with self._turn:
-                left = await self._round(job, order, None)
-                while left:
-                    left = await self._round(job, order, left)
+            async with self._lock:
+                refs = await self._run_batch(job, order, None)
+                while refs:
+                    refs = await self._run_batch(job, order, refs)
             job.state = "done"
-        except Exception as error:  # the job's page and the log show it
-            job.state, job.trouble = "failed", in_words(error)
+        except Exception as error:  # reported on the job's page and in the log
+            job.state = "failed"
+            job.trouble = describe_cause(error)
 
-    def _end(self, job: Job) -> None:
+    def _finish(self, job: Job) -> None:
         del self._tasks[job.id]
-        job.state = job.state if job.state in ("done", "failed") else "cancelled"
-        why = f": {as_json(job.trouble)}" if job.trouble else ""
-        logger.warning("job %s of %s is %s after %d messages%s", job.id, as_json(job.by), job.state, job.done, why)
-        self._changed()
+        if job.state not in ("done", "failed"):
+            job.state = "cancelled"
 
-    async def _round(self, job: Job, order: Order, among: Collection[str] | None) -> Collection[str]:
-        """Find the oldest messages of an order that fit into memory, and change them.
+        reason = f": {as_json(job.trouble)}" if job.trouble else ""
+        logger.warning("job %s of %s is %s after %d messages%s", job.id, as_json(job.by), job.state, job.done, reason)
+        self._on_finished()
 
-        among: what the round before has returned, which is the refs of all that it found; none if no more are left.
+    async def _run_batch(self, job: Job, order: Order, allowed_refs: Collection[str] | None) -> Collection[str]:
+        """Scan for the oldest messages of an order that fit into memory, and apply the action to them.
+
+        Args:
+            job: Receives the progress.
+            order: The action and the selection.
+            allowed_refs: The result of the previous batch, or None for the first batch.
+
+        Returns:
+            The refs of all messages that the scan found, or nothing if this batch has processed them all.
         """
-        shelf, before = failed_messages_in(order.place, self._app), job.done
-        oldest = _Oldest(order, plain_topics(self._app), among)
+        source = failed_messages_in(order.place, self._app)
+        batch = _Batch(order, non_sensitive_topics(self._app), allowed_refs)
+        done_before = job.done
+
         job.state = "finding"
-        async with aclosing(shelf.scan()) as pages:
+        async with aclosing(source.scan()) as pages:
             async for page in pages:
                 for failed in page:
-                    oldest.offer(failed)
-                job.total = max(job.total, before + len(oldest.refs))
-        if among is None and order.count is not None and job.total > order.count:
+                    batch.offer(failed)
+                job.total = max(job.total, done_before + len(batch.refs))
+
+        if allowed_refs is None and order.count is not None and job.total > order.count:
             raise ReliamqError(f"more messages match than the {order.count} counted, so nothing was done; count again")
-        job.state, found = "running", oldest.in_order()
-        if found:
-            change = shelf.drop if order.action == "drop" else shelf.resend
-            await change(found, lambda done: setattr(job, "done", before + done))
-        job.done = before + len(found)
-        return oldest.refs if len(found) < len(oldest.refs) else ()
+
+        def report_progress(done: int) -> None:
+            job.done = done_before + done
+
+        job.state = "running"
+        messages = batch.messages()
+        if messages:
+            apply = source.drop if order.action == "drop" else source.resend
+            await apply(messages, report_progress)
+
+        report_progress(len(messages))
+        return batch.refs if len(messages) < len(batch.refs) else ()
 
 
-class _Oldest:
-    """Keeps the oldest messages that an order covers, up to `ROUND_BYTES`.  refs: those of all that it covers."""
+class _Batch:
+    """Collects the oldest messages that an order covers, up to `BATCH_BYTES`.
 
-    def __init__(self, order: Order, plain: Collection[str], among: Collection[str] | None) -> None:
-        self._order, self._plain, self._among, self._bytes = order, plain, among, 0
-        self._latest_first: list[tuple[float, str, FailedMessage]] = []
-        self._seen, self.refs = set[tuple[float, str]](), set[str]()
+    Attributes:
+        refs: The refs of all covered messages, including those that did not fit.
+    """
+
+    def __init__(self, order: Order, searchable_topics: Collection[str], allowed_refs: Collection[str] | None) -> None:
+        self.refs: set[str] = set()
+        self._order = order
+        self._searchable_topics = searchable_topics
+        self._allowed_refs = allowed_refs
+        self._seen: set[tuple[float, str]] = set()
+        self._heap: list[tuple[float, str, FailedMessage]] = []  # the newest message is on top
+        self._bytes = 0
 
     def offer(self, failed: FailedMessage) -> None:
         failure = Failure.of(failed)
-        name = -failure.failed_at.timestamp(), failure.ref
-        if name in self._seen or (self._among is not None and failure.ref not in self._among):
+        sort_key = (-failure.failed_at.timestamp(), failure.ref)
+        if sort_key in self._seen or (self._allowed_refs is not None and failure.ref not in self._allowed_refs):
             return
-        if not self._order.covers(failure) or not has_text(failed, self._order.q, self._plain):
+        if not self._order.covers(failure) or not contains_text(failed, self._order.q, self._searchable_topics):
             return
-        self._seen.add(name)
+
+        self._seen.add(sort_key)
         self.refs.add(failure.ref)
-        heapq.heappush(self._latest_first, (*name, replace(failed, record=replace(failed.record, traceback=""))))
-        self._bytes += _size_of(failed)
-        while self._bytes > ROUND_BYTES and len(self._latest_first) > 1:
-            self._bytes -= _size_of(heapq.heappop(self._latest_first)[2])
+        without_traceback = replace(failed, record=replace(failed.record, traceback=""))
+        heapq.heappush(self._heap, (*sort_key, without_traceback))
 
-    def in_order(self) -> list[FailedMessage]:
-        """Return the messages, the oldest first.  Of two failures of one message, only the later one counts."""
-        return list({ref: failed for _, ref, failed in sorted(self._latest_first, reverse=True)}.values())
+        self._bytes += _estimate_size(failed)
+        while self._bytes > BATCH_BYTES and len(self._heap) > 1:
+            _, _, newest = heapq.heappop(self._heap)
+            self._bytes -= _estimate_size(newest)
+
+    def messages(self) -> list[FailedMessage]:
+        """Return the messages, oldest first. If a message failed twice, only its later failure is returned."""
+        by_ref = {ref: failed for _, ref, failed in sorted(self._heap, reverse=True)}
+        return list(by_ref.values())
 
 
-def _size_of(failed: FailedMessage) -> int:
-    return failed.record.message.size + len(failed.record.reason) + OVERHEAD_BYTES
+def _estimate_size(failed: FailedMessage) -> int:
+    return failed.record.message.size + len(failed.record.reason) + MESSAGE_OVERHEAD_BYTES

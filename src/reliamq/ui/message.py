@@ -1,4 +1,4 @@
-"""The page of one message: where dead letters and outbox have it, and all that they know of it."""
+"""Looks up one message in the dead-letter queue and the outbox."""
 
 from __future__ import annotations
 
@@ -20,25 +20,25 @@ from reliamq.spi import DeadLetterRecord, Message
 from reliamq.stores.database import open_database
 from reliamq.telemetry.traceparent import trace_id_of
 from reliamq.ui.access import User
-from reliamq.ui.background import in_time, in_words
+from reliamq.ui.background import describe_cause, with_timeout
 from reliamq.ui.failed_messages import tenant_names
-from reliamq.ui.filters import Question, ref_of
-from reliamq.ui.readings import plain_topics
+from reliamq.ui.filters import failure_ref, non_sensitive_topics
+from reliamq.ui.params import Params
 from reliamq.ui.text import as_json, key_text
 
-__all__ = ["Whereabouts", "WhichMessage", "whereabouts"]
+__all__ = ["MessageParams", "Whereabouts", "locate_message"]
 
 logger = logging.getLogger("reliamq.ui")
 
 
-class WhichMessage(Question):
+class MessageParams(Params):
     id: str = Field(min_length=1, max_length=1000)
-    reveal: bool = Field(default=False, description="Show the body of a sensitive topic.  This is logged.")
+    reveal: bool = Field(default=False, description="Show the body even if its topic is sensitive. This is logged.")
 
 
 @dataclass(frozen=True, slots=True)
 class Content:
-    """A message as it was published.  body_base64, body_text: None while the body is hidden."""
+    """A message as it was published. `body_base64` and `body_text` are null if the body is hidden."""
 
     topic: str
     type: str
@@ -53,16 +53,31 @@ class Content:
     body_text: str | None
 
     @classmethod
-    def of(cls, message: Message, *, hides: bool) -> Content:
-        body = (base64.b64encode(message.body).decode(), message.body.decode(errors="backslashreplace"))
-        about = message.topic, message.type, key_text(message.key), message.source, message.time, message.content_type
-        trace_id, headers = trace_id_of(message), dict(message.headers)
-        return cls(*about, trace_id, headers, len(message.body), *((None, None) if hides else body))
+    def of(cls, message: Message, *, hide_body: bool) -> Content:
+        return cls(
+            topic=message.topic,
+            type=message.type,
+            key=key_text(message.key),
+            source=message.source,
+            time=message.time,
+            content_type=message.content_type,
+            trace_id=trace_id_of(message),
+            headers=dict(message.headers),
+            size=len(message.body),
+            body_base64=None if hide_body else base64.b64encode(message.body).decode(),
+            body_text=None if hide_body else message.body.decode(errors="backslashreplace"),
+        )
 
 
 @dataclass(frozen=True, slots=True)
 class Sighting:
-    """One place that has the message.  at: when it failed, was added, or is due.  ref: names it in an order."""
+    """One occurrence of a message, as a dead letter or as an outbox row.
+
+    Attributes:
+        state: Dead-lettered, parked, pending ("waiting") or delayed ("later").
+        at: When the message failed, was added, or is due, depending on the state.
+        ref: Identifies the occurrence in the `only` parameter of a job.
+    """
 
     state: Literal["dead", "parked", "waiting", "later"]
     at: datetime
@@ -78,9 +93,11 @@ class Sighting:
 
 @dataclass(frozen=True, slots=True)
 class Whereabouts:
-    """Where a message is.  It has no sighting while it is on its way, or once it is finished.
+    """The result of a message lookup.
 
-    troubles: a sentence for each place that could not be asked.
+    Attributes:
+        sightings: Its occurrences. There are none while the message is on the broker, or once it is processed.
+        troubles: An error message for each source that could not be read.
     """
 
     id: str
@@ -88,51 +105,78 @@ class Whereabouts:
     troubles: list[str]
 
 
-async def whereabouts(app: Reliamq, which: WhichMessage, user: User) -> Whereabouts:
-    """Look for a message.  Raises HTTPException if a user who may only read asks for a hidden body."""
-    if which.reveal and not user.may_change:
+async def locate_message(app: Reliamq, params: MessageParams, user: User) -> Whereabouts:
+    """Look up a message. Raise HTTPException if a reader asks to reveal a hidden body."""
+    if params.reveal and not user.may_change:
         raise HTTPException(403, "Only an operator may see the bodies of a sensitive topic.")
-    if which.reveal:
-        logger.warning("%s has looked at the body of message %s", as_json(user.name), as_json(which.id))
-    search, found = _Search(app, which), Whereabouts(which.id, [], [])
-    await _add(found, "The dead letters", search.dead_letters)
-    await _add(found, "The outbox", partial(search.outboxes, found))
-    return found
+    if params.reveal:
+        logger.warning("%s has viewed the body of message %s", as_json(user.name), as_json(params.id))
+
+    return await _Lookup(app, params).run()
 
 
-async def _add(found: Whereabouts, place: str, look: Callable[[], Awaitable[list[Sighting]]]) -> None:
-    try:
-        found.sightings.extend(await in_time(look()))
-    except Exception as error:  # the page shows it, beside what the other places know
-        found.troubles.append(f"{place} cannot be read: {in_words(error)}")
+class _Lookup:
+    """Searches each source separately, so that an unavailable one does not hide the results of the others."""
 
+    def __init__(self, app: Reliamq, params: MessageParams) -> None:
+        self._app = app
+        self._params = params
+        self._visible_topics = non_sensitive_topics(app)
+        self._result = Whereabouts(params.id, sightings=[], troubles=[])
 
-class _Search:
-    def __init__(self, app: Reliamq, which: WhichMessage) -> None:
-        self._app, self._id, self._reveals, self._plain = app, which.id, which.reveal, plain_topics(app)
+    async def run(self) -> Whereabouts:
+        await self._try("The dead-letter queue", self._search_dead_letters)
+        await self._try("The outbox", self._search_outboxes)
+        return self._result
 
-    async def dead_letters(self) -> list[Sighting]:
-        matches = await DeadLetterQueue(self._app).find([self._id])
-        return [self._dead(record) for record in matches.records]
+    async def _try(self, source: str, search: Callable[[], Awaitable[list[Sighting]]]) -> None:
+        try:
+            self._result.sightings.extend(await with_timeout(search()))
+        except Exception as error:  # shown on the page
+            self._result.troubles.append(f"{source} cannot be read: {describe_cause(error)}")
 
-    async def outboxes(self, found: Whereabouts) -> list[Sighting]:
+    async def _search_dead_letters(self) -> list[Sighting]:
+        matches = await DeadLetterQueue(self._app).find([self._params.id])
+        return [self._from_dead_letter(record) for record in matches.records]
+
+    async def _search_outboxes(self) -> list[Sighting]:
         for tenant in await tenant_names(self._app):
-            place = "The outbox" if tenant is None else f"The outbox of tenant '{tenant}'"
-            await _add(found, place, partial(self._outbox, tenant))
-        return []
+            source = "The outbox" if tenant is None else f"The outbox of tenant '{tenant}'"
+            await self._try(source, partial(self._search_outbox, tenant))
+        return []  # each outbox has added its own results
 
-    async def _outbox(self, tenant: str | None) -> list[Sighting]:
+    async def _search_outbox(self, tenant: str | None) -> list[Sighting]:
         async with open_database(self._app.settings, self._app.tenants, tenant) as engine:
-            return [self._row(row, tenant) for row in await find_rows(engine, self._app.settings.tables, self._id)]
+            rows = await find_rows(engine, self._app.settings.tables, self._params.id)
+        return [self._from_row(row, tenant) for row in rows]
 
-    def _dead(self, record: DeadLetterRecord) -> Sighting:
-        where = ref_of(record.message, record.group, None), record.group, None, record.handler
-        why = record.attempts, record.reason, record.traceback
-        return Sighting("dead", record.died_at, *where, *why, self._content(record.message))
+    def _from_dead_letter(self, record: DeadLetterRecord) -> Sighting:
+        return Sighting(
+            state="dead",
+            at=record.died_at,
+            ref=failure_ref(record.message, record.group, None),
+            group=record.group,
+            tenant=None,
+            handler=record.handler,
+            attempts=record.attempts,
+            error=record.reason,
+            traceback=record.traceback,
+            message=self._content(record.message),
+        )
 
-    def _row(self, row: FoundRow, tenant: str | None) -> Sighting:
-        ref = ref_of(row.message, "", tenant)
-        return Sighting(row.state, row.at, ref, "", tenant, "", row.attempts, row.error, "", self._content(row.message))
+    def _from_row(self, row: FoundRow, tenant: str | None) -> Sighting:
+        return Sighting(
+            state=row.state,
+            at=row.at,
+            ref=failure_ref(row.message, "", tenant),
+            group="",
+            tenant=tenant,
+            handler="",
+            attempts=row.attempts,
+            error=row.error,
+            traceback="",
+            message=self._content(row.message),
+        )
 
     def _content(self, message: Message) -> Content:
-        return Content.of(message, hides=not self._reveals and message.topic not in self._plain)
+        return Content.of(message, hide_body=not self._params.reveal and message.topic not in self._visible_topics)

@@ -1,4 +1,8 @@
-"""Describes the page's JSON as OpenAPI 3.1."""
+"""Builds the OpenAPI 3.1 document of the dashboard's JSON API.
+
+The names of the response classes, of the POST parameter classes and of the `Endpoints` methods appear in the document
+as schema names and operation ids. Generated clients depend on them, so they must not change.
+"""
 
 from __future__ import annotations
 
@@ -11,45 +15,57 @@ from pydantic import TypeAdapter
 from reliamq.ui.routes import ROUTES, Route
 from reliamq.ui.showing import Problem
 
-__all__ = ["description"]
+__all__ = ["openapi_document"]
 
 SECURITY = {"password": {"type": "http", "scheme": "basic"}, "token": {"type": "http", "scheme": "bearer"}}
+DESCRIPTION = "Send 'Accept: application/json', or add format=json to the query. Every POST requires an operator."
 
 
 @cache
-def description() -> dict[str, Any]:
-    """Return the document.  Do not change it, because all callers get the same."""
+def openapi_document() -> dict[str, Any]:
+    """Return the document. It is cached, so callers must not modify it."""
     results = {route.result for route in ROUTES} | {Problem}
-    schemas, shared = TypeAdapter.json_schemas(
+    schemas, definitions = TypeAdapter.json_schemas(
         [(result, "serialization", TypeAdapter(result)) for result in sorted(results, key=str)],
         ref_template="#/components/schemas/{model}",
     )
+
     paths: dict[str, dict[str, Any]] = {}
     for route in ROUTES:
-        answers = schemas[route.result, "serialization"], schemas[Problem, "serialization"]
-        paths.setdefault(route.path, {})[route.method.lower()] = _operation(route, *answers)
-    about = "Send 'Accept: application/json', or add format=json to the query.  Every POST needs an operator."
+        operation = _operation(route, schemas[route.result, "serialization"], schemas[Problem, "serialization"])
+        paths.setdefault(route.path, {})[route.method.lower()] = operation
+
     return {
         "openapi": "3.1.0",
-        "info": {"title": "reliamq", "version": version("reliamq"), "description": about},
+        "info": {"title": "reliamq", "version": version("reliamq"), "description": DESCRIPTION},
         "servers": [{"url": "."}],
         "security": [{name: []} for name in SECURITY],
         "paths": paths,
-        "components": {"schemas": shared["$defs"], "securitySchemes": SECURITY},
+        "components": {"schemas": definitions["$defs"], "securitySchemes": SECURITY},
     }
 
 
-def _operation(route: Route, result: object, problem: object) -> dict[str, Any]:
-    question = route.question.model_json_schema()
-    responses = {"200": {"description": "The answer.", **_json(result)}}
-    responses["default"] = {"description": "Why there is no answer.", **_json(problem)}
-    operation = {"operationId": route.answer.__name__, "summary": route.answer.__doc__, "responses": responses}
+def _operation(route: Route, result_schema: object, problem_schema: object) -> dict[str, Any]:
+    operation: dict[str, Any] = {
+        "operationId": route.endpoint.__name__,
+        "summary": route.endpoint.__doc__,
+        "responses": {
+            "200": {"description": "Success.", **_json_content(result_schema)},
+            "default": {"description": "An error.", **_json_content(problem_schema)},
+        },
+    }
+
+    params_schema = route.params.model_json_schema()
     if route.method == "POST":
-        return operation | {"requestBody": {"required": True, **_json(question)}}
-    required, fields = question.get("required", ()), question["properties"].items()
-    parameters = [{"name": name, "in": "query", "required": name in required, "schema": one} for name, one in fields]
-    return operation | {"parameters": parameters}
+        operation["requestBody"] = {"required": True, **_json_content(params_schema)}
+    else:
+        required = params_schema.get("required", ())
+        operation["parameters"] = [
+            {"name": name, "in": "query", "required": name in required, "schema": schema}
+            for name, schema in params_schema["properties"].items()
+        ]
+    return operation
 
 
-def _json(schema: object) -> dict[str, Any]:
+def _json_content(schema: object) -> dict[str, Any]:
     return {"content": {"application/json": {"schema": schema}}}

@@ -1,4 +1,4 @@
-"""Asks broker and database beside the requests, so that the overview is there at once, however much waits."""
+"""Polls the broker and the database in the background, so that the overview loads instantly under any backlog."""
 
 from __future__ import annotations
 
@@ -17,25 +17,36 @@ from reliamq.app import Reliamq
 from reliamq.monitoring.gauges import OUTBOX_FACTOR, TENANTS_FACTOR, each_broker, keep_asking
 from reliamq.monitoring.status import asking_broker, asking_outbox, asking_tenants, sum_of
 from reliamq.operations.audit import audit_all
+from reliamq.runtime.polling import poll
 from reliamq.spi import Finding, GroupStatus, OutboxStatus, Severity
 from reliamq.telemetry import otel
-from reliamq.ui.background import Background, in_words, unhurried
+from reliamq.ui.background import BackgroundTasks, describe_cause, with_grace_period
 
-__all__ = ["Lookout", "Overview"]
+__all__ = ["Overview", "OverviewPoller"]
 
-SAMPLE_SECONDS, AUDIT_SECONDS, MOST_SAMPLES = 10.0, 300.0, 360
-FIRST_SECONDS = 1.5
-"""How long a request waits for answers that it has never had."""
-OUTBOX, PAUSES = "The outbox", "The list of paused groups"
-Asking = AbstractAsyncContextManager[Callable[[], Awaitable[Any]]]
+SAMPLE_SECONDS = 10.0
+MAX_SAMPLES = 360
+AUDIT_SECONDS = 300.0
+FIRST_RESULT_WAIT_SECONDS = 1.5
+"""How long a request waits for sources that have not responded yet."""
+
+# The labels of the sources that are not brokers
+OUTBOX = "The outbox"
+PAUSES = "The list of paused groups"
+
+Connect = Callable[[], AbstractAsyncContextManager[Callable[[], Awaitable[Any]]]]
+"""Connects to a source, and provides a function that reads its current state."""
 
 
 @dataclass(frozen=True, slots=True)
 class GroupRow:
-    """One group on one topic.  status: None if its broker has not told it.  paused_by: None unless it is paused.
+    """One consumer group on one topic.
 
-    has_handlers: False for the group of another service, which only that service can pause.
-    is_undeclared: every broker has answered, and none knows the group.
+    Attributes:
+        status: Null if the broker has not reported the group.
+        paused_by: Null unless the group is paused.
+        has_handlers: False for the group of another service, which only that service can pause.
+        is_undeclared: Whether every broker has responded, and none of them knows the group.
     """
 
     topic: str
@@ -49,7 +60,7 @@ class GroupRow:
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """The sums at one moment.  None: it was not known."""
+    """The total consumer lag, dead letters and outbox backlog at one time. Null means unknown."""
 
     at: datetime
     unfinished: int | None
@@ -58,18 +69,20 @@ class Sample:
 
     @classmethod
     def of(cls, rows: Sequence[GroupRow], outbox: OutboxStatus | None) -> Sample:
-        unfinished = _sum([row.status.unfinished if row.status else None for row in rows])
-        dead_letters = _sum([row.status.dead_letters if row.status else None for row in rows])
-        return cls(datetime.now(UTC), unfinished, dead_letters, outbox.waiting if outbox else None)
+        lag = _sum_if_known([row.status.unfinished if row.status else None for row in rows])
+        dead_letters = _sum_if_known([row.status.dead_letters if row.status else None for row in rows])
+        return cls(datetime.now(UTC), lag, dead_letters, outbox.waiting if outbox else None)
 
 
 @dataclass(frozen=True, slots=True)
 class Overview:
-    """What waits now.
+    """The current state of the consumer groups and the outbox.
 
-    outbox: None unless every outbox has answered.
-    troubles: a sentence for each source that does not answer.  findings: None until the audit has answered.
-    history: what this process has seen itself, every ten seconds for up to an hour.
+    Attributes:
+        outbox: Null unless every outbox has responded.
+        troubles: An error message for each source that is unavailable.
+        findings: Null until the audit has finished.
+        history: The samples of this process, taken every ten seconds for up to an hour.
     """
 
     groups: list[GroupRow]
@@ -81,131 +94,153 @@ class Overview:
     can_pause: bool
 
 
-class Lookout:
-    """Keeps the latest answer of each source, or its error, because an old number would hide a growing backlog."""
+class OverviewPoller:
+    """Keeps the latest result of each source. An error replaces it, because a stale value hides a growing backlog."""
 
-    def __init__(self, app: Reliamq, background: Background) -> None:
-        self._app, self._background, self._specs = app, background, app.specs()
-        self._sources = dict(self._all_sources())
-        self._answers: dict[str, Any] = {}
+    def __init__(self, app: Reliamq, background: BackgroundTasks) -> None:
+        self._app = app
+        self._background = background
+        self._specs = app.specs()
+        self._sources = self._build_sources()
+        self._results: dict[str, Any] = {}
         self._findings: Sequence[Finding] | Exception | None = None
-        self._history, self._has_all = deque[Sample](maxlen=MOST_SAMPLES), asyncio.Event()
-        self._asking = background.start(self._ask_all())
-        background.start(self._keep_sampling())
-        background.start(self._keep_auditing())
+        self._history = deque[Sample](maxlen=MAX_SAMPLES)
+        self._ready = asyncio.Event()
 
-    def _all_sources(self) -> Mapping[str, tuple[Callable[[], Asking], float]]:
-        """Return for each source what connects to it, and the factor of the pause after each answer."""
+        self._polling = background.start(self._poll_sources())
+        background.start(poll(self._take_sample, SAMPLE_SECONDS))
+        background.start(poll(self._audit, AUDIT_SECONDS, self._on_audit_error))
+
+    def _build_sources(self) -> Mapping[str, tuple[Connect, float]]:
+        """Return the connect function and the delay factor of each source, by its label."""
         app = self._app
-        sources: dict[str, tuple[Callable[[], Asking], float]] = {
-            "The broker" if name is None else f"Broker '{name}'": (partial(asking_broker, backend, specs), 0)
-            for name, (backend, specs) in each_broker(app.backend, self._specs).items()
-        }
+        sources: dict[str, tuple[Connect, float]] = {}
+        for name, (backend, specs) in each_broker(app.backend, self._specs).items():
+            label = "The broker" if name is None else f"Broker '{name}'"
+            sources[label] = (partial(asking_broker, backend, specs), 0)
+
         if app.tenants is not None:
-            sources[OUTBOX] = partial(_calmly, asking_tenants, app.settings, app.tenants), TENANTS_FACTOR
+            sources[OUTBOX] = (
+                partial(_open_gracefully, partial(asking_tenants, app.settings, app.tenants)),
+                TENANTS_FACTOR,
+            )
         elif app.settings.database is not None:
-            sources[OUTBOX] = partial(_calmly, asking_outbox, app.settings), OUTBOX_FACTOR
-        return sources | {PAUSES: (partial(_calmly, nullcontext, app.paused), 0)}
+            sources[OUTBOX] = (partial(_open_gracefully, partial(asking_outbox, app.settings)), OUTBOX_FACTOR)
+        sources[PAUSES] = (partial(_open_gracefully, lambda: nullcontext(app.paused)), 0)
+        return sources
 
-    def ask_again(self) -> None:
-        """Ask at once, because something was changed.  The next request waits briefly for the new answers."""
-        if not self._asking.cancelling() and self._asking.cancel():  # otherwise the page is closing
-            self._answers.clear()
-            self._asking = self._background.start(self._ask_all())
-            self._has_all.clear()
+    def refresh(self) -> None:
+        """Poll all sources now, after a change. The next request waits briefly for the new results."""
+        if not self._polling.cancelling() and self._polling.cancel():  # otherwise the dashboard is shutting down
+            self._results.clear()
+            self._polling = self._background.start(self._poll_sources())
+            self._ready.clear()
 
-    async def _ask_all(self) -> None:
+    async def _poll_sources(self) -> None:
         missing = set(self._sources)
 
-        def take(name: str, answer: object) -> None:
-            self._answers[name] = answer
-            missing.discard(name)
+        def store(label: str, result: object) -> None:
+            self._results[label] = result
+            missing.discard(label)
             if not missing:
-                self._has_all.set()
+                self._ready.set()
 
         with otel.quiet():
             async with anyio.create_task_group() as tasks:
-                for name, (connect, factor) in self._sources.items():
-                    tasks.start_soon(keep_asking, name.lower(), connect, partial(take, name), factor)
-                await anyio.sleep(FIRST_SECONDS)
-                self._has_all.set()  # a slow source must not slow down every request
+                for label, (connect, factor) in self._sources.items():
+                    tasks.start_soon(keep_asking, label.lower(), connect, partial(store, label), factor)
 
-    async def _keep_sampling(self) -> None:
-        while True:
-            await self._has_all.wait()
-            self._history.append(Sample.of(self._rows(), self._outbox()))
-            await asyncio.sleep(SAMPLE_SECONDS)
+                await anyio.sleep(FIRST_RESULT_WAIT_SECONDS)
+                self._ready.set()  # a slow source must not delay every request
 
-    async def _keep_auditing(self) -> None:
-        while True:
-            try:
-                async with asyncio.timeout(AUDIT_SECONDS):
-                    found = await unhurried(audit_all(self._app))
-                self._findings = sorted(found, key=lambda one: list(Severity).index(one.severity))
-            except Exception as error:  # the page shows it
-                self._findings = error
-            await asyncio.sleep(SAMPLE_SECONDS if isinstance(self._findings, Exception) else AUDIT_SECONDS)
+    async def _take_sample(self) -> None:
+        await self._ready.wait()
+        self._history.append(Sample.of(self._group_rows(), self._outbox_status()))
+
+    async def _audit(self) -> None:
+        async with asyncio.timeout(AUDIT_SECONDS):
+            findings = await with_grace_period(audit_all(self._app))
+        self._findings = sorted(findings, key=lambda finding: list(Severity).index(finding.severity))
+
+    def _on_audit_error(self, error: Exception) -> float:
+        """Show the error on the page, and retry early."""
+        self._findings = error
+        return SAMPLE_SECONDS
 
     async def overview(self) -> Overview:
-        await self._has_all.wait()
-        findings = list(self._findings) if isinstance(self._findings, Sequence) else None
-        can_pause = self._app.settings.database is not None
-        rows, outbox = self._rows(), self._outbox()
-        now = Sample.of(rows, outbox)
-        return Overview(rows, outbox, self._troubles(), findings, now, list(self._history), can_pause)
+        await self._ready.wait()
 
-    def away(self) -> list[str]:
-        """Return those of several brokers that did not answer the last question."""
-        failed = [name for name, answer in self._answers.items() if isinstance(answer, Exception)]
-        return [name for name in failed if name not in (OUTBOX, PAUSES)] if self._app.settings.brokers else []
+        rows = self._group_rows()
+        outbox = self._outbox_status()
+        return Overview(
+            groups=rows,
+            outbox=outbox,
+            troubles=self._error_messages(),
+            findings=list(self._findings) if isinstance(self._findings, Sequence) else None,
+            now=Sample.of(rows, outbox),
+            history=list(self._history),
+            can_pause=self._app.settings.database is not None,
+        )
 
-    def _told(self) -> list[GroupStatus]:
-        answers = [answer for name, answer in self._answers.items() if name not in (OUTBOX, PAUSES)]
-        return [group for answer in answers if isinstance(answer, Sequence) for group in answer]
+    def unavailable_brokers(self) -> list[str]:
+        """With several brokers, return the labels of those whose last poll failed. A single one fails the scan."""
+        if not self._app.settings.brokers:
+            return []
+        return [label for label, result in self._broker_results().items() if isinstance(result, Exception)]
 
-    def _rows(self) -> list[GroupRow]:
-        told, pauses = {(one.topic, one.group): one for one in self._told()}, self._answers.get(PAUSES)
+    def _broker_results(self) -> Mapping[str, Any]:
+        return {label: result for label, result in self._results.items() if label not in (OUTBOX, PAUSES)}
+
+    def _group_rows(self) -> list[GroupRow]:
+        responses = [result for result in self._broker_results().values() if isinstance(result, Sequence)]
+        all_responded = len(responses) == len(self._sources.keys() - {OUTBOX, PAUSES})
+        statuses = {(status.topic, status.group): status for response in responses for status in response}
+        pauses = self._results.get(PAUSES)
         own_groups = {handler.group for handler in self._app.handlers}
-        brokers = self._sources.keys() - {OUTBOX, PAUSES}
-        all_answered = all(isinstance(self._answers.get(name), Sequence) for name in brokers)
+
         rows = []
-        for topic, group in ((spec.name, one.name) for spec in self._specs for one in spec.groups):
-            pause = pauses.get(group) if isinstance(pauses, Mapping) else None
-            status = told.get((topic, group))
-            row = GroupRow(
-                topic,
-                group,
-                status,
-                paused_by=pause and pause.by,
-                paused_since=pause and pause.since,
-                has_handlers=group in own_groups,
-                is_undeclared=status is None and all_answered,
-            )
-            rows.append(row)
+        for spec in self._specs:
+            for group in spec.groups:
+                pause = pauses.get(group.name) if isinstance(pauses, Mapping) else None
+                status = statuses.get((spec.name, group.name))
+                row = GroupRow(
+                    spec.name,
+                    group.name,
+                    status,
+                    paused_by=pause and pause.by,
+                    paused_since=pause and pause.since,
+                    has_handlers=group.name in own_groups,
+                    is_undeclared=status is None and all_responded,
+                )
+                rows.append(row)
         return rows
 
-    def _outbox(self) -> OutboxStatus | None:
-        answer = self._answers.get(OUTBOX)
-        if isinstance(answer, Mapping) and all(isinstance(one, OutboxStatus) for one in answer.values()):
-            return sum_of(answer)
-        return answer if isinstance(answer, OutboxStatus) else None
+    def _outbox_status(self) -> OutboxStatus | None:
+        result = self._results.get(OUTBOX)
+        if isinstance(result, Mapping) and all(isinstance(status, OutboxStatus) for status in result.values()):
+            return sum_of(result)
+        return result if isinstance(result, OutboxStatus) else None
 
-    def _troubles(self) -> list[str]:
-        answers = {**self._answers, "The audit": self._findings}
-        if isinstance(tenants := answers.get(OUTBOX), Mapping):
-            answers |= {f"The outbox of tenant '{name}'": answer for name, answer in tenants.items()}
+    def _error_messages(self) -> list[str]:
+        results = {**self._results, "The audit": self._findings}
+        if isinstance(by_tenant := results.get(OUTBOX), Mapping):
+            results |= {f"The outbox of tenant '{tenant}'": result for tenant, result in by_tenant.items()}
+
         failed = [
-            f"{name} cannot be read: {in_words(one)}" for name, one in answers.items() if isinstance(one, Exception)
+            f"{label} cannot be read: {describe_cause(result)}"
+            for label, result in results.items()
+            if isinstance(result, Exception)
         ]
-        return [*failed, *(f"{name} has not answered yet." for name in self._sources if name not in answers)]
+        pending = [f"{label} has not responded yet." for label in self._sources if label not in results]
+        return failed + pending
 
 
 @asynccontextmanager
-async def _calmly(asking: Callable[..., Asking], *arguments: object) -> AsyncIterator[Callable[[], Awaitable[Any]]]:
-    """Connect to a database so that a cancellation lets the current question end first."""
-    async with asking(*arguments) as ask:
-        yield lambda: unhurried(ask())
+async def _open_gracefully(connect: Connect) -> AsyncIterator[Callable[[], Awaitable[Any]]]:
+    """Connect to a database source, whose running query gets a grace period on cancellation."""
+    async with connect() as read:
+        yield lambda: with_grace_period(read())
 
 
-def _sum(numbers: Sequence[int | None]) -> int | None:
+def _sum_if_known(numbers: Sequence[int | None]) -> int | None:
     return None if None in numbers else sum(filter(None, numbers))

@@ -1,4 +1,4 @@
-"""Lists every address of the page, with its parameters and its answer.  HTML, JSON and OpenAPI all follow this list."""
+"""The dashboard's endpoints and routing table, from which the HTML pages, the JSON API and OpenAPI all derive."""
 
 from __future__ import annotations
 
@@ -11,128 +11,139 @@ from starlette.exceptions import HTTPException
 from reliamq.app import Reliamq
 from reliamq.spi import ConfigurationError
 from reliamq.ui.access import User
-from reliamq.ui.background import Background
-from reliamq.ui.failures import FailureGroups, FailureList, Paged, groups_in, list_in
-from reliamq.ui.filters import Filter, Question
-from reliamq.ui.jobs import Count, Job, Jobs, Order, count_in
-from reliamq.ui.message import Whereabouts, WhichMessage, whereabouts
-from reliamq.ui.overview import Lookout, Overview
-from reliamq.ui.readings import Readings
+from reliamq.ui.background import BackgroundTasks
+from reliamq.ui.failures import FailureGroups, FailureList, PagedFilter, group_failures, list_failures
+from reliamq.ui.filters import Filter
+from reliamq.ui.jobs import Count, Job, JobRunner, Order, count_matches
+from reliamq.ui.message import MessageParams, Whereabouts, locate_message
+from reliamq.ui.overview import Overview, OverviewPoller
+from reliamq.ui.params import Params
+from reliamq.ui.scans import ScanCache
 
-__all__ = ["ROUTES", "Answers", "JobList", "Route", "Switched"]
+__all__ = ["ROUTES", "Endpoints", "JobList", "Route", "Switched"]
 
 
-class WhichJob(Question):
+class WhichJob(Params):
     id: str
 
 
-class WhichGroup(Question):
+class WhichGroup(Params):
     group: str
 
 
 @dataclass(frozen=True, slots=True)
 class JobList:
-    """The jobs that this process has run, the latest first."""
+    """The jobs of this process, newest first."""
 
     jobs: list[Job]
 
 
 @dataclass(frozen=True, slots=True)
 class Switched:
-    """Says whether a group is paused now.  Its workers hear it within a few seconds."""
+    """The state of a consumer group after a pause or resume. Its workers follow within a few seconds."""
 
     group: str
     is_paused: bool
 
 
-class Answers:
-    """Answers the requests for one application.  Make it in the event loop, because it starts to watch at once."""
+class Endpoints:
+    """Handles the requests for one application. Create it in a running event loop, because it starts polling."""
 
-    def __init__(self, app: Reliamq, background: Background) -> None:
-        self._app, self._lookout, self._readings = app, Lookout(app, background), Readings(app, background)
-        self._jobs = Jobs(app, background, self._changed)
+    def __init__(self, app: Reliamq, background: BackgroundTasks) -> None:
+        self._app = app
+        self._poller = OverviewPoller(app, background)
+        self._scans = ScanCache(app, background)
+        self._jobs = JobRunner(app, background, self._invalidate)
 
-    def _changed(self) -> None:
-        self._readings.forget()
-        self._lookout.ask_again()
+    def _invalidate(self) -> None:
+        self._scans.clear()
+        self._poller.refresh()
 
-    async def overview(self, question: Question, user: User) -> Overview:
-        """Show what waits in each group and in the outbox, and what the audit finds."""
-        return await self._lookout.overview()
+    async def overview(self, params: Params, user: User) -> Overview:
+        """Show the lag of each consumer group, the outbox backlog and the audit findings."""
+        return await self._poller.overview()
 
-    async def failures(self, wanted: Filter, user: User) -> FailureGroups:
-        """Show the failures in groups by error and handler."""
-        return groups_in(await self._readings.so_far(wanted), wanted, self._lookout.away())
+    async def failures(self, params: Filter, user: User) -> FailureGroups:
+        """Show the failed messages, grouped by error and handler."""
+        return group_failures(await self._scans.get_partial(params), params, self._poller.unavailable_brokers())
 
-    async def messages(self, wanted: Paged, user: User) -> FailureList:
-        """List the failed messages that match."""
-        return list_in(await self._readings.so_far(wanted), wanted, self._lookout.away())
+    async def messages(self, params: PagedFilter, user: User) -> FailureList:
+        """List the failed messages that match a filter."""
+        return list_failures(await self._scans.get_partial(params), params, self._poller.unavailable_brokers())
 
-    async def message(self, which: WhichMessage, user: User) -> Whereabouts:
-        """Show one message, and where it is."""
-        return await whereabouts(self._app, which, user)
+    async def message(self, params: MessageParams, user: User) -> Whereabouts:
+        """Look up a message in the dead-letter queue and the outbox."""
+        return await locate_message(self._app, params, user)
 
     async def order(self, order: Order, user: User) -> Count | Job:
-        """Count the messages to replay, requeue or drop; with `until`, start a job that does it."""
+        """Count the messages to replay, requeue or drop. With `until`, start the job instead."""
         return await self._count(order) if order.until is None else self._jobs.start(order, user.name)
 
     async def _count(self, order: Order) -> Count:
-        counted = count_in(await self._readings.whole(order), order)
+        counted = count_matches(await self._scans.get_complete(order), order)
         if counted.count >= len(order.only):
             return counted
-        self._readings.forget()  # a selected message may have failed after the reading
-        return count_in(await self._readings.whole(order), order)
 
-    async def jobs(self, question: Question, user: User) -> JobList:
+        self._scans.clear()  # a selected message may have failed after the cached scan
+        return count_matches(await self._scans.get_complete(order), order)
+
+    async def jobs(self, params: Params, user: User) -> JobList:
         """List the jobs."""
         return JobList(list(self._jobs))
 
-    async def job(self, which: WhichJob, user: User) -> Job:
-        """Show how far a job is."""
-        return self._jobs.named(which.id)
+    async def job(self, params: WhichJob, user: User) -> Job:
+        """Show the progress of a job."""
+        return self._jobs.get(params.id)
 
-    async def cancel(self, which: WhichJob, user: User) -> Job:
-        """Cancel a job.  What it has done stays done."""
-        return self._jobs.cancel(which.id, user.name)
+    async def cancel(self, params: WhichJob, user: User) -> Job:
+        """Cancel a job. Its changes so far are not undone."""
+        return self._jobs.cancel(params.id, user.name)
 
-    async def pause(self, which: WhichGroup, user: User) -> Switched:
-        """Pause a group on all its workers.  Running handlers finish."""
-        return await self._switch(self._app.pause(which.group, by=user.name), Switched(which.group, True))
+    async def pause(self, params: WhichGroup, user: User) -> Switched:
+        """Pause a consumer group on all its workers. Running handlers finish."""
+        await self._change_pause(self._app.pause(params.group, by=user.name))
+        return Switched(params.group, is_paused=True)
 
-    async def resume(self, which: WhichGroup, user: User) -> Switched:
-        """Let a paused group go on."""
-        return await self._switch(self._app.resume(which.group, by=user.name), Switched(which.group, False))
+    async def resume(self, params: WhichGroup, user: User) -> Switched:
+        """Resume a paused consumer group."""
+        await self._change_pause(self._app.resume(params.group, by=user.name))
+        return Switched(params.group, is_paused=False)
 
-    async def _switch(self, switching: Awaitable[object], result: Switched) -> Switched:
+    async def _change_pause(self, change: Awaitable[object]) -> None:
         try:
-            await switching
+            await change
         except ConfigurationError as error:
             raise HTTPException(400, f"Nothing was done: {error}") from error
-        self._lookout.ask_again()
-        return result
+        self._poller.refresh()
 
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """One address.  Every POST changes something.  answer: the method of `Answers` that takes the question."""
+    """An entry of the routing table. Only POST routes make changes.
+
+    Attributes:
+        endpoint: The method of `Endpoints` that handles the request.
+        params: The model of the request's parameters.
+        result: The type of the response.
+    """
 
     method: Literal["GET", "POST"]
     path: str
-    answer: Callable[[Answers, Any, User], Awaitable[Any]]
-    question: type[Question]
+    endpoint: Callable[[Endpoints, Any, User], Awaitable[Any]]
+    params: type[Params]
     result: Any
 
 
-# All are in one folder, so that relative links work below any path, and behind a proxy that changes it
+# All paths are on one level, so that relative links work under any mount path, and behind a proxy that rewrites it
 ROUTES = (
-    Route("GET", "/", Answers.overview, Question, Overview),
-    Route("GET", "/failures", Answers.failures, Filter, FailureGroups),
-    Route("GET", "/messages", Answers.messages, Paged, FailureList),
-    Route("GET", "/message", Answers.message, WhichMessage, Whereabouts),
-    Route("GET", "/jobs", Answers.jobs, Question, JobList),
-    Route("POST", "/jobs", Answers.order, Order, Count | Job),
-    Route("GET", "/job", Answers.job, WhichJob, Job),
-    Route("POST", "/cancel", Answers.cancel, WhichJob, Job),
-    Route("POST", "/pause", Answers.pause, WhichGroup, Switched),
-    Route("POST", "/resume", Answers.resume, WhichGroup, Switched),
+    Route("GET", "/", Endpoints.overview, Params, Overview),
+    Route("GET", "/failures", Endpoints.failures, Filter, FailureGroups),
+    Route("GET", "/messages", Endpoints.messages, PagedFilter, FailureList),
+    Route("GET", "/message", Endpoints.message, MessageParams, Whereabouts),
+    Route("GET", "/jobs", Endpoints.jobs, Params, JobList),
+    Route("POST", "/jobs", Endpoints.order, Order, Count | Job),
+    Route("GET", "/job", Endpoints.job, WhichJob, Job),
+    Route("POST", "/cancel", Endpoints.cancel, WhichJob, Job),
+    Route("POST", "/pause", Endpoints.pause, WhichGroup, Switched),
+    Route("POST", "/resume", Endpoints.resume, WhichGroup, Switched),
 )

@@ -1,4 +1,4 @@
-"""Keeps what comes from messages as text: in forms, in JSON and in the log."""
+"""Encodes untrusted text from messages for forms, JSON responses and the log."""
 
 from __future__ import annotations
 
@@ -8,30 +8,30 @@ from dataclasses import asdict, is_dataclass
 from datetime import datetime
 from typing import Any
 
-__all__ = ["as_json", "key_text", "reference"]
+__all__ = ["as_json", "key_text", "short_hash"]
 
-_NO_MARKUP = str.maketrans({"<": "\\u003c", ">": "\\u003e", "&": "\\u0026"})
+_HTML_ESCAPES = str.maketrans({"<": "\\u003c", ">": "\\u003e", "&": "\\u0026"})
 
 
 def as_json(value: object) -> str:
-    """Return JSON in one line of ASCII, which no reader can take for HTML or for a second line of a log."""
-    return json.dumps(value, default=_plain).translate(_NO_MARKUP)
+    """Return one line of ASCII JSON, which cannot be mistaken for HTML or forge a log line."""
+    return json.dumps(value, default=_to_serializable).translate(_HTML_ESCAPES)
 
 
-def _plain(value: Any) -> object:
+def _to_serializable(value: Any) -> object:
     if isinstance(value, datetime):
         return value.isoformat()
     if isinstance(value, frozenset):
         return sorted(value)
     if is_dataclass(value) and not isinstance(value, type):
         return asdict(value)
-    raise TypeError(f"{type(value).__name__} has no form in JSON")
+    raise TypeError(f"{type(value).__name__} is not JSON serializable")
 
 
 def key_text(key: bytes | None) -> str | None:
     return None if key is None else key.decode(errors="backslashreplace")
 
 
-def reference(*names: str | None) -> str:
-    """Return a short name for these texts.  Forms carry it in their place, because browsers change newlines."""
+def short_hash(*names: str | None) -> str:
+    """Return a short id for these texts. Forms submit the id instead, because browsers normalize newlines."""
     return hashlib.blake2b(ascii(names).encode(), digest_size=8).hexdigest()

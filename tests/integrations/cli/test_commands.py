@@ -44,7 +44,7 @@ def test_a_file_without_a_line_is_bad_input(run: Run) -> None:
     done = run("publish", "orders", "--app", "orders:app", "--file", "-", input="\n\n")
 
     assert done.returncode == 2
-    assert "--file -: holds no line" in done.stderr
+    assert "--file -: contains no lines" in done.stderr
 
 
 def test_what_the_broker_does_not_take_is_exit_code_1_also_beside_bad_lines(run: Run, folder: Path) -> None:

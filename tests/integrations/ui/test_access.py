@@ -107,13 +107,13 @@ async def test_a_sensitive_body_is_neither_shown_nor_searched_until_an_operator_
         assert hidden[1].json()["sightings"][0]["message"]["body_base64"] is None
         assert (await read(ada, "/messages", q="4711"))["count"] == 0
         assert (await ada.get("/message?id=card&reveal=1", auth=("bo", READER))).status_code == 403
-        assert "looked at" not in caplog.text
+        assert "viewed" not in caplog.text
         assert (
             '"number":4711'
             in (await ada.get("/message?id=card&reveal=1")).json()["sightings"][0]["message"]["body_text"]
         )
 
-    assert '"ada" has looked at the body of message "card"' in caplog.text
+    assert '"ada" has viewed the body of message "card"' in caplog.text
 
 
 def test_the_command_refuses_another_address_without_a_login(tmp_path: Path) -> None:

@@ -58,7 +58,7 @@ async def test_an_operator_finds_why_500_died_and_replays_them_and_another_drops
     with served(tmp_path) as page:
         async with tab_of(browser, page.login) as tab:
             await tab.goto(page.url)
-            await tab.get_by_role("link", name="Sign in").click()
+            await tab.get_by_role("link", name="Log in").click()
             await tab.get_by_role("link", name="504").click()
             await expect(tab.get_by_role("row", name=re.compile("KeyError.*shop.bill.*500"))).to_be_visible()
             await tab.get_by_role("link", name="KeyError").click()
@@ -75,7 +75,7 @@ async def test_an_operator_finds_why_500_died_and_replays_them_and_another_drops
                 await expect(tab.get_by_role("status")).to_have_text("done 500 of 500")
                 await eventually(lambda: len(billed(tmp_path)) == 501)
                 await tab.get_by_role("link", name="Overview").first.click()
-                await expect(tab.locator("[data-label=Dead]")).to_have_text("4")
+                await expect(tab.locator("[data-label='Dead letters']")).to_have_text("4")
 
         async with tab_of(browser, ("bo", page.login[1])) as tab:
             await tab.goto(f"{page.url}login")
@@ -89,7 +89,7 @@ async def test_an_operator_finds_why_500_died_and_replays_them_and_another_drops
             await press(tab, "Drop 3")
             await expect(tab.get_by_role("status")).to_have_text("done 3 of 3")
             await tab.get_by_role("link", name="Overview").first.click()  # the end of a job makes it ask at once
-            await expect(tab.locator("[data-label=Waiting]")).to_have_text(re.compile("^(≈ )?0$"))  # some estimate
+            await expect(tab.locator("[data-label=Lag]")).to_have_text(re.compile("^(≈ )?0$"))  # some estimate
 
     assert await shop.dead() == [kept]
     assert sorted(billed(tmp_path)) == [*range(500), 504]
@@ -123,13 +123,13 @@ async def test_whatever_a_message_holds_shows_as_text_on_every_page_and_in_the_l
             await tab.goto(f"{page.url}login")
             await expect(tab.locator(".user")).to_have_text("<b>ada\\u202e")
             await shows(NASTY_TOPIC, 1)
-            await tab.locator("[data-label=Dead] a").click()
+            await tab.locator("[data-label='Dead letters'] a").click()
             await shows(SHOWN, 1)
             await tab.locator("tbody a").click()
             await shows(SHOWN, 4)
             await tab.get_by_role("searchbox").fill("<img src=x onerror=alert(1)>\"'")
             await tab.keyboard.press("Enter")
-            await expect(tab.get_by_text("With the text")).to_be_visible()
+            await expect(tab.get_by_text("Containing")).to_be_visible()
             await tab.locator("tbody a").click()
             await shows(SHOWN, 8)  # id, type, key, handler, source, two fields, and a header's name and value
             await press(tab, "Drop…")

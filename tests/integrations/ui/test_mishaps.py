@@ -16,7 +16,7 @@ from sqlalchemy import Engine, event
 
 from reliamq import Reliamq, Settings, Tenant
 from reliamq.spi import GroupStatus
-from reliamq.ui import Page, background, failed_messages, jobs, readings
+from reliamq.ui import Page, background, failed_messages, jobs, scans
 from reliamq.ui.overview import GroupRow, Sample
 from tests.integrations.ui.conftest import LOGINS, PASSWORD, Order, Shop, client_of, ended, operating, read, start
 from tests.integrations.ui.served import served, write_shop
@@ -50,7 +50,7 @@ async def test_what_fails_while_the_messages_are_read_is_not_counted(shop: Shop,
 async def test_a_message_that_failed_after_the_list_was_read_can_be_dropped_from_its_page(
     shop: Shop, ada: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(readings, "FRESH_SECONDS", 300)
+    monkeypatch.setattr(scans, "MIN_TTL_SECONDS", 300)
     await read(ada, "/failures")
     await shop.bury([shop.letter(1)])
     (seen,) = (await ada.get("/message?id=order-1")).json()["sightings"]
@@ -64,7 +64,7 @@ async def test_parked_rows_beyond_those_that_are_read_are_mentioned_and_never_dr
     shop: Shop, ada: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(failed_messages, "MAX_PARKED_ROWS", 3)
-    monkeypatch.setattr(jobs, "ROUND_BYTES", 1)
+    monkeypatch.setattr(jobs, "BATCH_BYTES", 1)
     async with shop.app:
         await park(shop.app, shop.orders, *range(5))
     await read(ada, "/failures", place="parked")
@@ -114,7 +114,7 @@ def test_dead_letters_that_a_broker_does_not_let_us_count_are_not_taken_for_zero
 
 
 async def test_a_silent_database_lets_no_request_hang(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(background, "PATIENCE_SECONDS", 0.2)
+    monkeypatch.setattr(background, "TIMEOUT_SECONDS", 0.2)
     monkeypatch.setattr(background, "GRACE_SECONDS", 0.1)
     with socket.create_server(("127.0.0.1", 0)) as silent, anyio.fail_after(30):
         database = f"postgresql://127.0.0.1:{silent.getsockname()[1]}/shop"
@@ -123,7 +123,7 @@ async def test_a_silent_database_lets_no_request_hang(tmp_path: Path, monkeypatc
             message, counting = await ada.get("/message?id=1"), await ada.post("/jobs?place=parked", json=DROP)
 
     assert "The outbox cannot be read" in message.text
-    assert (counting.status_code, "no answer in 0.2 s" in counting.text) == (503, True)
+    assert (counting.status_code, "no response within 0.2 s" in counting.text) == (503, True)
 
 
 async def test_a_page_that_is_closed_while_it_connects_leaves_no_task_and_no_connection(

@@ -58,7 +58,7 @@ async def test_the_overview_tells_groups_outbox_audit_and_what_it_has_seen(shop:
         2,
     )
     assert (seen["outbox"]["parked"], seen["history"][0]["dead_letters"]) == (1, 2)
-    assert "only what this process has seen itself" in (await ada.get("/", headers=HTML)).text
+    assert "only this process's own samples" in (await ada.get("/", headers=HTML)).text
 
 
 async def test_a_broker_that_is_away_is_named_and_is_never_taken_for_an_empty_one(tmp_path: Path) -> None:
@@ -73,8 +73,8 @@ async def test_a_broker_that_is_away_is_named_and_is_never_taken_for_an_empty_on
 
     assert (counting.status_code, "nothing was done" in counting.text) == (503, True)
     assert "There are none" not in failures.text
-    assert "dead letters cannot be read" in message.text
-    assert "It is no dead letter" not in message.text
+    assert "dead-letter queue cannot be read" in message.text
+    assert "neither in the dead-letter queue" not in message.text
     assert not any("hunter2" in one.text for one in (overview, counting, failures, message))
 
 
@@ -211,7 +211,7 @@ async def test_a_job_changes_what_was_counted_and_leaves_what_failed_since(shop:
 async def test_a_job_that_does_not_fit_into_memory_goes_in_rounds_and_keeps_the_order(
     shop: Shop, ada: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(jobs, "ROUND_BYTES", 5000)
+    monkeypatch.setattr(jobs, "BATCH_BYTES", 5000)
     await shop.bury([shop.letter(number) for number in range(1900, -1, -100)])  # all have one key
 
     async with shop.app, working(shop.app):

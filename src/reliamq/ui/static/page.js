@@ -1,4 +1,4 @@
-// Keeps the part #live of a page up to date, and adds two conveniences.  Every page works without this script.
+// Refreshes the #live element, and adds "select all" and a search shortcut. Every page also works without JavaScript.
 "use strict";
 
 const FOCUSABLE = "a, button, input, summary";
@@ -9,7 +9,7 @@ function schedule() {
 }
 
 async function refresh() {
-  if (!document.hidden && document.getSelection().isCollapsed) { // new content would end a selection
+  if (!document.hidden && document.getSelection().isCollapsed) { // replacing the content would clear a text selection
     const fresh = await fetchLive();
     document.getElementById("stale").hidden = Boolean(fresh);
     if (fresh && !pressed) replace(document.getElementById("live"), fresh);
@@ -19,30 +19,36 @@ async function refresh() {
 
 async function fetchLive() {
   try {
-    const address = new URL(location.href);
-    address.username = address.password = ""; // fetch refuses an address with a login in it
-    const answer = await fetch(address, {signal: AbortSignal.timeout(20000)});
-    return new DOMParser().parseFromString(await answer.text(), "text/html").getElementById("live");
+    const url = new URL(location.href);
+    url.username = ""; // fetch rejects a URL with credentials
+    url.password = "";
+    const response = await fetch(url, {signal: AbortSignal.timeout(20000)});
+    return new DOMParser().parseFromString(await response.text(), "text/html").getElementById("live");
   } catch {
-    return null; // the caller says that the page is old
+    return null; // the caller marks the page as stale
   }
 }
 
-// What the user has opened, selected and focused stays as it is.
+// Preserves open details, checked boxes and the focus.
 function replace(live, fresh) {
-  for (const one of live.querySelectorAll("details[id][open], input[id]:checked")) {
-    const twin = fresh.querySelector(`#${CSS.escape(one.id)}`);
-    if (twin) twin.open = twin.checked = true;
+  for (const element of live.querySelectorAll("details[id][open], input[id]:checked")) {
+    const counterpart = fresh.querySelector(`#${CSS.escape(element.id)}`);
+    if (counterpart) {
+      counterpart.open = true;
+      counterpart.checked = true;
+    }
   }
-  const focused = live.contains(document.activeElement) && nameOf(document.activeElement);
+
+  const focused = live.contains(document.activeElement) && identify(document.activeElement);
   live.replaceWith(fresh);
-  [...fresh.querySelectorAll(FOCUSABLE)].find((one) => nameOf(one) === focused)?.focus({preventScroll: true});
+  [...fresh.querySelectorAll(FOCUSABLE)].find((element) => identify(element) === focused)?.focus({preventScroll: true});
   showSelectAll();
 }
 
-// By what it does and not by its place, so that Enter never hits another button than the user has chosen.
-function nameOf(one) {
-  return [one.tagName, one.id, one.href, one.value, one.form?.getAttribute("action"), one.closest("details")?.id].join();
+// Identifies a control by its action instead of its position, so that Enter never triggers a different button.
+function identify(element) {
+  const {tagName, id, href, value, form} = element;
+  return [tagName, id, href, value, form?.getAttribute("action"), element.closest("details")?.id].join();
 }
 
 function showSelectAll() {

@@ -1,0 +1,73 @@
+"""Parses the parameters of a request from its query string, and from its form or JSON body."""
+
+from __future__ import annotations
+
+import json
+from typing import Any, TypeVar
+from urllib.parse import parse_qsl
+
+from pydantic import BaseModel, ConfigDict, ValidationError
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+
+__all__ = ["Params", "parse_params", "wants_json"]
+
+MAX_BODY_BYTES = 100_000
+MAX_ERRORS_SHOWN = 5
+LIST_PARAMS = ("only",)
+
+
+class Params(BaseModel):
+    """The parameters of a request. Unknown ones are rejected, because a misspelled filter would match everything."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True)
+
+
+P = TypeVar("P", bound=Params)
+
+
+def wants_json(request: Request) -> bool:
+    accepted = request.headers.get("accept", "")
+    return request.query_params.get("format") == "json" or ("json" in accepted and "text/html" not in accepted)
+
+
+async def parse_params(request: Request, model: type[P]) -> P:
+    """Validate the parameters of a request. Raise an HTTPException that names the invalid ones."""
+    values = _pairs_to_dict(request.query_params.multi_items()) | await _parse_body(request)
+    values.pop("format", None)
+
+    try:
+        return model.model_validate(values)
+    except ValidationError as error:
+        problems = [
+            ": ".join([*map(str, detail["loc"]), detail["msg"].removeprefix("Value error, ")])
+            for detail in error.errors()[:MAX_ERRORS_SHOWN]
+        ]
+        raise HTTPException(400, f"Nothing was done: {'; '.join(problems)}.") from None
+
+
+async def _parse_body(request: Request) -> dict[str, Any]:
+    body = b""
+    async for chunk in request.stream():
+        body += chunk
+        if len(body) > MAX_BODY_BYTES:
+            raise HTTPException(413, f"Nothing was done: the request has over {MAX_BODY_BYTES} bytes.")
+
+    try:
+        # Detect JSON by its first byte, because curl sends the content type of a form by default
+        if body.lstrip().startswith(b"{"):
+            return dict(json.loads(body))
+        return _pairs_to_dict(parse_qsl(body.decode(), keep_blank_values=True))
+    except (ValueError, RecursionError):
+        raise HTTPException(400, "Nothing was done: the request is neither a form nor a JSON object.") from None
+
+
+def _pairs_to_dict(pairs: list[tuple[str, str]]) -> dict[str, Any]:
+    """Collect all values of a list parameter, and the last value of any other."""
+    values: dict[str, Any] = {}
+    for name, value in pairs:
+        if name in LIST_PARAMS:
+            values.setdefault(name, []).append(value)
+        else:
+            values[name] = value
+    return values
