@@ -53,7 +53,7 @@ nav:
       - Database connections: databases.md
   - Watch it run: watching.md
   - Look at what failed:
-      - The operators' page: page.md
+      - The dashboard: page.md
       - With commands: failures.md
   - Choose a broker:
       - Which one: brokers.md
