@@ -1,7 +1,7 @@
-"""Runs an application for a test, with a broker, a database and a clock of the test's own.
+"""The test harness, which runs an application with a broker, a database and a clock that belong to one test.
 
-The application's publisher and worker are the real ones.  The stage stands between them and the broker, and notes in a
-ledger what is unfinished.  So it knows when everything is done, and never has to guess by sleeping.
+The publisher, the relay and the worker are the production ones. The harness sits between them and the broker, and
+tracks pending messages in a ledger. It therefore knows when all work is done, and never has to sleep and guess.
 """
 
 from reliamq.testing.staging.opening import fixture as fixture, run as run

@@ -1,7 +1,7 @@
-"""Stands between an application and its broker, and tells the ledger what passes.
+"""A backend wrapper that reports all traffic between an application and its broker to the ledger.
 
-On the broker each topic has a name that only this stage uses, so that a test meets no message of another test, and none
-of a real application.
+On the broker, each topic gets a unique prefix, so a test never sees messages from another test or from a real
+application.
 """
 
 from __future__ import annotations
@@ -33,17 +33,25 @@ from reliamq.testing.staging.subscription import StagedSubscription
 __all__ = ["StagedBackend"]
 
 SHORT_DELAYS = {False: timedelta(milliseconds=5), True: timedelta(milliseconds=100)}
-"""How long a retry waits on the broker, by whether that is networked."""
-OTHERS = (GroupSpec("others"),)
-"""The group of a topic that only other applications read.  Without a group its messages would be rejected (P3)."""
+"""The delay of a retry on the broker, by whether the broker is networked."""
+PLACEHOLDER_GROUPS = (GroupSpec("others"),)
+"""For a topic that only other applications consume. Without a group, its messages would be rejected (P3)."""
 
 
 class StagedBackend:
-    """A `reliamq.spi.Backend` around another.  letters: the dead letters, which stay in this process."""
+    """A `reliamq.spi.Backend` that wraps another.
+
+    Attributes:
+        letters: The dead-letter queue, which is kept in memory.
+    """
 
     def __init__(self, real: Backend, ledger: Ledger) -> None:
-        self._real, self._ledger, self._prefix = real, ledger, f"test-{uuid.uuid4().hex[:12]}-"
-        self.name, self.url, self.letters = real.name, real.url, _DeadLetters()
+        self._real = real
+        self._ledger = ledger
+        self._prefix = f"test-{uuid.uuid4().hex[:12]}-"
+        self.name = real.name
+        self.url = real.url
+        self.letters = _DeadLetters()
         self.capabilities = replace(real.capabilities, only_own_topics=True)
 
     @asynccontextmanager
@@ -68,7 +76,7 @@ class StagedBackend:
 
 @dataclass
 class _Storage:
-    """Declares topics that need no durability, and so has nothing to audit."""
+    """Declares topics without durability requirements, so there is nothing to audit."""
 
     real: Storage
     prefix: str
@@ -80,7 +88,7 @@ class _Storage:
         return ()
 
     def _staged(self, spec: TopicSpec) -> TopicSpec:
-        groups = tuple(GroupSpec(group.name) for group in spec.groups) or OTHERS
+        groups = tuple(GroupSpec(group.name) for group in spec.groups) or PLACEHOLDER_GROUPS
         return replace(spec, name=self.prefix + spec.name, groups=groups, durability=Durability.DEVELOPMENT)
 
 
@@ -97,7 +105,10 @@ class _Publisher:
     async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
         for message in batch:
             self.ledger.sending(message)
-        outcomes = await self.real.send([self._staged(one) for one in batch], deadline=deadline, chained=chained)
+
+        staged = [self._staged(message) for message in batch]
+        outcomes = await self.real.send(staged, deadline=deadline, chained=chained)
+
         for message, outcome in zip(batch, outcomes, strict=True):
             self.ledger.sent(message, outcome)
         return outcomes
@@ -108,29 +119,29 @@ class _Publisher:
 
 @dataclass
 class _DeadLetters:
-    """Keeps dead letters in a list, because on a real broker they would stay for ever, among those of others."""
+    """Keeps dead letters in a list. On a real broker they would remain forever, mixed with those of other tests."""
 
     records: list[DeadLetterRecord] = field(default_factory=list)
 
     async def add(self, records: Sequence[DeadLetterRecord], *, deadline: float) -> Sequence[Outcome]:
-        again = {_name_of(one) for one in records}
-        self.records = [*(one for one in self.records if _name_of(one) not in again), *records]
-        return [Confirmation(one.message.id) for one in records]
+        replaced = {_identity(record) for record in records}
+        self.records = [*(record for record in self.records if _identity(record) not in replaced), *records]
+        return [Confirmation(record.message.id) for record in records]
 
     async def find(
         self, *, topic: str | None = None, group: str | None = None, message_id: str | None = None, limit: int = 100
     ) -> Sequence[DeadLetterRecord]:
-        def fits(record: DeadLetterRecord) -> bool:
-            return all(
-                one in (None, its) for one, its in zip((topic, group, message_id), _name_of(record), strict=True)
-            )
+        def matches(record: DeadLetterRecord) -> bool:
+            pairs = zip((topic, group, message_id), _identity(record), strict=True)
+            return all(wanted in (None, actual) for wanted, actual in pairs)
 
-        return [one for one in self.records if fits(one)][:limit]
+        return [record for record in self.records if matches(record)][:limit]
 
     async def remove(self, records: Sequence[DeadLetterRecord]) -> int:
-        before, self.records = len(self.records), [one for one in self.records if one not in records]
+        before = len(self.records)
+        self.records = [record for record in self.records if record not in records]
         return before - len(self.records)
 
 
-def _name_of(record: DeadLetterRecord) -> tuple[str, str, str]:
+def _identity(record: DeadLetterRecord) -> tuple[str, str, str]:
     return record.message.topic, record.group, record.message.id

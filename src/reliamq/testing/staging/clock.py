@@ -1,4 +1,4 @@
-"""A clock that stands still until a test moves it."""
+"""A clock that only moves when a test advances it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from reliamq.spi import ConfigurationError
 __all__ = ["StageClock", "check_time_runs"]
 
 SLACK = 0.001
-"""Each step goes this many seconds past its goal, so that no rounding leaves a message short of its time."""
+"""Each step overshoots by this many seconds, so that rounding cannot leave a message just short of being due."""
 
 
 def check_time_runs() -> None:
@@ -30,13 +30,13 @@ def check_time_runs() -> None:
 
 
 class StageClock(Clock):
-    """Stands still, so that a test does the same on a slow broker as on a fast one.  start: in seconds since 1970."""
+    """A manual clock, so that a test behaves the same on slow and fast brokers. `start` is a Unix timestamp."""
 
     def __init__(self, start: float) -> None:
         self._now = start
 
     def move_past(self, time: float) -> None:
-        """Go forward to just after `time`, in seconds since 1970."""
+        """Advance to just after the Unix timestamp `time`."""
         self._now = max(self._now, time + SLACK)
 
     def now(self) -> float:

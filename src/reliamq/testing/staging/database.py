@@ -1,4 +1,4 @@
-"""Makes a new database for one test, and removes it afterwards."""
+"""Creates a database for one test, and drops it afterwards."""
 
 from __future__ import annotations
 
@@ -22,11 +22,16 @@ __all__ = ["check_is_for_tests", "create_all", "new_database"]
 
 @asynccontextmanager
 async def new_database(server: str | None) -> AsyncIterator[str]:
-    """Yield the URL of an empty database.  server: the URL of any database on the same server; None: SQLite."""
+    """Yield the URL of an empty database.
+
+    Args:
+        server: The URL of any database on the server to use, or None for a temporary SQLite file.
+    """
     if server is None or server.startswith("sqlite"):
         with TemporaryDirectory(prefix="reliamq-") as folder:
             yield f"sqlite:///{folder}/test.db"
         return
+
     name = f"reliamq_test_{uuid.uuid4().hex[:12]}"
     await _execute(server, f"CREATE DATABASE {name}")
     try:
@@ -42,25 +47,27 @@ async def _execute(server: str, statement: str) -> None:
         try:
             await connection.exec_driver_sql(statement)
         except DBAPIError as error:
-            said = str(error.orig).partition("\n")[0]
+            reason = str(error.orig).partition("\n")[0]
             raise ConfigurationError(
-                f"{shown(engine.url)}: each test needs a database of its own, but {statement} failed: {said}; "
-                "let this user create databases"
+                f"{shown(engine.url)}: each test needs its own database, but {statement} failed: {reason}; "
+                "grant this user permission to create databases"
             ) from error
 
 
 def check_is_for_tests(url: str) -> None:
-    """Raise ConfigurationError unless a stage may empty this database's outbox.  Django chooses its own database."""
+    """Raise `ConfigurationError` unless it is safe to empty this database's outbox. Django selects its own database."""
     parsed = parse_url(url)
     if parsed.query.get("mode") == "memory":
         raise ConfigurationError(
-            "a stage cannot reach Django's database in memory; add 'TEST': {'NAME': 'test.db'} to it in DATABASES"
+            "the test harness cannot reach Django's database in memory; add 'TEST': {'NAME': 'test.db'} to it in "
+            "DATABASES"
         )
+
     if "test" not in re.split(r"[\W_]", os.path.basename(parsed.database or "").lower()):
         raise ConfigurationError(
-            f"Django uses {shown(parsed)}, whose name lacks the word 'test', and a stage would take the messages out "
-            "of its outbox; use a TransactionTestCase or pytest's mark django_db(transaction=True), and a 'NAME' "
-            "under 'TEST' in DATABASES that has this word"
+            f"Django uses {shown(parsed)}, whose name lacks the word 'test', and the test harness would remove the "
+            "messages from its outbox; use a TransactionTestCase or pytest's mark django_db(transaction=True), and a "
+            "'NAME' under 'TEST' in DATABASES that contains this word"
         )
 
 

@@ -1,4 +1,4 @@
-"""Notes what became of each message on a stage, and says what is unfinished.  It does no I/O."""
+"""Tracks the state of each message in the test harness. It does no I/O."""
 
 from __future__ import annotations
 
@@ -14,10 +14,13 @@ __all__ = ["Ledger", "Unfinished"]
 
 @dataclass(slots=True)
 class Unfinished:
-    """A message that one group has not finished.
+    """A message that is pending for one consumer group.
 
-    copies: how often it was published with this id.  due: when its retry is due by the stage's clock.
-    keeps_order: whether the other messages of its key wait for that retry.  is_held: the worker has it now.
+    Attributes:
+        copies: How many times it was published with this id.
+        due: When its retry is due by the test's clock.
+        keeps_order: Whether that retry is blocking, so that other messages with its key wait.
+        is_held: Whether the worker currently has it.
     """
 
     message: Message
@@ -29,30 +32,38 @@ class Unfinished:
 
     @property
     def queue(self) -> tuple[str, str, bytes | None]:
-        """The same for all messages that are handled one after another, and for those without a key."""
+        """Identifies the messages that are handled in order with this one. Messages without a key share a value."""
         return self.message.topic, self.group, self.message.key
 
 
 class Ledger:
-    """Follows messages from publisher to acknowledgement.  groups: by topic, the groups that have handlers.
+    """Tracks messages from publishing to acknowledgement.
 
-    published: the confirmed messages.  retried: the retries that counted.  changed: is set by every entry.
+    Args:
+        groups: The consumer groups that have handlers, by topic.
+        clock: The test's clock.
+
+    Attributes:
+        published: The confirmed messages.
+        retried: The retries that counted as an attempt.
+        changed: Set after each publishing outcome and each settlement.
     """
 
     def __init__(self, groups: Mapping[str, Sequence[str]], clock: Clock) -> None:
-        self._groups, self._clock = groups, clock
+        self._groups = groups
+        self._clock = clock
         self._unfinished: dict[tuple[str, str, str], Unfinished] = {}  # by topic, group and id
         self.published: list[Message] = []
         self.retried: list[Retry] = []
         self.changed = asyncio.Event()
 
     def sending(self, message: Message) -> None:
-        """Expect a message from now on, because a worker may get it before its publisher gets the confirmation."""
+        """Start tracking a message. A worker may receive it before the publisher receives the confirmation."""
         for key in self._keys_of(message):
             self._unfinished.setdefault(key, Unfinished(message, key[1])).copies += 1
 
     def sent(self, message: Message, outcome: Outcome) -> None:
-        is_replay = message.only_group is not None  # it is delivered even if the broker knows its id
+        is_replay = message.only_group is not None  # a replay is delivered even if the broker knows its id
         is_dropped = isinstance(outcome, Confirmation) and outcome.duplicate and not is_replay
         if is_dropped or isinstance(outcome, Rejection):
             for key in self._keys_of(message):
@@ -79,22 +90,22 @@ class Ledger:
         self.changed.set()
 
     def not_due(self, delivery: Delivery) -> Unfinished | None:
-        """Return the entry of a delivery that comes before its time, or None if it may be handled."""
+        """Return the entry of a delivery that has arrived early, or None if it may be handled."""
         entry = self._unfinished.get(_key_of(delivery))
         return entry if entry is not None and entry.due > self._clock.now() else None
 
     def busy(self) -> list[Unfinished]:
-        """Return the messages that will be handled although the clock stands still."""
-        stopped = {one.queue for one in self._waiting() if one.keeps_order and one.message.key is not None}
-        due = (one for one in self._unfinished.values() if one.due <= self._clock.now())
-        return [one for one in due if one.is_held or one.queue not in stopped]
+        """Return the messages that will be handled without advancing the clock."""
+        blocked = {entry.queue for entry in self._waiting() if entry.keeps_order and entry.message.key is not None}
+        due = (entry for entry in self._unfinished.values() if entry.due <= self._clock.now())
+        return [entry for entry in due if entry.is_held or entry.queue not in blocked]
 
     def next_due(self) -> float | None:
-        """Return when the next retry is due, or None if no message waits for one."""
-        return min((one.due for one in self._waiting()), default=None)
+        """Return when the next retry is due, or None if there is none."""
+        return min((entry.due for entry in self._waiting()), default=None)
 
     def _waiting(self) -> Iterator[Unfinished]:
-        return (one for one in self._unfinished.values() if one.due > self._clock.now())
+        return (entry for entry in self._unfinished.values() if entry.due > self._clock.now())
 
     def _keys_of(self, message: Message) -> list[tuple[str, str, str]]:
         groups = self._groups.get(message.topic, ())

@@ -1,4 +1,4 @@
-"""Sets a stage up for an application, and takes it down again."""
+"""Sets up and tears down the test harness."""
 
 from __future__ import annotations
 
@@ -31,8 +31,9 @@ from reliamq.testing.staging.worker import StagedWorker
 
 __all__ = ["Options", "Plan", "fixture", "run"]
 
-BROKER, DATABASE = "RELIAMQ_TEST_BROKER", "RELIAMQ_TEST_DATABASE"
-STOP_DEADLINE = timedelta(seconds=1)  # a handler that still runs at the end of a test hangs, as a rule
+BROKER = "RELIAMQ_TEST_BROKER"
+DATABASE = "RELIAMQ_TEST_DATABASE"
+STOP_DEADLINE = timedelta(seconds=1)  # a handler that is still running at the end of a test usually hangs
 
 
 class Options(TypedDict, total=False):
@@ -46,17 +47,27 @@ class Options(TypedDict, total=False):
 
 
 def run(app: Reliamq, **options: Unpack[Options]) -> AbstractAsyncContextManager[Stage]:
-    """Open an application for a test: `async with run(app) as stage`.  Its own broker and database are not touched.
+    """Open an application in the test harness: `async with run(app) as stage`.
 
-    metadata: your tables, which are created in the test's database.
-    broker: the URL of a real broker; None: the one in `RELIAMQ_TEST_BROKER`, or else a broker in memory.  All topics
-        are on this broker, under names that begin with `test-`.  They stay there after the test.
-    database: the URL of a server on which a new database is made and dropped; None: the one in
-        `RELIAMQ_TEST_DATABASE`, or else a temporary SQLite file.  With Django it is Django's test database.
-    start: where the stage's clock starts, with a time zone; None: now.
-    deliver_twice: whether each message is delivered again after its handler has succeeded.
-    Raises ConfigurationError if the application is open, an argument is wrong or Django's database is not one for
-    tests; NotSupported if the application has tenants; and what `async with app` raises.
+    The application's own broker and database are not touched. The errors of `async with app` are raised here too.
+
+    Args:
+        app: The application, which must be closed.
+        **options: The keyword arguments below.
+
+    Keyword Args:
+        metadata (MetaData | None): Your tables, which are created in the test's database.
+        broker (str | None): The URL of a real broker. Defaults to `RELIAMQ_TEST_BROKER`, or else an in-memory broker.
+            All topics are created on this broker with names that begin with `test-`, and remain after the test.
+        database (str | None): The URL of a server on which a database is created and dropped. Defaults to
+            `RELIAMQ_TEST_DATABASE`, or else a temporary SQLite file. With Django, its test database is used.
+        start (datetime | None): The initial time of the test's clock, with a time zone. Defaults to now.
+        deliver_twice (bool): Whether each message is delivered again after its handler has succeeded.
+
+    Raises:
+        ConfigurationError: The application is open, an argument is invalid, or Django's database is not a test
+            database.
+        NotSupported: The application has tenants.
     """
     return Plan(app, **options).staged()
 
@@ -64,20 +75,20 @@ def run(app: Reliamq, **options: Unpack[Options]) -> AbstractAsyncContextManager
 def fixture(app: Reliamq, **options: Unpack[Options]) -> Any:
     """Return a pytest fixture that gives each test a new `Stage`: `stage = fixture(app)`.
 
-    It works with anyio's plugin, and with pytest-asyncio if `asyncio_mode` is `auto`.  options: see `run`.
+    It works with anyio's plugin, and with pytest-asyncio if `asyncio_mode` is `auto`. The arguments are those of `run`.
     """
     plan = Plan(app, **options)
 
     async def stage() -> AsyncIterator[Stage]:
-        async with plan.staged() as made:
-            yield made
+        async with plan.staged() as harness:
+            yield harness
 
     return pytest.fixture(stage)
 
 
 @dataclass(frozen=True)
 class Plan:
-    """The arguments of `run`, from which any number of stages can be made."""
+    """The arguments of `run`, from which any number of harnesses can be created."""
 
     app: Reliamq
     metadata: MetaData | None = None
@@ -96,25 +107,30 @@ class Plan:
 
     @asynccontextmanager
     async def staged(self, prepare: Callable[[StagedSurroundings], None] | None = None) -> AsyncIterator[Stage]:
-        """Yield a new stage.  prepare: may change its surroundings first."""
+        """Yield a new harness. `prepare` may modify its environment before the application opens."""
         check_time_runs()
-        app, clock = self.app, StageClock(time.time() if self.start is None else self.start.timestamp())
+        app = self.app
+        clock = StageClock(time.time() if self.start is None else self.start.timestamp())
+
         async with AsyncExitStack() as stack:
-            settings, ledger = await self._settings(stack), Ledger(_groups_of(app), clock)
+            settings = await self._test_settings(stack)
+            ledger = Ledger(_groups_by_topic(app), clock)
             backend = StagedBackend(open_backend(str(settings.broker), settings.backends), ledger)
-            surroundings = StagedSurroundings(settings, backend, clock)
-            surroundings.delivers_twice = self.deliver_twice
+
+            environment = StagedSurroundings(settings, backend, clock)
+            environment.delivers_twice = self.deliver_twice
             if prepare is not None:
-                prepare(surroundings)
-            stack.enter_context(app.running_in(surroundings))
+                prepare(environment)
+            stack.enter_context(app.running_in(environment))
+
             outbox = await self._open(stack, clock)
             worker = await stack.enter_async_context(aclosing(StagedWorker(app, ledger.changed)))
-            yield Stage(app, surroundings, backend, clock, ledger, worker, outbox)
+            yield Stage(app, environment, backend, clock, ledger, worker, outbox)
 
-    async def _settings(self, stack: AsyncExitStack) -> Settings:
-        """Return the application's settings, with a new broker and a new database in place of all that they name."""
-        own, server = self.app.settings, self.database or os.environ.get(DATABASE) or None
-        database = await stack.enter_async_context(new_database(server))
+    async def _test_settings(self, stack: AsyncExitStack) -> Settings:
+        """Return the application's settings, with the test's broker and database in place of all configured ones."""
+        own = self.app.settings
+        database = await stack.enter_async_context(new_database(self.database or os.environ.get(DATABASE) or None))
         changes = {
             "broker": self.broker or os.environ.get(BROKER) or f"memory://{uuid.uuid4().hex}",
             "database": database,
@@ -126,7 +142,7 @@ class Plan:
         return own.model_copy(update=changes)
 
     async def _open(self, stack: AsyncExitStack, clock: StageClock) -> StagedOutbox | None:
-        """Open the application, and return its outbox; None if Django's database is one that reliamq cannot open."""
+        """Open the application and return its outbox, or None if reliamq cannot open Django's database."""
         database = self.app.settings.database
         if database is not None:
             check_is_for_tests(database)
@@ -140,5 +156,7 @@ class Plan:
         return StagedOutbox(engine, self.app.settings, publisher, clock)
 
 
-def _groups_of(app: Reliamq) -> dict[str, list[str]]:
-    return {name: sorted({one.group for one in app.handlers if one.topic.name == name}) for name in app.topics}
+def _groups_by_topic(app: Reliamq) -> dict[str, list[str]]:
+    return {
+        name: sorted({handler.group for handler in app.handlers if handler.topic.name == name}) for name in app.topics
+    }

@@ -1,4 +1,4 @@
-"""Lets a test drive its application: publish, let it finish, move the time, and look at what happened."""
+"""The test's interface to the harness: publish, wait for handlers, advance the clock, and inspect the results."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from reliamq.topics import Topic
 __all__ = ["Stage"]
 
 M = TypeVar("M", bound=BaseModel)
-MOST_STEPS = 1000
-SHOWN = 5
+MAX_CLOCK_STEPS = 1000
+MAX_REPORTED_MESSAGES = 5
 
 
 class Length(TypedDict, total=False):
@@ -36,10 +36,13 @@ class Length(TypedDict, total=False):
 
 
 class Stage:
-    """An application that runs for a test; `reliamq.testing.run` makes it.
+    """The test harness around a running application. Create it with `reliamq.testing.run`.
 
-    Handlers start at the first call of `settled` or `advance`.  The outbox is sent only during these calls.
-    app: the application, which is open.  patience: how long in real time those calls wait for handlers.
+    Handlers start at the first call of `settled` or `advance`. The outbox is relayed only during these calls.
+
+    Attributes:
+        app: The application, which is open.
+        patience: The timeout, in real time, for which those calls wait for handlers.
     """
 
     def __init__(
@@ -52,136 +55,166 @@ class Stage:
         worker: StagedWorker,
         outbox: StagedOutbox | None,
     ) -> None:
-        self.app, self.patience = app, timedelta(seconds=60 if backend.capabilities.networked else 30)
-        self._surroundings, self._backend, self._clock = surroundings, backend, clock
-        self._ledger, self._worker, self._outbox = ledger, worker, outbox
+        self.app = app
+        self.patience = timedelta(seconds=60 if backend.capabilities.networked else 30)
+        self._environment = surroundings
+        self._backend = backend
+        self._clock = clock
+        self._ledger = ledger
+        self._worker = worker
+        self._outbox = outbox
 
-    # --- preparing -------------------------------------------------------------------------------------------------
+    # --- setup -----------------------------------------------------------------------------------------------------
 
     def replace(self, kind: type, value: object) -> None:
-        """Give handlers `value`, which may be of any class, in place of what `app.provide` has for `kind`.
+        """Override a dependency that was registered with `app.provide`.
 
-        Raises ConfigurationError if the application does not provide this type.
+        Args:
+            kind: The provided type.
+            value: What handlers receive instead. It may be of any class.
+
+        Raises:
+            ConfigurationError: The application does not provide this type.
         """
-        names = [one.__name__ for one in self.app.provided]
+        names = [provided.__name__ for provided in self.app.provided]
         need(kind in self.app.provided, "replace: kind", f"a type that the application provides, {names}", kind)
-        self._surroundings.replaced[kind] = value
+        self._environment.replaced[kind] = value
         self._worker.is_outdated = True
 
     @property
     def deliver_twice(self) -> bool:
-        """True if each message is delivered again after its handler has succeeded.  A test may set it."""
-        return self._surroundings.delivers_twice
+        """Whether each message is delivered again after its handler has succeeded. A test may set it."""
+        return self._environment.delivers_twice
 
     @deliver_twice.setter
     def deliver_twice(self, twice: bool) -> None:
-        self._surroundings.delivers_twice = twice
+        self._environment.delivers_twice = twice
 
-    # --- doing -----------------------------------------------------------------------------------------------------
+    # --- actions ---------------------------------------------------------------------------------------------------
 
     async def publish(
         self, topic: Topic[M], model: M, *, id: str | None = None, headers: Mapping[str, str] = NO_HEADERS
     ) -> Confirmation:
-        """Publish a message, as another program would; see `reliamq.Topic.publish`."""
+        """Publish a message as an external producer would. See `reliamq.Topic.publish`."""
         self._check(topic)
         check_time_runs()
         return await topic.publish(model, id=id, headers=headers)
 
     async def settled(self) -> None:
-        """Send the outbox and run handlers, until each message is finished, a dead letter, or waits for its time.
+        """Relay the outbox and run handlers until every message is acknowledged, dead-lettered or not yet due.
 
-        Raises TimeoutError that names the unfinished messages after `patience`, and any error that ends the worker.
+        An error that stops the worker is raised here.
+
+        Raises:
+            TimeoutError: Messages are still pending after `patience`. The error names them.
         """
         check_time_runs()
         await self._worker.start()
+
         try:
             async with asyncio.timeout(self.patience.total_seconds()) as limit:
-                while await self._round():
+                while await self._run_round():
                     pass
         except TimeoutError:
             if not limit.expired():
                 raise
-            raise TimeoutError(self._unsettled()) from None
+            raise TimeoutError(self._describe_pending()) from None
 
-    async def _round(self) -> bool:
-        """Wait for the handlers, and then send what they have added.  Return whether there was anything to send."""
+    async def _run_round(self) -> bool:
+        """Wait for the handlers, and then relay the outbox. Return whether there may be more work."""
         while self._ledger.busy():
             self._worker.check()
             self._ledger.changed.clear()
             await self._ledger.changed.wait()
         self._worker.check()
-        has_sent = self._outbox is not None and await self._outbox.send(self._surroundings.registry)
+
+        has_sent = self._outbox is not None and await self._outbox.send(self._environment.registry)
         return has_sent or bool(self._ledger.busy())
 
-    def _unsettled(self) -> str:
-        if not (busy := self._ledger.busy()):
-            return "the outbox could not be emptied; is a transaction still open, or does a handler add without end?"
-        some = [f"{one.message.id} of topic '{one.message.topic}' in group '{one.group}'" for one in busy[:SHOWN]]
+    def _describe_pending(self) -> str:
+        pending = self._ledger.busy()
+        if not pending:
+            return "the outbox could not be emptied; is a transaction still open, or does a handler add endlessly?"
+
+        examples = ", ".join(
+            f"{entry.message.id} of topic '{entry.message.topic}' in group '{entry.group}'"
+            for entry in pending[:MAX_REPORTED_MESSAGES]
+        )
         return (
-            f"{len(busy)} messages are unfinished after {self.patience.total_seconds():g} s: {', '.join(some)}; "
-            "does a handler hang, or publish without end?  If it is only slow, raise stage.patience"
+            f"{len(pending)} messages are still pending after {self.patience.total_seconds():g} s: {examples}; "
+            "does a handler hang, or publish endlessly? If it is only slow, increase stage.patience"
         )
 
     async def advance(self, by: timedelta | None = None, **length: Unpack[Length]) -> None:
-        """Move the stage's clock forward, and handle each retry, delayed message and scheduled run at its time.
+        """Advance the test's clock, and handle each retry, delayed message and scheduled run when it is due.
 
-        length: `days`, `hours`, `minutes` or `seconds`, which are added to `by`.
-        Without a length it moves until no retry and no delayed message waits any more.  `datetime.now()` stays real.
-        Raises what `settled` does, and TimeoutError if without a length there is no end, as during an outage.
+        Without arguments, the clock advances until no retry and no delayed message is pending. `datetime.now()` is not
+        affected. The errors of `settled` are raised here too.
+
+        Args:
+            by: How far to advance.
+            **length: `days`, `hours`, `minutes` or `seconds`, which are added to `by`.
+
+        Raises:
+            TimeoutError: Called without arguments, and the retries never end, as with an open circuit breaker.
         """
         if by is not None:
             check_time("advance: by", by, may_be_zero=True)
-        check_time("advance: the length", whole := (by or timedelta(0)) + timedelta(**length), may_be_zero=True)
+        total = (by or timedelta(0)) + timedelta(**length)
+        check_time("advance: the length", total, may_be_zero=True)
+
         await self.settled()
         if by is None and not length:
             await self._advance_to_the_end()
         else:
-            await self._advance_to(self._clock.now() + whole.total_seconds())
+            await self._advance_to(self._clock.now() + total.total_seconds())
 
     async def _advance_to(self, goal: float) -> None:
         while self._clock.now() < goal:
             next_run = None if self._outbox is None else self._outbox.next_run
-            self._clock.move_past(min(one for one in (goal, self._next_due(), next_run) if one is not None))
+            self._clock.move_past(min(due for due in (goal, self._next_due(), next_run) if due is not None))
             await self.settled()
 
     async def _advance_to_the_end(self) -> None:
-        for _ in range(MOST_STEPS):
+        for _ in range(MAX_CLOCK_STEPS):
             if (due := self._next_due()) is None:
                 return
             await self._advance_to(due)
+
         raise TimeoutError(
-            f"messages still wait after the clock was moved {MOST_STEPS} times; say how far: stage.advance(minutes=10)"
+            f"messages are still pending after the clock was advanced {MAX_CLOCK_STEPS} times; "
+            "pass a duration, such as stage.advance(minutes=10)"
         )
 
     def _next_due(self) -> float | None:
         later = None if self._outbox is None else self._outbox.next_later
-        return min((one for one in (self._ledger.next_due(), later) if one is not None), default=None)
+        return min((due for due in (self._ledger.next_due(), later) if due is not None), default=None)
 
-    # --- looking ---------------------------------------------------------------------------------------------------
+    # --- inspection ------------------------------------------------------------------------------------------------
 
     @property
     def now(self) -> datetime:
-        """The time on the stage's clock."""
+        """The time on the test's clock."""
         return datetime.fromtimestamp(self._clock.now(), UTC)
 
     def published(self, topic: Topic[M]) -> list[M]:
-        """Return the models of all messages that the broker has taken for a topic, the test's own included."""
+        """Return the models of all messages that the broker has accepted for a topic, including the test's own."""
         self._check(topic)
-        return [topic.decode(one) for one in self._ledger.published if one.topic == topic.name]
+        return [topic.decode(message) for message in self._ledger.published if message.topic == topic.name]
 
     @property
     def retried(self) -> Sequence[Retry]:
-        """A retry for each failed attempt that was not the last, with its `reason`, `delay` and `delivery`."""
+        """The retries that followed failed attempts, each with its `reason`, `delay` and `delivery`."""
         return list(self._ledger.retried)
 
     @property
     def dead_letters(self) -> Sequence[DeadLetterRecord]:
-        """The messages that were given up, oldest first."""
+        """The dead-lettered messages, oldest first."""
         return list(self._backend.letters.records)
 
     @property
     def outbox(self) -> Sequence[Message]:
-        """The committed messages that are not sent yet, and after them those for later."""
+        """The committed messages that have not been sent yet, followed by the delayed ones."""
         return [] if self._outbox is None else self._outbox.messages()
 
     def _check(self, topic: Topic[Any]) -> None:

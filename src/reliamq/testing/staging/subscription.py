@@ -1,7 +1,7 @@
-"""Lets retries wait by the stage's clock, on any broker.
+"""Makes retry delays follow the test's clock, on any broker.
 
-No broker's clock can be moved.  So the broker gets each retry with a short delay.  If the message comes back before the
-stage's clock has reached its time, it goes back to the broker once more, unseen by the worker and uncounted.
+A broker's clock cannot be advanced, so each retry is passed to the broker with a short delay. If the message comes back
+before it is due by the test's clock, it is returned to the broker without reaching the worker or counting an attempt.
 """
 
 from __future__ import annotations
@@ -17,16 +17,20 @@ from reliamq.testing.staging.ledger import Ledger
 __all__ = ["CRASHED", "StagedSubscription"]
 
 CRASHED = "the crash matrix has cut the handler"
-"""The beginning of the reason of a retry that stands for a crash.  Its message comes again as `redelivered`."""
+"""The reason of a retry that simulates a crash starts with this. Its message comes back as `redelivered`."""
 
 
 class StagedSubscription:
-    """A `reliamq.spi.Subscription` around another.  topic: its name in the application."""
+    """A `reliamq.spi.Subscription` that wraps another. `topic` is the topic's name in the application."""
 
     def __init__(self, real: Subscription, topic: str, ledger: Ledger, short_delay: timedelta) -> None:
-        self._real, self._topic, self._ledger, self._short_delay = real, topic, ledger, short_delay
-        self.lease_seconds, self._settling = real.lease_seconds, asyncio.Lock()
-        self._originals: dict[Hashable, Delivery] = {}  # as the broker gave them, by receipt
+        self._real = real
+        self._topic = topic
+        self._ledger = ledger
+        self._short_delay = short_delay
+        self.lease_seconds = real.lease_seconds
+        self._settling = asyncio.Lock()
+        self._originals: dict[Hashable, Delivery] = {}  # as received from the broker, by receipt
         self._crashed: set[str] = set()
 
     @property
@@ -34,25 +38,28 @@ class StagedSubscription:
         return self._real.withholds
 
     async def receive(self, limit: int, *, max_bytes: int, wait: timedelta) -> Sequence[Delivery]:
-        due, early = self._sorted(await self._real.receive(limit, max_bytes=max_bytes, wait=wait))
+        due, early = self._split_by_due_time(await self._real.receive(limit, max_bytes=max_bytes, wait=wait))
         for delivery in due:
             self._ledger.delivered(delivery)
         if early:
             await self._settle(early)
         return due
 
-    def _sorted(self, received: Sequence[Delivery]) -> tuple[list[Delivery], list[Settlement]]:
-        """Return the deliveries that the worker gets, and the settlements that give the others back."""
-        due, early, stopped = list[Delivery](), list[Settlement](), set[bytes | None]()
+    def _split_by_due_time(self, received: Sequence[Delivery]) -> tuple[list[Delivery], list[Settlement]]:
+        """Return the deliveries for the worker, and the settlements that return the others to the broker."""
+        due: list[Delivery] = []
+        early: list[Settlement] = []
+        blocked: set[bytes | None] = set()
+
         for delivery in map(self._as_seen, received):
-            if delivery.message.key in stopped:
+            if delivery.message.key in blocked:
                 early.append(Release(delivery))
             elif (entry := self._ledger.not_due(delivery)) is None:
                 due.append(delivery)
             else:
                 early.append(Retry(delivery, self._short_delay, keep_order=entry.keeps_order, counts=False))
                 if entry.keeps_order and delivery.message.key is not None:
-                    stopped.add(delivery.message.key)
+                    blocked.add(delivery.message.key)
         return due, early
 
     def _as_seen(self, original: Delivery) -> Delivery:
@@ -64,23 +71,24 @@ class StagedSubscription:
         return self._real.may_start(self._original(delivery))
 
     async def begin(self, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
-        return _among(deliveries, await self._real.begin([self._original(one) for one in deliveries]))
+        return _among(deliveries, await self._real.begin([self._original(delivery) for delivery in deliveries]))
 
     async def extend(self, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
-        return _among(deliveries, await self._real.extend([self._original(one) for one in deliveries]))
+        return _among(deliveries, await self._real.extend([self._original(delivery) for delivery in deliveries]))
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Settlement]:
-        # The ledger comes first, because a retry may be back before the broker has answered
-        for one in settlements:
-            self._ledger.settled(one)
-            if isinstance(one, Retry) and one.reason.startswith(CRASHED):
-                self._crashed.add(one.delivery.message.id)
-        late = {one.delivery.receipt for one in await self._settle(settlements)}
-        return [one for one in settlements if one.delivery.receipt in late]
+        # Update the ledger first, because a retry may be redelivered before the broker has responded.
+        for settlement in settlements:
+            self._ledger.settled(settlement)
+            if isinstance(settlement, Retry) and settlement.reason.startswith(CRASHED):
+                self._crashed.add(settlement.delivery.message.id)
+
+        late = {settlement.delivery.receipt for settlement in await self._settle(settlements)}
+        return [settlement for settlement in settlements if settlement.delivery.receipt in late]
 
     async def _settle(self, settlements: Sequence[Settlement]) -> Sequence[Settlement]:
-        async with self._settling:  # a worker never settles in two tasks at once, so no backend needs to allow that
-            return await self._real.settle([self._shortened(one) for one in settlements])
+        async with self._settling:  # a worker never settles concurrently, so backends need not support that
+            return await self._real.settle([self._shortened(settlement) for settlement in settlements])
 
     def _shortened(self, settlement: Settlement) -> Settlement:
         original = self._originals.pop(settlement.delivery.receipt, settlement.delivery)
@@ -93,5 +101,5 @@ class StagedSubscription:
 
 
 def _among(deliveries: Sequence[Delivery], originals: Sequence[Delivery]) -> list[Delivery]:
-    receipts = {one.receipt for one in originals}
-    return [one for one in deliveries if one.receipt in receipts]
+    receipts = {delivery.receipt for delivery in originals}
+    return [delivery for delivery in deliveries if delivery.receipt in receipts]

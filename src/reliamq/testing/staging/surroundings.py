@@ -1,4 +1,4 @@
-"""Gives the worker on a stage the values that the test has replaced, and delivers messages twice if it says so."""
+"""The environment of an application under test, which overrides dependencies and can deliver messages twice."""
 
 from __future__ import annotations
 
@@ -17,41 +17,50 @@ __all__ = ["StagedSurroundings"]
 
 
 class StagedSurroundings(Environment):
-    """The surroundings of an application under test.
+    """The environment of an application under test.
 
-    replaced: what handlers get in place of provided values.  wrap: returns what runs in place of a handler.
-    registry: what the latest worker runs.
+    Attributes:
+        replaced: The values that override provided dependencies, by type.
+        wrap: Returns the handler to run in place of a declared one.
+        delivers_twice: Whether each message is delivered again after its handler has succeeded.
+        registry: The declarations that the most recent worker runs.
     """
 
-    hears_pauses = False  # asking the database would make each test start more slowly
+    hears_pauses = False  # polling the database for paused groups would slow down the start of each test
 
     def __init__(self, settings: Settings, backend: Backend, clock: StageClock) -> None:
         super().__init__(settings, backend, clock)
         self.replaced: dict[type, object] = {}
         self.wrap: Callable[[Handler], Handler] = lambda handler: handler
-        self.delivers_twice, self.registry = False, Registry()
+        self.delivers_twice = False
+        self.registry = Registry()
 
     def changed(self, registry: Registry) -> Registry:
-        self.registry = staged = _WithReplacements(registry, dict(self.replaced))
-        staged.handlers = {key: [self.wrap(_hurried(one)) for one in group] for key, group in registry.handlers.items()}
-        staged.middleware = [self._perhaps_twice, *registry.middleware]
+        staged = _RegistryWithOverrides(registry, dict(self.replaced))
+        staged.handlers = {
+            key: [self.wrap(_limit_batching(handler)) for handler in handlers]
+            for key, handlers in registry.handlers.items()
+        }
+        staged.middleware = [self._redeliver_if_enabled, *registry.middleware]
+
+        self.registry = staged
         return staged
 
-    async def _perhaps_twice(self, delivery: Delivery, call_next: Callable[[], Awaitable[None]]) -> None:
+    async def _redeliver_if_enabled(self, delivery: Delivery, call_next: Callable[[], Awaitable[None]]) -> None:
         await call_next()
-        if self.delivers_twice:  # as after a lost acknowledgement
+        if self.delivers_twice:  # simulates a lost acknowledgement
             await call_next()
 
 
-def _hurried(handler: Handler) -> Handler:
-    """Let a batch gather no longer than by default, because it does that in real time."""
-    if handler.batch is None or not handler.takes_list:  # the stage's middleware runs around each message's commit
+def _limit_batching(handler: Handler) -> Handler:
+    """Cap the time for collecting a batch at its default, because it elapses in real time."""
+    if handler.batch is None or not handler.takes_list:  # the harness's middleware runs around each message's commit
         return replace(handler, batch=None)
     return replace(handler, batch=replace(handler.batch, within=min(handler.batch.within, Batch().within)))
 
 
-class _WithReplacements(Registry):
-    """Never makes a provided value that is replaced.  A replacement may be of any class."""
+class _RegistryWithOverrides(Registry):
+    """A registry that never creates an overridden dependency. An override may be of any class."""
 
     def __init__(self, registry: Registry, replaced: Mapping[type, object]) -> None:
         vars(self).update(vars(registry))
@@ -60,5 +69,5 @@ class _WithReplacements(Registry):
 
     @asynccontextmanager
     async def open_providers(self) -> AsyncIterator[Mapping[type, object]]:
-        async with super().open_providers() as made:
-            yield {**made, **self._replaced}
+        async with super().open_providers() as provided:
+            yield {**provided, **self._replaced}

@@ -1,4 +1,4 @@
-"""Runs the worker of an application beside a test."""
+"""Runs the application's worker in the background of a test."""
 
 from __future__ import annotations
 
@@ -12,22 +12,27 @@ __all__ = ["StagedWorker"]
 
 
 class StagedWorker:
-    """Starts at the first need, so that a test can replace provided values before they are made.
+    """Starts the worker on first use, so that a test can override dependencies before they are created.
 
-    Its task is in no task group, because pytest-asyncio leaves a fixture in another task than it entered it.
-    is_outdated: it runs with values that were replaced since.
+    Its task is not in a task group, because pytest-asyncio exits a fixture in a different task than it entered it.
+
+    Attributes:
+        is_outdated: Whether a dependency was overridden after the worker started.
     """
 
     def __init__(self, app: Reliamq, wake: asyncio.Event) -> None:
-        self._app, self._wake, self._stop = app, wake, anyio.Event()
+        self._app = app
+        self._wake = wake
+        self._stop = anyio.Event()
         self._task: asyncio.Task[None] | None = None
         self.is_outdated = False
 
     async def start(self) -> None:
-        """Make sure that an up-to-date worker runs, if the application has handlers."""
+        """Start the worker, or restart it if it is outdated. An application without handlers needs none."""
         if self.is_outdated:
             await self.aclose()
         self.is_outdated = False
+
         if self._task is None and self._app.handlers:
             self._stop = anyio.Event()
             self._task = asyncio.create_task(self._app.run_worker(self._stop))
@@ -35,15 +40,17 @@ class StagedWorker:
             await anyio.lowlevel.checkpoint()
 
     def check(self) -> None:
-        """Raise the error with which the worker has ended, if it has."""
+        """Raise the worker's error if it has stopped with one."""
         if self._task is not None and self._task.done():
-            task, self._task = self._task, None
+            task = self._task
+            self._task = None
             task.result()
 
     async def aclose(self) -> None:
         """Stop the worker, and raise its error if it has one."""
-        task, self._task = self._task, None
+        task = self._task
+        self._task = None
         if task is not None:
             self._stop.set()
-            with anyio.CancelScope(shield=True):  # it must not outlive its database
+            with anyio.CancelScope(shield=True):  # the worker must not outlive its database
                 await task
