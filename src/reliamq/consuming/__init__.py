@@ -1,4 +1,4 @@
-"""Receives messages for a group and runs their handlers.  Acknowledges a message only after its effect is durable."""
+"""Receives messages for a consumer group, runs their handlers, and acknowledges only after the effect is durable."""
 
 from reliamq.consuming.consumer import Consumer as Consumer
 from reliamq.consuming.dead_letters import DeadLetterDesk as DeadLetterDesk

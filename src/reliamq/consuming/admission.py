@@ -1,7 +1,7 @@
-"""Stands before a handler that has an `Outage` or a `Rate`, and lets a call pass or postpones its message (C15).
+"""Applies a handler's circuit breaker and rate limit: each call either starts, or its message is postponed (C15).
 
-The gate is outside of middleware and guard.  So a lane that waits here holds no transaction, lease or thread, and the
-handler's timeout has not begun.
+Admission runs outside middleware and guard. A task that waits here therefore holds no transaction, lease or thread,
+and the handler's timeout has not started.
 """
 
 from __future__ import annotations
@@ -13,20 +13,20 @@ from typing import Protocol, runtime_checkable
 
 import anyio
 
-from reliamq.consuming.circuit_breaker import Breaker
+from reliamq.consuming.circuit_breaker import BreakerStateMachine
 from reliamq.consuming.rate_limiter import RateLimiter, RateLimitStore
 from reliamq.consuming.time_limit import HANDLER, TimeLimit, is_stopped
 from reliamq.handlers import Handler
 from reliamq.runtime.clock import Clock
 from reliamq.spi import ConfigurationError, EffectGuard
 
-__all__ = ["Admission", "Run", "gate_for"]
+__all__ = ["Admission", "Run", "create_admission"]
 
 Run = Callable[[], Awaitable[None]]
 
 logger = logging.getLogger("reliamq.consuming")
-HOLD_SECONDS = 2.0
-"""How long a call waits for one that has gone ahead.  These are real seconds, because that call takes real time."""
+CANARY_WAIT_SECONDS = 2.0
+"""How long other calls wait for a canary call. This is real time even on a test clock, as the call takes real time."""
 
 
 @runtime_checkable
@@ -38,103 +38,115 @@ class ChecksAvailability(Protocol):
         ...
 
 
-def gate_for(handler: Handler, guard: EffectGuard, timetable: RateLimitStore | None, clock: Clock) -> Admission | None:
-    """Return the gate of a handler, or None if it needs none."""
+def create_admission(
+    handler: Handler, guard: EffectGuard, rate_limits: RateLimitStore | None, clock: Clock
+) -> Admission | None:
+    """Return the admission control of a handler, or None if it has neither a circuit breaker nor a rate limit."""
     label = f"topic '{handler.topic.name}', group '{handler.group}': handler {handler.name}"
-    breaker = None if handler.outage is None else Breaker(handler.outage, handler.retry, label, clock)
+    breaker = None if handler.outage is None else BreakerStateMachine(handler.outage, handler.retry, label, clock)
+
     if handler.rate is None:
         return None if breaker is None else Admission(breaker, None)
-    if timetable is None:
-        raise ConfigurationError(f"{label} has a rate, and its pipeline has no timetable")
-    limiter = RateLimiter(handler, handler.rate, timetable, label, clock)
+    if rate_limits is None:
+        raise ConfigurationError(f"{label} has a rate limit, but its pipeline has no store for rate limits")
+
+    limiter = RateLimiter(handler, handler.rate, rate_limits, label, clock)
     return Admission(breaker, limiter, guard if isinstance(guard, ChecksAvailability) else None)
 
 
 class Admission:
-    """Decides for one handler in one member of a group when its calls begin."""
+    """Decides when the calls of one handler in one consumer may start."""
 
     def __init__(
-        self, breaker: Breaker | None, pacer: RateLimiter | None, guard: ChecksAvailability | None = None
+        self, breaker: BreakerStateMachine | None, limiter: RateLimiter | None, guard: ChecksAvailability | None = None
     ) -> None:
+        self._breaker = breaker
+        self._limiter = limiter
         self._guard = guard
-        self._breaker, self._pacer, self._scouting = breaker, pacer, _Scouting()
+        self._canary = _Canary()
 
     @property
     def is_paused(self) -> bool:
-        """True while the handler pauses because of an outage."""
+        """True while the circuit breaker holds messages back."""
         return self._breaker is not None and self._breaker.is_paused
 
-    def run(self, run: Run, message: str | None, limit: TimeLimit) -> Awaitable[None]:
-        """Call the handler, by `run`, when it may be called.  message: the id of its message; None for a batch.
+    def run(self, run: Run, message_id: str | None, limit: TimeLimit) -> Awaitable[None]:
+        """Await `run` as soon as the handler may be called. `message_id` is None for a batch.
 
-        Raises Postponed instead of calling it, or from an error of the handler that an outage explains.
+        Raises:
+            Postponed: The handler may not be called now, or it failed with an error that indicates an outage.
         """
-        return self._paced(run) if self._breaker is None else self._watched(self._breaker, run, message, limit)
+        if self._breaker is None:
+            return self._run_rate_limited(run)
+        return self._run_with_breaker(self._breaker, run, message_id, limit)
 
-    async def _paced(self, run: Run) -> None:
-        if self._pacer is not None:
+    async def _run_rate_limited(self, run: Run) -> None:
+        if self._limiter is not None:
             # Otherwise the retries of one unavailable tenant could use up the rate limit of all tenants
             if self._guard is not None:
                 await self._guard.check_available()
-            await self._pacer.wait()
+            await self._limiter.wait()
         await run()
 
-    async def _watched(self, breaker: Breaker, run: Run, message: str | None, limit: TimeLimit) -> None:
-        """Call the handler if the breaker admits the call, and tell the breaker how the call has ended."""
-        has_waited = await self._scouting.wait(again=lambda: breaker.has_doubts)
-        call = breaker.admit(message)
-        self._scouting.enter(has_doubts=breaker.has_doubts, has_waited=has_waited)
+    async def _run_with_breaker(
+        self, breaker: BreakerStateMachine, run: Run, message_id: str | None, limit: TimeLimit
+    ) -> None:
+        has_waited = await self._canary.wait(again=lambda: breaker.is_failing)
+        call = breaker.admit(message_id)
+        self._canary.enter(is_failing=breaker.is_failing, has_waited=has_waited)
+
         try:
-            await self._paced(run)
-        except (Exception, asyncio.CancelledError) as ending:
-            error = _failure(ending, limit)
-            if error is not None and (postponed := breaker.excuse(call, error)):
+            await self._run_rate_limited(run)
+        except (Exception, asyncio.CancelledError) as raised:
+            error = _handler_error(raised, limit)
+            if error is not None and (postponed := breaker.record_failure(call, error)):
                 logger.debug("a call has failed, and no attempt counts", exc_info=error)
                 raise postponed from error
             raise
         else:
-            if limit.handler_ran:  # a duplicate says nothing about the other system
-                breaker.succeeded(call)
+            if limit.handler_ran:  # a skipped duplicate says nothing about the downstream system
+                breaker.record_success(call)
         finally:
             breaker.leave(call)
-            self._scouting.leave()
+            self._canary.leave()
 
 
-def _failure(ending: BaseException, limit: TimeLimit) -> Exception | None:
-    """Return the error with which a call has failed, or None if the handler was not called or the worker stops."""
+def _handler_error(raised: BaseException, limit: TimeLimit) -> Exception | None:
+    """Return the error with which a call failed, or None if the handler was not called or the worker is stopping."""
     if not limit.handler_ran or is_stopped():
         return None
-    if isinstance(ending, Exception):
-        return ending
+    if isinstance(raised, Exception):
+        return raised
     return limit.as_error() if limit.expired and limit.phase == HANDLER else None
 
 
-class _Scouting:
-    """Sends one call ahead when nobody knows whether the other system is up, so that not all lanes fail at once."""
+class _Canary:
+    """Lets one call go first while the downstream system's state is unknown, so that not all calls fail at once."""
 
     def __init__(self) -> None:
         self._running = 0
-        self._news: asyncio.Event | None = None  # while a call is ahead; the end of any call sets it
+        self._call_ended: asyncio.Event | None = None  # exists while a canary runs; the end of any call sets it
 
     async def wait(self, *, again: Callable[[], bool]) -> bool:
-        """Wait briefly for a call that is ahead, and return whether there was one.  again: also for the next one?"""
-        if self._news is None:
+        """Wait briefly for a running canary, and for the next ones while `again()`. Return whether there was one."""
+        if self._call_ended is None:
             return False
-        with anyio.move_on_after(HOLD_SECONDS):
-            await self._news.wait()
-            while self._news is not None and again():
-                await self._news.wait()
+
+        with anyio.move_on_after(CANARY_WAIT_SECONDS):
+            await self._call_ended.wait()
+            while self._call_ended is not None and again():
+                await self._call_ended.wait()
         return True
 
-    def enter(self, *, has_doubts: bool, has_waited: bool) -> None:
-        """Note that a call begins.  It goes ahead after a failure, and after a quiet time in which no call ran."""
-        if self._news is None and (has_doubts or not (self._running or has_waited)):
-            self._news = asyncio.Event()
+    def enter(self, *, is_failing: bool, has_waited: bool) -> None:
+        """Record the start of a call. It is the canary if it follows a failure or an idle period."""
+        if self._call_ended is None and (is_failing or not (self._running or has_waited)):
+            self._call_ended = asyncio.Event()
         self._running += 1
 
     def leave(self) -> None:
-        """Note that a call has ended."""
+        """Record the end of a call."""
         self._running -= 1
-        if self._news is not None:
-            self._news.set()
-            self._news = None
+        if self._call_ended is not None:
+            self._call_ended.set()
+            self._call_ended = None

@@ -1,4 +1,4 @@
-"""Runs one attempt at a message, and decides what follows if a time limit, a lost lease or a shutdown ends it early."""
+"""Runs one attempt at a message, and decides the outcome if a timeout, a lost lease or a shutdown ends it early."""
 
 from __future__ import annotations
 
@@ -9,116 +9,127 @@ from collections.abc import Sequence
 from reliamq.consuming.crash_isolation import CrashIsolation
 from reliamq.consuming.hung_threads import HungThreads
 from reliamq.consuming.in_flight import InFlight
-from reliamq.consuming.invoker import Prepared
+from reliamq.consuming.invoker import BatchItem
 from reliamq.consuming.pipeline import Pipeline
 from reliamq.consuming.retry import Disposition, describe
-from reliamq.consuming.time_limit import TimeLimit, is_stopped, take_back_cancellations
+from reliamq.consuming.time_limit import TimeLimit, clear_cancellations, is_stopped
 from reliamq.parts.pause import until_reached
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.spi import Ack, Delivery, Release, Subscription
 
-__all__ = ["Attempts"]
+__all__ = ["AttemptRunner"]
 
 logger = logging.getLogger("reliamq.consuming")
 
 
-class Attempts:
-    """Runs the handlers of one member of a group."""
+class AttemptRunner:
+    """Runs the attempts of one consumer."""
 
     def __init__(
-        self, subscription: Subscription, pipeline: Pipeline, suspects: CrashIsolation, threads: HungThreads
+        self, subscription: Subscription, pipeline: Pipeline, isolation: CrashIsolation, threads: HungThreads
     ) -> None:
-        self._subscription, self._pipeline, self._suspects = subscription, pipeline, suspects
+        self._subscription = subscription
+        self._pipeline = pipeline
+        self._isolation = isolation
         self._threads = threads
         self._outage_log = OutageLog(logger)
 
-    async def run(self, held: InFlight, limit: TimeLimit) -> Disposition:
-        """Handle a message, if this member may still do so, and return what happens to the message next."""
-        conclusion: Disposition | None = None
-        held.limit = limit
+    async def run(self, entry: InFlight, limit: TimeLimit) -> Disposition:
+        """Handle a message, if this consumer still owns it, and return its disposition."""
+        disposition: Disposition | None = None
+        entry.limit = limit
+
         try:
-            conclusion = await (self._handle_suspect if held.delivery.crashes else self._handle)(held, limit)
-        except TimeoutError as error:  # a backend's `begin` let it through; the message comes again, uncounted
-            logger.debug("the start of message %s was not recorded in time: %r", held.delivery.message.id, error)
+            disposition = await (self._handle_isolated if entry.delivery.crashes else self._handle)(entry, limit)
+        except TimeoutError as error:  # from a backend's `begin`; the message is redelivered, and no attempt counts
+            logger.debug("the start of message %s was not recorded in time: %r", entry.delivery.message.id, error)
         except asyncio.CancelledError:
             if is_stopped():
                 raise
         finally:
-            held.limit = None
+            entry.limit = None
             if limit.thread_effects:
                 self._threads.add(limit)
-            take_back_cancellations(limit.task)
-        if isinstance(conclusion, Ack):
-            return conclusion
-        if held.lost or is_stopped():  # what a client makes of a cancellation is no failure of the message (C8)
-            return Release(held.delivery)
-        return conclusion or self._pipeline.timed_out(held.delivery, limit)
+            clear_cancellations(limit.task)
 
-    async def run_batch(self, batch: Sequence[InFlight], prepared: Sequence[Prepared], limit: TimeLimit) -> bool:
-        """Handle messages in one call, if this member may still start all.  Return whether their effect is durable."""
-        for held in batch:
-            held.limit = limit
+        if isinstance(disposition, Ack):
+            return disposition
+        # A client library may turn our cancellation into an error, which is not the message's failure (C8)
+        if entry.lost or is_stopped():
+            return Release(entry.delivery)
+        return disposition or self._pipeline.on_timeout(entry.delivery, limit)
+
+    async def run_batch(self, entries: Sequence[InFlight], items: Sequence[BatchItem], limit: TimeLimit) -> bool:
+        """Handle a batch, if this consumer still owns all its messages. Return whether its effect is durable."""
+        for entry in entries:
+            entry.limit = limit
+
         try:
-            return await self._start_batch(batch, prepared, limit)
+            return await self._start_batch(entries, items, limit)
         except asyncio.CancelledError:
-            limit.expired = True  # also at a stop: a thread runs on, and must not call the handler for the rest
+            limit.expired = True  # also on shutdown: a thread keeps running, and must not handle the remaining messages
             if is_stopped():
                 raise
-            logger.warning("a batch of %d messages was cut short; they run singly", len(batch))
+            logger.warning("a batch of %d messages was interrupted; handling them one at a time", len(entries))
             return False
         finally:
-            for held in batch:
-                held.limit = None
+            for entry in entries:
+                entry.limit = None
             if limit.thread_effects:
                 self._threads.add(limit)
-            take_back_cancellations(limit.task)
+            clear_cancellations(limit.task)
 
-    async def _start_batch(self, batch: Sequence[InFlight], prepared: Sequence[Prepared], limit: TimeLimit) -> bool:
-        while self._suspects.gate is not None:
-            await self._suspects.gate.wait()
-        self._suspects.enter()
+    async def _start_batch(self, entries: Sequence[InFlight], items: Sequence[BatchItem], limit: TimeLimit) -> bool:
+        while self._isolation.barrier is not None:
+            await self._isolation.barrier.wait()
+
+        self._isolation.enter()
         try:
-            if any(held.lost or not self._subscription.may_start(held.delivery) for held in batch):
+            if any(entry.lost or not self._subscription.may_start(entry.delivery) for entry in entries):
                 return False
             limit.enter()
-            return await self._pipeline.run_batch(prepared, limit)
+            return await self._pipeline.run_batch(items, limit)
         finally:
-            self._suspects.leave()
+            self._isolation.leave()
 
-    async def _handle_suspect(self, held: InFlight, limit: TimeLimit) -> Disposition:
-        """Give up a message that may have killed a process, or run it while no other message runs (C4)."""
-        given_up = self._pipeline.verdict_on_crashes(held.delivery)
-        if given_up is not None:
-            return given_up
-        async with self._suspects.alone():
-            return await self._start(held, limit)
+    async def _handle_isolated(self, entry: InFlight, limit: TimeLimit) -> Disposition:
+        """Dead-letter a message that may have crashed a process, or run it while no other message runs (C4)."""
+        dead_lettered = self._pipeline.check_crashes(entry.delivery)
+        if dead_lettered is not None:
+            return dead_lettered
 
-    async def _handle(self, held: InFlight, limit: TimeLimit) -> Disposition:
-        """Run a message beside others, as soon as no suspect runs alone."""
-        while self._suspects.gate is not None:
-            await self._suspects.gate.wait()
-        self._suspects.enter()
+        async with self._isolation.alone():
+            return await self._start(entry, limit)
+
+    async def _handle(self, entry: InFlight, limit: TimeLimit) -> Disposition:
+        """Run a message concurrently with others, as soon as no message runs in isolation."""
+        while self._isolation.barrier is not None:
+            await self._isolation.barrier.wait()
+
+        self._isolation.enter()
         try:
-            return await self._start(held, limit)
+            return await self._start(entry, limit)
         finally:
-            self._suspects.leave()
+            self._isolation.leave()
 
-    async def _start(self, held: InFlight, limit: TimeLimit) -> Disposition:
-        delivery = held.delivery
+    async def _start(self, entry: InFlight, limit: TimeLimit) -> Disposition:
+        delivery = entry.delivery
         if (delivery.redelivered or delivery.crashes) and not await self._record_start(delivery):
             return Release(delivery)
-        if held.lost or not self._subscription.may_start(delivery):
+        if entry.lost or not self._subscription.may_start(delivery):
             return Release(delivery)
+
         limit.enter()
         try:
-            return await self._pipeline.conclude(delivery, limit)
+            return await self._pipeline.run(delivery, limit)
         except asyncio.CancelledError as error:
             if limit.expired or is_stopped():
                 raise
-            # Nobody cancelled the attempt: the handler's client raised this, after a lost connection for example.
-            return self._pipeline.failed(delivery, RuntimeError(f"the handler raised {describe(error)} by itself"))
+            # The attempt was not cancelled: a client library raised this, for example after losing its connection
+            failure = RuntimeError(f"the handler raised {describe(error)} by itself")
+            return self._pipeline.on_error(delivery, failure)
 
     async def _record_start(self, delivery: Delivery) -> bool:
-        """Store on the broker that the handler starts, and return whether the message still belongs to this member."""
-        what = f"the start of message {delivery.message.id} cannot be recorded"
+        """Record on the broker that the handler starts, and return whether this consumer still owns the message."""
+        what = f"cannot record the start of message {delivery.message.id}"
         return bool(await until_reached(lambda: self._subscription.begin([delivery]), what, self._outage_log))

@@ -1,12 +1,12 @@
-"""Consumes one topic as a member of a group, and when it stops, gives back to the broker what it has not handled.
+"""Consumes one topic for a consumer group, and on shutdown releases the messages that it has not handled.
 
-    subscription → Receiver → Lanes → Attempts → Pipeline → Settler → subscription
+    subscription → Receiver → Dispatcher → AttemptRunner → Pipeline → Settler → subscription
 
-Handlers run in tasks of the member, because a broker's client cancels its own tasks when a connection drops.
+Handlers run in the consumer's own tasks, because a broker's client cancels its tasks when a connection drops.
 
-While its group is paused, a member releases its deliveries and asks for no more.  A backend then takes it out of the
-group, as it does with every idle member.  So it holds nothing that a broker's timeout or delivery limit could count.
-A member whose database is unreachable is suspended in the same way, so that its partitions go to other workers.
+While its group is paused, a consumer releases its deliveries and stops receiving. The backend then removes it from the
+group, as it does with any idle consumer, so it holds nothing that a broker's timeout or delivery limit could count.
+A consumer whose database is unreachable is suspended in the same way, so that its partitions go to other workers.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from math import inf
 
 import anyio
 
-from reliamq.consuming.attempt import Attempts
-from reliamq.consuming.batching import BatchLanes
+from reliamq.consuming.attempt import AttemptRunner
+from reliamq.consuming.batching import BatchDispatcher
 from reliamq.consuming.crash_isolation import CrashIsolation
 from reliamq.consuming.dispatcher import Dispatcher
 from reliamq.consuming.hung_threads import HungThreads
@@ -42,10 +42,10 @@ from reliamq.telemetry.health import BEAT_SECONDS, Pulse
 __all__ = ["Consumer"]
 
 logger = logging.getLogger("reliamq.consuming")
-LEAST_SETTLING_SECONDS = 5.0
+MIN_SETTLE_SECONDS = 5.0
 RECEIVE_WAIT = timedelta(seconds=1)
 STUCK_SECONDS = 1.0
-FEW_SECONDS = 0.1
+SMALL_FETCH_INTERVAL_SECONDS = 0.1
 SURPLUS_SECONDS = 2.0
 """Messages beyond the prefetch limit are released if they have not started this long after they were received."""
 SUSPEND_AFTER_BEATS = 10
@@ -55,10 +55,19 @@ BATCH_TOO_LARGE = "%s: batches are limited to worker.prefetch (%d messages); rai
 
 
 class Consumer:
-    """Consumes one topic as one member of a group.
+    """Consumes one topic as one consumer of a group.
 
-    switch: says whether the group is paused; None: it never is.
-    lacks_database: returns whether the handlers need a database that this worker cannot reach.
+    Args:
+        subscription: Opens the subscription.
+        dead_letters: Stores dead letters.
+        pipeline: Handles each message.
+        concurrency: The number of handler tasks.
+        settings: The worker's settings.
+        suspects: Shared by all consumers of the worker.
+        threads: Shared by all consumers of the worker.
+        observer: Records metrics, traces and health.
+        lacks_database: Returns whether the handlers need a database that this worker cannot reach.
+        switch: Whether an operator has paused the group. By default, it is never paused.
     """
 
     def __init__(
@@ -75,70 +84,84 @@ class Consumer:
         lacks_database: Callable[[], bool],
         switch: PauseState | None = None,
     ) -> None:
-        self._opening, self._dead_letters, self._pipeline = subscription, dead_letters, pipeline
-        self._concurrency, self._settings, self._suspects = concurrency, settings, suspects
-        self._observer, self._label, self._switch = observer, observer.pulse.label, switch or PauseState()
+        self._subscription_context = subscription
+        self._dead_letters = dead_letters
+        self._pipeline = pipeline
+        self._concurrency = concurrency
+        self._settings = settings
+        self._isolation = suspects
         self._threads = threads
+        self._observer = observer
+        self._label = observer.health.label
         self._lacks_database = lacks_database
+
+        self._group_pause = switch or PauseState()
         self._suspension = PauseState()
-        self._switches = (self._switch, self._suspension)
+        self._pauses = (self._group_pause, self._suspension)
 
     async def run(self, stop: anyio.Event) -> None:
-        """Consume until `stop` is set.  Let handlers finish within `stop_deadline`, and release the rest (C8)."""
+        """Consume until `stop` is set. Then let handlers finish within `stop_deadline`, and release the rest (C8)."""
         if self._pipeline.largest_batch > self._settings.prefetch:
             logger.warning(BATCH_TOO_LARGE, self._label, self._settings.prefetch, self._pipeline.largest_batch)
 
-        # When the subscription closes, after a cancellation too, unsettled messages go to other members
-        async with self._opening as subscription:
-            holdings = InFlightSet(subscription, self._settings, self._label)
-            settler = Settler(subscription, self._dead_letters, holdings, self._observer)
-            lanes = self._lanes(
-                Attempts(subscription, self._pipeline, self._suspects, self._threads), settler, holdings
-            )
+        # When the subscription closes, even on cancellation, unsettled messages go to other consumers
+        async with self._subscription_context as subscription:
+            in_flight = InFlightSet(subscription, self._settings, self._label)
+            settler = Settler(subscription, self._dead_letters, in_flight, self._observer)
+            attempts = AttemptRunner(subscription, self._pipeline, self._isolation, self._threads)
+            dispatcher = self._create_dispatcher(attempts, settler, in_flight)
+
             async with anyio.create_task_group() as tasks:
-                for work in (settler.run, holdings.renew_leases, holdings.watch_attempts):
+                for work in (settler.run, in_flight.renew_leases, in_flight.watch_attempts):
                     tasks.start_soon(work)
-                tasks.start_soon(self._report, subscription, holdings)
-                tasks.start_soon(self._suspend_without_database, holdings)
+                tasks.start_soon(self._report, subscription, in_flight)
+                tasks.start_soon(self._suspend_without_database, in_flight)
+
                 limit = PrefetchLimit(self._concurrency * self._pipeline.largest_batch)
-                receiver = Receiver(subscription, holdings, settler, lanes, self._observer.pulse, self._switches, limit)
-                await self._consume(receiver, lanes, stop)
-                patient_for = max(LEAST_SETTLING_SECONDS, self._settings.stop_deadline.total_seconds())
-                with anyio.move_on_after(patient_for) as patience:
-                    await holdings.wait_until_settled()
-                if patience.cancelled_caught:
-                    logger.error("%s: the broker took no settlements in time; they come again", self._label)
+                health = self._observer.health
+                receiver = Receiver(subscription, in_flight, settler, dispatcher, health, self._pauses, limit)
+                await self._consume(receiver, dispatcher, stop)
+
+                settle_seconds = max(MIN_SETTLE_SECONDS, self._settings.stop_deadline.total_seconds())
+                with anyio.move_on_after(settle_seconds) as timeout:
+                    await in_flight.wait_until_settled()
+                if timeout.cancelled_caught:
+                    logger.error("%s: timed out settling messages with the broker; it will redeliver them", self._label)
                 tasks.cancel_scope.cancel()
 
-    def _lanes(self, attempts: Attempts, settler: Settler, holdings: InFlightSet) -> Dispatcher:
+    def _create_dispatcher(self, attempts: AttemptRunner, settler: Settler, in_flight: InFlightSet) -> Dispatcher:
         context = copy_context()
         context.run(is_sensitive.set, self._pipeline.is_sensitive)
 
         if self._pipeline.has_batches:
-            return BatchLanes(attempts, settler, self._observer, context, self._pipeline, holdings)
+            return BatchDispatcher(attempts, settler, self._observer, context, self._pipeline, in_flight)
         return Dispatcher(attempts, settler, self._observer, context)
 
-    async def _report(self, subscription: Subscription, holdings: InFlightSet) -> None:
-        """Until cancelled, tell the metrics and the health every second how this member is doing."""
-        pulse, member = self._observer.pulse, subscription if isinstance(subscription, TellsJoined) else None
+    async def _report(self, subscription: Subscription, in_flight: InFlightSet) -> None:
+        """Update this consumer's metrics and health every second, until cancelled."""
+        health = self._observer.health
+        membership = subscription if isinstance(subscription, TellsJoined) else None
+
         try:
             while True:
-                is_missing = member is not None and not member.joined and not self._switch.is_paused
+                is_missing = membership is not None and not membership.joined and not self._group_pause.is_paused
                 if self._suspension.is_paused:
-                    pulse.trouble = "its database is unreachable"
+                    health.trouble = "its database is unreachable"
                 else:
-                    pulse.trouble = "it is not in its group" if is_missing else None
-                pulse.not_live = self._threads.why_not_live(is_stalled=pulse.is_stalled)
-                if holdings:
-                    pulse.has_work()
+                    health.trouble = "it is not in its group" if is_missing else None
+                health.not_live = self._threads.why_not_live(is_stalled=health.is_stalled)
+                if in_flight:
+                    health.has_work()
+
                 await anyio.sleep(BEAT_SECONDS)
-                if self._switch.is_paused or self._pipeline.is_paused:
+
+                if self._group_pause.is_paused or self._pipeline.is_paused:
                     self._observer.paused(BEAT_SECONDS)
                 self._observer.flush()
         finally:
             self._observer.flush()
 
-    async def _suspend_without_database(self, holdings: InFlightSet) -> None:
+    async def _suspend_without_database(self, in_flight: InFlightSet) -> None:
         """Until cancelled, suspend consuming while the database is unreachable."""
         progress_at = self._observer.progress_at
         beats_without_progress = 0
@@ -155,116 +178,126 @@ class Consumer:
             elif not self._suspension.is_paused and beats_without_progress >= SUSPEND_AFTER_BEATS:
                 logger.error(SUSPENDED, self._label)
                 self._suspension.turn(is_paused=True)
-                holdings.cancel_harmless_attempts(self._pipeline.is_transactional)
+                in_flight.cancel_harmless_attempts(self._pipeline.is_transactional)
 
-    async def _consume(self, receiver: Receiver, lanes: Dispatcher, stop: anyio.Event) -> None:
-        async with anyio.create_task_group() as working:
+    async def _consume(self, receiver: Receiver, dispatcher: Dispatcher, stop: anyio.Event) -> None:
+        async with anyio.create_task_group() as handler_tasks:
             for _ in range(self._concurrency):
-                working.start_soon(lanes.work)
+                handler_tasks.start_soon(dispatcher.work)
+
             async with anyio.create_task_group() as receiving:
                 receiving.start_soon(receiver.run)
-                for switch in self._switches:
-                    receiving.start_soon(self._halt_in_pauses, lanes, switch)
+                for pause in self._pauses:
+                    receiving.start_soon(self._halt_on_pause, dispatcher, pause)
                 await stop.wait()
                 receiving.cancel_scope.cancel()
-            lanes.close()
-            working.cancel_scope.deadline = anyio.current_time() + self._settings.stop_deadline.total_seconds()
+
+            dispatcher.close()
+            handler_tasks.cancel_scope.deadline = anyio.current_time() + self._settings.stop_deadline.total_seconds()
+
         if not stop.is_set():
-            raise RuntimeError(f"{self._label}: something cancelled the task that consumes; it handles nothing more")
-        if working.cancel_scope.cancel_called:
+            raise RuntimeError(f"{self._label}: something cancelled the consumer's task, so it has stopped consuming")
+        if handler_tasks.cancel_scope.cancel_called:
             logger.warning("%s: some handlers did not finish in time; their messages are released", self._label)
 
-    async def _halt_in_pauses(self, lanes: Dispatcher, switch: PauseState) -> None:
-        """Until cancelled, halt the lanes whenever a pause begins, even while the receiver waits for the broker."""
+    async def _halt_on_pause(self, dispatcher: Dispatcher, pause: PauseState) -> None:
+        """Until cancelled, halt the dispatcher when a pause begins, even while the receiver waits for the broker."""
         while True:
-            await switch.wait_until(is_paused=True)
-            lanes.halt()
-            await switch.wait_until(is_paused=False)
+            await pause.wait_until(is_paused=True)
+            dispatcher.halt()
+            await pause.wait_until(is_paused=False)
 
 
 class Receiver:
-    """Receives messages and hands them to the lanes, but never more than the member may hold (C10)."""
+    """Receives messages and passes them to the dispatcher, within the consumer's prefetch limits (C10)."""
 
     def __init__(
         self,
         subscription: Subscription,
-        holdings: InFlightSet,
+        in_flight: InFlightSet,
         settler: Settler,
-        lanes: Dispatcher,
-        pulse: Pulse,
-        switches: Sequence[PauseState],
+        dispatcher: Dispatcher,
+        health: Pulse,
+        pauses: Sequence[PauseState],
         limit: PrefetchLimit,
     ) -> None:
-        self._subscription, self._holdings, self._settler, self._lanes = subscription, holdings, settler, lanes
-        self._pulse = pulse
-        self._switches = switches
+        self._subscription = subscription
+        self._in_flight = in_flight
+        self._settler = settler
+        self._dispatcher = dispatcher
+        self._health = health
+        self._pauses = pauses
         self._limit = limit
         self._outage_log = OutageLog(logger)
+
         self._received_at = -inf
-        self._released_at = self._asked_for_few_at = -inf
+        self._released_at = -inf
+        self._small_fetch_at = -inf
 
     async def run(self) -> None:
         """Receive messages until cancelled."""
         while True:
-            if paused := [switch for switch in self._switches if switch.is_paused]:
-                await paused[0].wait_until(is_paused=False)
-            elif self._settler.returning:
-                # Before the broker has these messages again it could deliver later ones of their keys.
-                await self._holdings.wait_for_room()
+            if active := [pause for pause in self._pauses if pause.is_paused]:
+                await active[0].wait_until(is_paused=False)
+            elif self._settler.is_requeuing:
+                # Until the broker has these messages back, it could deliver later ones with the same keys
+                await self._in_flight.wait_for_room()
             else:
                 await self._receive_or_wait()
 
     async def _receive_or_wait(self) -> None:
         now = time.monotonic()
         limit = self._limit.update(self._settler.finished, now)
-        runnable = self._lanes.runnable
+        runnable = self._dispatcher.runnable
         wanted = limit - runnable
 
         if wanted < 0 and now >= self._received_at + SURPLUS_SECONDS:
-            self._lanes.release_ready()
+            self._dispatcher.release_ready()
         elif wanted * 4 >= limit or runnable < self._limit.capacity:
-            if self._is_worth_asking():
-                # What comes during a cancellation is delivered again after the subscription closes
+            if self._should_fetch():
+                # Messages that arrive during a cancellation are redelivered after the subscription closes
                 await self._receive(wanted)
                 return
             self._release_behind_stuck()
 
         with anyio.move_on_after(STUCK_SECONDS):
-            await self._holdings.wait_for_room()
+            await self._in_flight.wait_for_room()
 
-    def _is_worth_asking(self) -> bool:
-        """Return whether to ask the broker for messages now: if there is much room, or a little and an idle lane."""
-        room, size = self._holdings.room
+    def _should_fetch(self) -> bool:
+        """Return whether to fetch now: if there is a lot of room, or a little room and an idle handler task."""
+        room, size = self._in_flight.room
         if room <= 0 or size <= 0:
             return False
-        if room * 4 >= self._holdings.settings.prefetch:
+        if room * 4 >= self._in_flight.settings.prefetch:
             return True
-        # A small batch costs as much as a large one, so only an idle lane is a reason to ask for one, and not too often
+
+        # A small fetch costs as much as a large one, so only an idle task justifies it, and not too often
         now = time.monotonic()
-        if not self._lanes.idle or now < self._asked_for_few_at + FEW_SECONDS:
+        if not self._dispatcher.idle or now < self._small_fetch_at + SMALL_FETCH_INTERVAL_SECONDS:
             return False
-        self._asked_for_few_at = now
+        self._small_fetch_at = now
         return True
 
     async def _receive(self, wanted: int) -> None:
-        room, size = self._holdings.room
-        self._lanes.expect()
+        room, size = self._in_flight.room
+        self._dispatcher.prepare_for_fetch()
         deliveries = await until_reached(
             lambda: self._subscription.receive(min(room, wanted), max_bytes=size, wait=RECEIVE_WAIT),
-            f"{self._holdings.label}: nothing can be received",
+            f"{self._in_flight.label}: cannot receive messages",
             self._outage_log,
         )
+
         if deliveries:
             self._received_at = time.monotonic()
-            self._pulse.has_work()
-            self._lanes.add(self._holdings.add(deliveries))
+            self._health.has_work()
+            self._dispatcher.add(self._in_flight.add(deliveries))
         if self._subscription.withholds:
             self._release_behind_stuck()
 
     def _release_behind_stuck(self) -> None:
-        """Give the broker back what waits behind a slow message of its key, to have room for other keys (C3)."""
-        # The broker keeps them until the slow message is settled.  But if one of them is a retry that its key did not
-        # wait for, the broker may deliver some of them again at once.  So this happens at most once a second
+        """Release the messages that are queued behind a slow one with their key, to make room for other keys (C3)."""
+        # The broker holds them until the slow message is settled. But if one of them is a non-blocking retry, the
+        # broker may redeliver some of them immediately, so this happens at most once a second.
         now = time.monotonic()
-        if now >= self._released_at + STUCK_SECONDS and self._lanes.release_behind_stuck(seconds=STUCK_SECONDS):
+        if now >= self._released_at + STUCK_SECONDS and self._dispatcher.release_behind_stuck(seconds=STUCK_SECONDS):
             self._released_at = now

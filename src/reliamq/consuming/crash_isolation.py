@@ -1,4 +1,4 @@
-"""Runs a message alone if it may have killed a process, so that no other message is blamed for a crash (C4)."""
+"""Runs a message in isolation if it may have crashed a process, so that no other message gets the blame (C4)."""
 
 from __future__ import annotations
 
@@ -11,34 +11,36 @@ __all__ = ["CrashIsolation"]
 
 
 class CrashIsolation:
-    """Lets the attempts in a process run side by side, but runs a message alone if it may have killed a process."""
+    """Lets the attempts of a process run concurrently, except that a possible poison message runs alone."""
 
     def __init__(self) -> None:
         self._running = 0
-        self._turn = anyio.Lock()
-        self._quiet = anyio.Event()
-        self.gate: anyio.Event | None = None  # while a message runs alone, others await this before they `enter`
+        self._lock = anyio.Lock()
+        self._drained = anyio.Event()
+        self.barrier: anyio.Event | None = None  # while a message runs alone, others await this before they `enter`
 
     def enter(self) -> None:
-        """Note that an attempt starts."""
+        """Record the start of an ordinary attempt."""
         self._running += 1
 
     def leave(self) -> None:
-        """Note that an attempt has ended."""
+        """Record the end of an ordinary attempt."""
         self._running -= 1
-        if self.gate is not None and not self._running:
-            self._quiet.set()
+        if self.barrier is not None and not self._running:
+            self._drained.set()
 
     @asynccontextmanager
     async def alone(self) -> AsyncIterator[None]:
-        """Wait until no attempt runs, and let no other attempt start while the `with` block runs."""
-        async with self._turn:
-            self.gate = gate = anyio.Event()
+        """Wait until no attempt runs, and let no other attempt start during the block."""
+        async with self._lock:
+            barrier = anyio.Event()
+            self.barrier = barrier
+
             try:
                 while self._running:
-                    self._quiet = anyio.Event()
-                    await self._quiet.wait()
+                    self._drained = anyio.Event()
+                    await self._drained.wait()
                 yield
             finally:
-                self.gate = None
-                gate.set()
+                self.barrier = None
+                barrier.set()

@@ -1,4 +1,4 @@
-"""Lanes: a fixed number of tasks that each run one handler after another."""
+"""Runs messages concurrently on a fixed number of handler tasks, and in order within each key."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from collections.abc import Iterable
 from contextvars import Context
 from typing import cast
 
-from reliamq.consuming.attempt import Attempts
+from reliamq.consuming.attempt import AttemptRunner
 from reliamq.consuming.context import run_in_context
 from reliamq.consuming.in_flight import InFlight
 from reliamq.consuming.keyed_queue import KeyedQueue
 from reliamq.consuming.observer import Observer
 from reliamq.consuming.retry import Disposition
-from reliamq.consuming.settlement import Settler, goes_back
-from reliamq.consuming.time_limit import TimeLimit, is_stopped, take_back_cancellations
+from reliamq.consuming.settlement import Settler, is_requeued
+from reliamq.consuming.time_limit import TimeLimit, clear_cancellations, is_stopped
 from reliamq.spi import Ack, Release
 from reliamq.telemetry.logs import handling
 
@@ -23,108 +23,119 @@ __all__ = ["Dispatcher"]
 
 
 class Dispatcher:
-    """Hands the deliveries of one group member to its lanes, which are the tasks that run handlers."""
+    """Distributes the deliveries of one consumer over its handler tasks."""
 
-    def __init__(self, attempts: Attempts, settler: Settler, observer: Observer, context: Context) -> None:
-        self._attempts, self._settler, self._observer = attempts, settler, observer
-        self._backlog = KeyedQueue()
+    def __init__(self, attempts: AttemptRunner, settler: Settler, observer: Observer, context: Context) -> None:
+        self._attempts = attempts
+        self._settler = settler
+        self._observer = observer
         self._context = context  # each attempt runs in a copy of the worker's context
-        self._resting: list[asyncio.Event] = []
+
+        self._queue = KeyedQueue()
+        self._idle_tasks: list[asyncio.Event] = []
         self._running = 0
         self._closed = False
-        self._halted = False  # no lane begins another message, because the group is paused or the member stops
+        self._halted = False  # no task starts another message, because the group is paused or the consumer is stopping
 
     @property
     def idle(self) -> bool:
-        """True if at least one lane has nothing to do."""
-        return bool(self._resting)
+        """True if at least one handler task has nothing to do."""
+        return bool(self._idle_tasks)
 
     @property
     def runnable(self) -> int:
-        """How many attempts are running, or could start as soon as a lane is free."""
-        return self._running + self._backlog.ready
+        """How many attempts are running, or could start as soon as a handler task is free."""
+        return self._running + self._queue.ready
 
     def release_ready(self) -> None:
-        """Release the deliveries that wait only for a free lane, so that other workers can take them."""
-        self._release(self._backlog.take_ready())
+        """Release the deliveries that only wait for a free handler task, so that other workers can take them."""
+        self._release(self._queue.take_ready())
 
-    def expect(self) -> None:
-        """Stop refusing keys whose messages went back to the broker, because the next `receive` may bring them."""
+    def prepare_for_fetch(self) -> None:
+        """End a halt, and accept the keys whose messages were requeued, because the next fetch may return them."""
         self._halted = False
-        self._backlog.expect()
+        self._queue.unblock_keys()
 
     def add(self, received: Iterable[InFlight]) -> None:
-        """Give each delivery to a lane, or back to the broker if an earlier message of its key went back."""
-        for held in received:
-            if self._halted or self._backlog.refuses(held):
-                self._release([held])
-            elif self._backlog.add(held) and self._resting:
-                self._resting.pop().set()
+        """Queue each delivery, or release it if an earlier message with its key was requeued."""
+        for entry in received:
+            if self._halted or self._queue.is_blocked(entry):
+                self._release([entry])
+            elif self._queue.add(entry) and self._idle_tasks:
+                self._idle_tasks.pop().set()
 
     def release_behind_stuck(self, *, seconds: float) -> bool:
-        """Release what waits behind a message that has run for `seconds`.  Return whether anything was released."""
-        waiting = self._backlog.take_behind_stuck(before=time.monotonic() - seconds)
+        """Release the deliveries behind any message that has run for `seconds`. Return whether there were any."""
+        waiting = self._queue.take_behind_stuck(before=time.monotonic() - seconds)
         self._release(waiting)
         return bool(waiting)
 
     def halt(self) -> None:
-        """Release the deliveries that no lane has taken, and all that still come, until `expect`."""
+        """Release all queued deliveries, and any that arrive before `prepare_for_fetch`."""
         self._halted = True
-        self._release(self._backlog.clear())
+        self._release(self._queue.clear())
 
     def close(self) -> None:
-        """Give back to the broker what no lane has taken, and let each lane end after its current message."""
+        """Release all queued deliveries, and let each handler task exit after its current message."""
         self._closed = True
         self.halt()
-        for waker in self._resting:
+        for waker in self._idle_tasks:
             waker.set()
 
     async def work(self) -> None:
-        """Run one lane: handle one delivery after another until `close`."""
-        waker, task = asyncio.Event(), cast("asyncio.Task[None]", asyncio.current_task())
+        """Run one handler task: handle one delivery after another until `close`."""
+        waker = asyncio.Event()
+        task = cast("asyncio.Task[None]", asyncio.current_task())
+
         while True:
-            held = self._backlog.take(now := time.monotonic())
-            if held is not None:
-                await run_in_context(self._context.copy(), self._handle(held, TimeLimit(task), now))
+            now = time.monotonic()
+            entry = self._queue.take(now)
+            if entry is not None:
+                await run_in_context(self._context.copy(), self._handle(entry, TimeLimit(task), now))
             elif self._closed:
                 return
             else:
-                await self._rest(waker, task)
+                await self._wait_for_work(waker, task)
 
-    async def _handle(self, held: InFlight, limit: TimeLimit, began: float) -> None:
-        """Run one attempt.  A cancellation releases the message, and the attempt does not count (C8)."""
-        conclusion: Disposition | None = None
-        delivery, observer = held.delivery, self._observer
+    async def _handle(self, entry: InFlight, limit: TimeLimit, began: float) -> None:
+        """Run one attempt. A cancellation releases the message, and the attempt does not count (C8)."""
+        disposition: Disposition | None = None
+        delivery = entry.delivery
+        observer = self._observer
         handling.set(delivery)
-        traced = observer.enter_trace(delivery) if observer.traces else None
+        traced = observer.enter_trace(delivery) if observer.has_traces else None
+
         self._running += 1
         try:
-            conclusion = await self._attempts.run(held, limit)
+            disposition = await self._attempts.run(entry, limit)
         finally:
             self._running -= 1
-            conclusion = conclusion or Release(delivery)
-            self._settler.add(conclusion)
-            if type(conclusion) is not Ack and goes_back(conclusion):
-                self._release(self._backlog.take_back(held.key))
-            self._backlog.finish(held.key)
-            if observer.counts:
-                observer.count(delivery.message, limit, conclusion, began)
-            if traced is not None:
-                observer.leave_trace(traced, limit, conclusion)
+            disposition = disposition or Release(delivery)
+            self._settler.add(disposition)
 
-    async def _rest(self, waker: asyncio.Event, task: asyncio.Task[None]) -> None:
-        """Wait until `add` or `close` wakes this lane."""
+            if type(disposition) is not Ack and is_requeued(disposition):
+                self._release(self._queue.take_back(entry.key))
+            self._queue.finish(entry.key)
+
+            if observer.has_metrics:
+                observer.count(delivery.message, limit, disposition, began)
+            if traced is not None:
+                observer.leave_trace(traced, limit, disposition)
+
+    async def _wait_for_work(self, waker: asyncio.Event, task: asyncio.Task[None]) -> None:
+        """Wait until `add` or `close` wakes this task."""
         waker.clear()
-        self._resting.append(waker)
+        self._idle_tasks.append(waker)
+
         try:
             await waker.wait()
         except asyncio.CancelledError:
             if is_stopped():
                 raise
-            take_back_cancellations(task)  # a timer of a handler that has ended rang
-            if waker in self._resting:
-                self._resting.remove(waker)
+            clear_cancellations(task)  # a timer that a finished handler left behind has fired
+            if waker in self._idle_tasks:
+                self._idle_tasks.remove(waker)
 
-    def _release(self, waiting: Iterable[InFlight]) -> None:
-        for held in waiting:
-            self._settler.add(Release(held.delivery))
+    def _release(self, entries: Iterable[InFlight]) -> None:
+        for entry in entries:
+            self._settler.add(Release(entry.delivery))

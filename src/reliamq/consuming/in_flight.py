@@ -1,4 +1,4 @@
-"""Counts the deliveries that a member of a group holds, renews their leases, and stops attempts that take too long."""
+"""Tracks a consumer's unsettled deliveries, renews their leases, and cancels attempts that time out."""
 
 from __future__ import annotations
 
@@ -16,50 +16,53 @@ from reliamq.spi import BrokerUnavailable, Delivery, Settlement, Subscription
 __all__ = ["InFlight", "InFlightSet"]
 
 logger = logging.getLogger("reliamq.consuming")
-CHECK_SECONDS = 0.05
+TIMEOUT_CHECK_SECONDS = 0.05
 
 
 class InFlight:
-    """A delivery that a member of a group has received and not settled."""
+    """A delivery that a consumer has received and not yet settled."""
 
-    __slots__ = ("delivery", "key", "limit", "lost", "singly")
+    __slots__ = ("batch_failed", "delivery", "key", "limit", "lost")
 
     def __init__(self, delivery: Delivery) -> None:
-        self.delivery, self.key = delivery, delivery.message.key
-        self.lost = False  # its lease has ended, so another member may have the message
+        self.delivery = delivery
+        self.key = delivery.message.key
+        self.lost = False  # its lease has expired, so another consumer may have the message
         self.limit: TimeLimit | None = None  # of the running attempt
-        self.singly = False  # it was in a batch that failed
+        self.batch_failed = False  # it was part of a failed batch, and now runs on its own
 
 
 class InFlightSet:
-    """Keeps the deliveries that a member of a group has received and not settled."""
+    """All deliveries that a consumer has received and not yet settled."""
 
     def __init__(self, subscription: Subscription, settings: WorkerSettings, label: str) -> None:
-        self._subscription, self.settings, self.label = subscription, settings, label
-        self._held: dict[Hashable, InFlight] = {}
+        self._subscription = subscription
+        self.settings = settings
+        self.label = label
+        self._entries: dict[Hashable, InFlight] = {}
         self._size = 0
         self._changed = asyncio.Event()
 
     @property
     def room(self) -> tuple[int, int]:
-        """The number of messages, and the number of bytes, that the member may still receive (C10)."""
-        return self.settings.prefetch - len(self._held), self.settings.prefetch_bytes - self._size
+        """How many more messages, and how many more bytes, the consumer may receive (C10)."""
+        return self.settings.prefetch - len(self._entries), self.settings.prefetch_bytes - self._size
 
     def __bool__(self) -> bool:
-        return bool(self._held)
+        return bool(self._entries)
 
     def add(self, deliveries: Sequence[Delivery]) -> list[InFlight]:
-        """Count deliveries that the member has received, and return each as a `InFlight`."""
+        """Start tracking received deliveries, and return their entries."""
         added = list(map(InFlight, deliveries))
-        for held in added:
-            self._held[held.delivery.receipt] = held
-            self._size += held.delivery.message.size
+        for entry in added:
+            self._entries[entry.delivery.receipt] = entry
+            self._size += entry.delivery.message.size
         return added
 
     def remove(self, settlements: Iterable[Settlement]) -> None:
-        """Forget deliveries, now that the broker knows what became of them."""
+        """Stop tracking deliveries that the broker has settled."""
         for settlement in settlements:
-            if self._held.pop(settlement.delivery.receipt, None) is not None:
+            if self._entries.pop(settlement.delivery.receipt, None) is not None:
                 self._size -= settlement.delivery.message.size
         self._changed.set()
 
@@ -69,45 +72,48 @@ class InFlightSet:
         await self._changed.wait()
 
     async def wait_until_settled(self) -> None:
-        while self._held:
+        while self._entries:
             await self.wait_for_room()
 
     async def renew_leases(self) -> None:
         """Renew the leases of all deliveries until cancelled (C7)."""
         while True:
             await anyio.sleep(self._subscription.lease_seconds / 3)
-            held = [one for one in self._held.values() if not one.lost]
-            try:
-                renewed = await self._subscription.extend([one.delivery for one in held])
-            except BrokerUnavailable as error:
-                logger.warning("%s: %d leases cannot be renewed: %s", self.label, len(held), error)
-                continue
-            kept = {delivery.receipt for delivery in renewed}
-            for one in held:
-                if one.delivery.receipt not in kept:
-                    self._lose(one)
+            entries = [entry for entry in self._entries.values() if not entry.lost]
 
-    def _lose(self, held: InFlight) -> None:
-        """Note that a lease is lost, and stop the attempt at its message."""
-        held.lost = True
-        # Without an attempt nothing is logged, because the message may be settled
-        if held.limit is not None:
-            logger.warning("%s: lease of message %s lost, attempt ended", self.label, held.delivery.message.id)
-            held.limit.stop_now()
+            try:
+                renewed = await self._subscription.extend([entry.delivery for entry in entries])
+            except BrokerUnavailable as error:
+                logger.warning("%s: cannot renew %d leases: %s", self.label, len(entries), error)
+                continue
+
+            receipts = {delivery.receipt for delivery in renewed}
+            for entry in entries:
+                if entry.delivery.receipt not in receipts:
+                    self._mark_lost(entry)
+
+    def _mark_lost(self, entry: InFlight) -> None:
+        """Record that a lease is lost, and cancel the running attempt."""
+        entry.lost = True
+
+        # Without a running attempt, nothing is logged, because the message may just have been settled
+        if entry.limit is not None:
+            logger.warning("%s: lease of message %s lost, attempt ended", self.label, entry.delivery.message.id)
+            entry.limit.stop_now()
 
     def cancel_harmless_attempts(self, is_transactional: Callable[[Delivery], bool]) -> None:
         """Cancel the attempts that cannot have had an effect outside a transaction, and release them uncounted."""
-        for held in self._held.values():
-            if held.limit is not None and (not held.limit.handler_ran or is_transactional(held.delivery)):
-                held.lost = True
-                held.limit.stop_now()
+        for entry in self._entries.values():
+            if entry.limit is not None and (not entry.limit.handler_ran or is_transactional(entry.delivery)):
+                entry.lost = True
+                entry.limit.stop_now()
 
     async def watch_attempts(self) -> None:
-        """Stop each attempt that exceeds its time limit, until cancelled."""
-        # One task costs less than a timer for each attempt
+        """Cancel each attempt that exceeds its time limit. Runs until cancelled."""
+        # One polling task costs less than a timer for each attempt
         while True:
-            await anyio.sleep(CHECK_SECONDS)
+            await anyio.sleep(TIMEOUT_CHECK_SECONDS)
             now = time.monotonic()
-            for held in self._held.values():
-                if held.limit is not None:
-                    held.limit.check(now)
+            for entry in self._entries.values():
+                if entry.limit is not None:
+                    entry.limit.check(now)

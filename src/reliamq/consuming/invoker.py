@@ -1,4 +1,4 @@
-"""Calls one handler inside the guard that keeps its effect from happening twice, for one message or for a batch."""
+"""Calls a handler inside its idempotency guard, for one message or for a batch."""
 
 from __future__ import annotations
 
@@ -20,69 +20,81 @@ from reliamq.spi import Delivery, EffectGuard, ProcessedId
 from reliamq.telemetry.logs import handling
 from reliamq.topics import Plain
 
-__all__ = ["HandlerInvoker", "Prepared"]
+__all__ = ["BatchItem", "HandlerInvoker"]
 
 
 @dataclass(slots=True)
-class Prepared:
-    """A message that can join a batch.  delivery: as the handler sees it."""
+class BatchItem:
+    """A decoded message that can join a batch. `delivery` is the one that the handler sees."""
 
-    station: HandlerInvoker
+    invoker: HandlerInvoker
     batch: Batch
     delivery: Delivery
     model: BaseModel
 
 
-class MarksBatches(Protocol):
-    """A guard for transactions that can commit the effects and the processed ids of several messages together."""
+class BatchGuard(Protocol):
+    """A transaction guard that can commit the effects and processed ids of several messages together."""
 
     def mark_too(self, session: Any, identities: Sequence[ProcessedId]) -> None:
-        """Insert more processed ids in the session that the guard has given to the effect."""
+        """Insert more processed ids in the session that the guard has passed to the effect."""
         ...
 
     def end_call(self, session: Any) -> None:
-        """Leave the session so that the next call of the handler finds what it would find in a new transaction."""
+        """Reset the session, so that the next call of the handler sees what it would see in a new transaction."""
         ...
 
 
 class HandlerInvoker:
-    """A handler, with its guard and its gate, if it has one.  arguments: makes the handler's arguments."""
+    """Calls one handler inside its idempotency guard.
 
-    def __init__(self, handler: Handler, guard: EffectGuard, arguments: Arguments, gate: Admission | None) -> None:
-        self.handler, self._arguments, self.gate = handler, arguments, gate
-        self._seconds, self._is_async = handler.timeout.total_seconds(), handler.is_async
+    Attributes:
+        handler: The handler.
+        admission: Its circuit breaker and rate limit, which the caller applies, or None.
+    """
+
+    def __init__(self, handler: Handler, guard: EffectGuard, arguments: Arguments, admission: Admission | None) -> None:
+        self.handler = handler
+        self.admission = admission
+        self._arguments = arguments
+        self._seconds = handler.timeout.total_seconds()
+        self._is_async = handler.is_async
         self._guard = guard
-        self._marks = cast(MarksBatches, guard)  # with any other guard for transactions a batch is refused
+        self._batch_guard = cast(BatchGuard, guard)  # registration refuses batches with any other transaction guard
         self._needs_guard = handler.effects != "repeatable" or not self._is_async
-        # The type of a plain message may be the name of a class, whose renaming must not repeat effects (I1)
-        self._one_type = "plain" if isinstance(handler.topic.foreign, Plain) else ""
+
+        # The type of a plain message may be a class name, and renaming the class must not repeat effects (I1)
+        self._fixed_type = "plain" if isinstance(handler.topic.foreign, Plain) else ""
 
     def run(self, model: Any, delivery: Delivery, limit: TimeLimit) -> Awaitable[Any]:
-        """Run the handler for one message, unless it was applied before.  Raises what the handler or the guard does."""
-        given: Any = delivery
+        """Run the handler for one message, unless it is a duplicate. Errors of the handler and the guard propagate."""
+        passed: Any = delivery
         if self.handler.takes_list:
-            model, given = [model], [delivery]
-        if not self._needs_guard:
-            return self._call(model, given, limit, None)
-        if self._is_async:
-            return self._guard.apply(self._identity(delivery), partial(self._call, model, given, limit))
-        return self._guard.apply_in_thread(self._identity(delivery), partial(self._call_plainly, model, given, limit))
+            model = [model]
+            passed = [delivery]
 
-    def run_batch(self, batch: Sequence[Prepared], limit: TimeLimit) -> Awaitable[bool]:
-        """Run the handler for several messages.  If one was applied before, this returns False or raises."""
-        first, *others = [self._identity(one.delivery) for one in batch]
+        if not self._needs_guard:
+            return self._call(model, passed, limit, None)
         if self._is_async:
-            return self._guard.apply(first, partial(self._call_for_all, batch, others, limit))
-        return self._guard.apply_in_thread(first, partial(self._call_plainly_for_all, batch, others, limit))
+            return self._guard.apply(self._identity(delivery), partial(self._call, model, passed, limit))
+        return self._guard.apply_in_thread(self._identity(delivery), partial(self._call_sync, model, passed, limit))
+
+    def run_batch(self, batch: Sequence[BatchItem], limit: TimeLimit) -> Awaitable[bool]:
+        """Run the handler for several messages. If one of them is a duplicate, this returns False or raises."""
+        first, *others = [self._identity(item.delivery) for item in batch]
+        if self._is_async:
+            return self._guard.apply(first, partial(self._call_batch, batch, others, limit))
+        return self._guard.apply_in_thread(first, partial(self._call_batch_sync, batch, others, limit))
 
     def _identity(self, delivery: Delivery) -> ProcessedId:
-        handler, message = self.handler, delivery.message
-        return ProcessedId(handler.topic.name, handler.group, self._one_type or message.type, message.id)
+        handler = self.handler
+        message = delivery.message
+        return ProcessedId(handler.topic.name, handler.group, self._fixed_type or message.type, message.id)
 
     # --- an async def ----------------------------------------------------------------------------------------------
 
     async def _call(self, model: Any, delivery: Any, limit: TimeLimit, resource: Any) -> None:
-        """Call the handler within its time limit.  resource: what the guard gives, such as a session."""
+        """Call the handler within its timeout. `resource` is what the guard supplies, such as a session."""
         limit.enter(HANDLER, self._seconds)
         limit.handler_ran = True
         try:
@@ -90,65 +102,69 @@ class HandlerInvoker:
         finally:
             limit.enter()
 
-    async def _call_for_all(
-        self, batch: Sequence[Prepared], others: Sequence[ProcessedId], limit: TimeLimit, session: Any
+    async def _call_batch(
+        self, batch: Sequence[BatchItem], others: Sequence[ProcessedId], limit: TimeLimit, session: Any
     ) -> None:
-        """Call the handler with a list, or for each message.  others: the ids that the guard has not stored."""
+        """Call the handler once with a list, or once per message. The guard has not inserted the ids in `others`."""
         if self.handler.effects == "transaction":
-            await session.run_sync(self._marks.mark_too, others)
+            await session.run_sync(self._batch_guard.mark_too, others)
+
         if self.handler.takes_list:
             await self._call(*_as_lists(batch), limit, session)
             return
-        for one in _in_turn(batch, limit):
-            await run_in_context(copy_context(), self._call_and_flush(one, limit, session))
 
-    async def _call_and_flush(self, prepared: Prepared, limit: TimeLimit, session: Any) -> None:
-        await self._call(prepared.model, prepared.delivery, limit, session)
-        await session.run_sync(self._marks.end_call)
+        for item in _iterate_batch(batch, limit):
+            await run_in_context(copy_context(), self._call_and_flush(item, limit, session))
+
+    async def _call_and_flush(self, item: BatchItem, limit: TimeLimit, session: Any) -> None:
+        await self._call(item.model, item.delivery, limit, session)
+        await session.run_sync(self._batch_guard.end_call)
 
     # --- a plain def, in a thread ----------------------------------------------------------------------------------
 
-    def _call_plainly(self, model: Any, delivery: Any, limit: TimeLimit, resource: Any) -> None:
+    def _call_sync(self, model: Any, delivery: Any, limit: TimeLimit, resource: Any) -> None:
         limit.enter(HANDLER, self._seconds)
         limit.handler_ran = True
         limit.thread_effects = self.handler.effects
         try:
-            _refuse_unfinished(self.handler.function(**self._arguments(model, delivery, resource)))
+            _check_finished(self.handler.function(**self._arguments(model, delivery, resource)))
         finally:
             limit.thread_effects = ""
             limit.enter()
 
-    def _call_plainly_for_all(
-        self, batch: Sequence[Prepared], others: Sequence[ProcessedId], limit: TimeLimit, session: Any
+    def _call_batch_sync(
+        self, batch: Sequence[BatchItem], others: Sequence[ProcessedId], limit: TimeLimit, session: Any
     ) -> None:
         if self.handler.effects == "transaction":
-            self._marks.mark_too(session, others)
+            self._batch_guard.mark_too(session, others)
+
         if self.handler.takes_list:
-            self._call_plainly(*_as_lists(batch), limit, session)
+            self._call_sync(*_as_lists(batch), limit, session)
             return
-        for one in _in_turn(batch, limit):
-            copy_context().run(self._call_and_flush_in_thread, one, limit, session)
 
-    def _call_and_flush_in_thread(self, prepared: Prepared, limit: TimeLimit, session: Any) -> None:
-        self._call_plainly(prepared.model, prepared.delivery, limit, session)
-        self._marks.end_call(session)
+        for item in _iterate_batch(batch, limit):
+            copy_context().run(self._call_and_flush_sync, item, limit, session)
 
-
-def _as_lists(batch: Sequence[Prepared]) -> tuple[list[BaseModel], list[Delivery]]:
-    return [one.model for one in batch], [one.delivery for one in batch]
+    def _call_and_flush_sync(self, item: BatchItem, limit: TimeLimit, session: Any) -> None:
+        self._call_sync(item.model, item.delivery, limit, session)
+        self._batch_guard.end_call(session)
 
 
-def _in_turn(batch: Sequence[Prepared], limit: TimeLimit) -> Iterator[Prepared]:
-    """Yield each message of a batch, and let the log name it meanwhile."""
-    for one in batch:
-        if limit.expired:  # a thread cannot be cancelled, and the messages run singly by now
-            raise TimeoutError("the batch was cut short")
-        handling.set(one.delivery)
-        yield one
+def _as_lists(batch: Sequence[BatchItem]) -> tuple[list[BaseModel], list[Delivery]]:
+    return [item.model for item in batch], [item.delivery for item in batch]
+
+
+def _iterate_batch(batch: Sequence[BatchItem], limit: TimeLimit) -> Iterator[BatchItem]:
+    """Yield each message of a batch, and make it the current message for logging meanwhile."""
+    for item in batch:
+        if limit.expired:  # a thread cannot be cancelled, and the messages are already being handled one at a time
+            raise TimeoutError("the batch was interrupted")
+        handling.set(item.delivery)
+        yield item
     handling.set(None)
 
 
-def _refuse_unfinished(result: object) -> None:
+def _check_finished(result: object) -> None:
     """Raise TypeError if a plain `def` handler returned a coroutine or a generator instead of doing its work."""
     if inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
         if inspect.iscoroutine(result):

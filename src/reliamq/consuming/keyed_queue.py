@@ -1,7 +1,7 @@
-"""Keeps the deliveries that wait for a lane, in order within each key.
+"""Queues the deliveries that wait for a handler task, in order within each key.
 
-A lane takes one message of a key at a time, so the messages of a key run one after another, and a slow message delays
-only its own key (C3).  Each call is atomic, because no function here awaits.
+Only one message of a key can be taken at a time, so the messages of a key run sequentially, and a slow message delays
+only its own key (C3). Each call is atomic, because no function here awaits. Times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -16,62 +16,67 @@ __all__ = ["KeyedQueue"]
 
 
 class KeyedQueue:
-    """Keeps the deliveries that a member of a group has received and that no lane has taken."""
+    """The deliveries that a consumer has received, and that no handler task has taken yet."""
 
     def __init__(self) -> None:
-        self._ready: deque[InFlight] = deque()  # the next of each key that does not run, and all without a key
-        self._since: dict[bytes, float] = {}  # for each key here, when its message began to run; inf: it is ready
-        self._behind = defaultdict[bytes, deque[InFlight]](deque)  # later messages of those keys; no queue is empty
-        self._taken_back: set[bytes] = set()
+        self._ready: deque[InFlight] = deque()  # the head of each key that is not running, and all without a key
+        self._since: dict[bytes, float] = {}  # for each key, when its running message started; inf if it is ready
+        self._behind = defaultdict[bytes, deque[InFlight]](deque)  # later messages of those keys; no deque is empty
+        self._blocked_keys: set[bytes] = set()
 
     @property
     def ready(self) -> int:
         """How many deliveries could start now. Those behind an earlier message of their key are not counted."""
         return len(self._ready)
 
-    def expect(self) -> None:
-        """Accept the keys that `take_back` blocked.  Call this once their messages are back at the broker."""
-        self._taken_back.clear()
+    def unblock_keys(self) -> None:
+        """Accept the keys that `take_back` blocked. Call this once their messages are back at the broker."""
+        self._blocked_keys.clear()
 
-    def refuses(self, held: InFlight) -> bool:
-        """Return whether a delivery must go back to the broker, as an earlier message of its key did."""
-        # The call of `receive` that ran at that time may still bring such deliveries
-        return held.key in self._taken_back
+    def is_blocked(self, entry: InFlight) -> bool:
+        """Return whether a delivery must go back to the broker, because an earlier message with its key did."""
+        # A fetch that was already running at that time may still return such deliveries
+        return entry.key in self._blocked_keys
 
-    def add(self, held: InFlight) -> bool:
-        """Queue a delivery, and return whether a lane may take it at once."""
-        key = held.key
+    def add(self, entry: InFlight) -> bool:
+        """Queue a delivery, and return whether it is ready to run."""
+        key = entry.key
         if key is not None:
             if key in self._since:
-                self._behind[key].append(held)
+                self._behind[key].append(entry)
                 return False
             self._since[key] = inf
-        self._ready.append(held)
+        self._ready.append(entry)
         return True
 
     def take(self, now: float) -> InFlight | None:
-        """Remove and return the next delivery that may run now, or None.  now: in monotonic seconds."""
+        """Remove and return the next delivery that is ready to run, or None."""
         if not self._ready:
             return None
-        held = self._ready.popleft()
-        if held.key is not None:
-            self._since[held.key] = now
-        return held
+        entry = self._ready.popleft()
+        if entry.key is not None:
+            self._since[entry.key] = now
+        return entry
 
     def offer(self, admit: Callable[[InFlight], bool], keys: Collection[bytes | None], now: float) -> None:
-        """Remove the deliveries that may run next, if `admit` takes them into a batch.
+        """Offer each delivery that may run next to a batch, and remove the ones that it accepts.
 
-        keys: those that the batch has already, so that their next deliveries may follow.  now: as for `take`.
+        Args:
+            admit: Adds a delivery to the batch, or returns False.
+            keys: The keys that the batch already has, whose later deliveries may follow.
+            now: The current time.
         """
         for key in list(keys):
             self._offer_behind(key, admit)
-        ready, self._ready = self._ready, deque()
-        for held in ready:
-            if not admit(held):
-                self._ready.append(held)
-            elif held.key is not None:
-                self._since[held.key] = now
-                self._offer_behind(held.key, admit)
+
+        ready = self._ready
+        self._ready = deque()
+        for entry in ready:
+            if not admit(entry):
+                self._ready.append(entry)
+            elif entry.key is not None:
+                self._since[entry.key] = now
+                self._offer_behind(entry.key, admit)
 
     def _offer_behind(self, key: bytes | None, admit: Callable[[InFlight], bool]) -> None:
         while key is not None and key in self._behind and admit(self._behind[key][0]):
@@ -84,13 +89,13 @@ class KeyedQueue:
         return queue.popleft()
 
     def put_back(self, taken: Sequence[InFlight]) -> None:
-        """Let the deliveries of a batch run next, and singly.  Call `finish` for each of their keys then."""
-        for held in reversed(taken):
-            held.singly = True
-            (self._ready if held.key is None else self._behind[held.key]).appendleft(held)
+        """Requeue the deliveries of a failed batch at the front. Then call `finish` for each of their keys."""
+        for entry in reversed(taken):
+            entry.batch_failed = True
+            (self._ready if entry.key is None else self._behind[entry.key]).appendleft(entry)
 
     def finish(self, key: bytes | None) -> None:
-        """Note that a message of this key has run, so that the next one may run."""
+        """Record that the running message of a key has ended, so that the next one becomes ready."""
         if key is None:
             return
         if key in self._behind:
@@ -100,33 +105,31 @@ class KeyedQueue:
             del self._since[key]
 
     def take_back(self, key: bytes | None) -> list[InFlight]:
-        """Remove and return what waits behind the running message of a key, and refuse more until `expect`."""
+        """Remove and return the deliveries behind a key's running message, and block the key until `unblock_keys`."""
         if key is None:
             return []
-        # Later messages of the key that stay here, or still come, would overtake those that go back to the broker
-        self._taken_back.add(key)
+
+        # Later messages that stayed here, or arrived afterwards, would overtake the ones that go back to the broker
+        self._blocked_keys.add(key)
         return list(self._behind.pop(key, ()))
 
     def take_behind_stuck(self, *, before: float) -> list[InFlight]:
-        """Remove and return the deliveries that wait for a message of their key which has run for too long.
-
-        before: the latest start of such a message, in monotonic seconds.
-        """
+        """Remove and return the deliveries behind any running message that started no later than `before`."""
         stuck = [key for key in self._behind if self._since[key] <= before]
-        return [held for key in stuck for held in self.take_back(key)]
+        return [entry for key in stuck for entry in self.take_back(key)]
 
     def take_ready(self) -> list[InFlight]:
         """Remove and return the deliveries that could start now, each followed by the later ones of its key."""
         taken: list[InFlight] = []
         while self._ready:
-            held = self._ready.popleft()
-            taken += (held, *self.take_back(held.key))
-            self.finish(held.key)
+            entry = self._ready.popleft()
+            taken += (entry, *self.take_back(entry.key))
+            self.finish(entry.key)
         return taken
 
     def clear(self) -> list[InFlight]:
         """Remove and return all waiting deliveries."""
-        waiting = [*self._ready, *(held for queue in self._behind.values() for held in queue)]
+        waiting = [*self._ready, *(entry for queue in self._behind.values() for entry in queue)]
         self._ready.clear()
         self._behind.clear()
         self._since = {key: since for key, since in self._since.items() if since != inf}

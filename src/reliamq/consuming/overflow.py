@@ -21,7 +21,7 @@ class Overflow:
     """Turns short waits into non-blocking retries while many messages wait.
 
     Backends keep a message in memory during a short wait, and store it outside its partition during a long one. That
-    gives up the order of its key, so only messages without a key are moved.
+    breaks the order of its key, so only messages without a key are moved.
     """
 
     def __init__(self, clock: Clock) -> None:

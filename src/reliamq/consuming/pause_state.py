@@ -1,4 +1,4 @@
-"""Tells the members of a group in one worker whether somebody has paused the group."""
+"""Tells the consumers of a group in one worker whether the group is paused."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ __all__ = ["PauseState", "Paused"]
 class Paused:
     """Describes the pause of a group.
 
-    since: when it began, in UTC and by the database's clock.
-    by: who paused the group, in at most 100 characters.  Control characters are written out.
+    Attributes:
+        since: When the pause began, in UTC on the database's clock.
+        by: Who paused the group, in at most 100 characters. Control characters are escaped.
     """
 
     since: datetime
@@ -22,18 +23,19 @@ class Paused:
 
 
 class PauseState:
-    """Says whether one group is paused, and wakes the tasks that wait for a change."""
+    """Whether one group is paused. Wakes the tasks that wait for a change."""
 
     def __init__(self) -> None:
-        self.is_paused, self._turned = False, asyncio.Event()
+        self.is_paused = False
+        self._changed = asyncio.Event()
 
     def turn(self, *, is_paused: bool) -> None:
-        """Note that the group is paused, or that it goes on."""
+        """Record that the group is paused or resumed."""
         self.is_paused = is_paused
-        self._turned.set()
-        self._turned.clear()
+        self._changed.set()
+        self._changed.clear()
 
     async def wait_until(self, *, is_paused: bool) -> None:
-        """Return as soon as the group is paused, or as soon as it is not."""
+        """Wait until the group is in the given state."""
         while self.is_paused != is_paused:
-            await self._turned.wait()
+            await self._changed.wait()

@@ -1,4 +1,4 @@
-"""The signal by which the gate of a handler sends a message back to the broker to wait."""
+"""The exception with which a circuit breaker or a rate limiter sends a message back to the broker to wait."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ __all__ = ["Postponed"]
 
 
 class Postponed(Exception):
-    """A message comes again after some seconds.  Later messages of its key wait for it, and no attempt counts."""
+    """The message is redelivered after a delay. Later messages with its key wait for it, and no attempt is used up."""
 
     def __init__(self, seconds: float, reason: str) -> None:
         self.delay = timedelta(seconds=seconds)

@@ -1,4 +1,4 @@
-"""Decides what follows a failed attempt: another attempt later, or a dead letter."""
+"""Decides whether a failed message is retried or dead-lettered."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ __all__ = ["DeadLettered", "Disposition", "after_crashes", "after_failure", "des
 
 MAX_REASON_CHARACTERS = 2_000
 MAX_TRACEBACK_BYTES = 100_000
-LEAST_CRASHES = 2
-"""After one crash nobody knows which of the running messages caused it.  From then on the message runs alone (C4)."""
+MIN_CRASHES = 2
+"""The first crash could have been caused by any running message. After it, the message runs in isolation (C4)."""
 
 
 @dataclass(frozen=True, slots=True)
 class DeadLettered:
-    """The decision that a message becomes a dead letter."""
+    """The decision to move a message to the dead-letter queue."""
 
     delivery: Delivery
     record: DeadLetterRecord  # it is stored before the message is acknowledged (C5)
@@ -30,32 +30,35 @@ Disposition = Ack | Retry | Release | DeadLettered
 
 
 def after_failure(delivery: Delivery, error: Exception, policy: Backoff, *, handler: str) -> Disposition:
-    """Return what happens to a message after a failed attempt."""
+    """Return the disposition of a message after a failed attempt."""
     if isinstance(error, EffectBusy):
         return Retry(delivery, error.retry_after, keep_order=True, counts=False, reason=str(error))
-    counting = policy.policy_for(error)
-    hopeless = isinstance(error, (DeadLetter, Undecodable, *policy.never))
-    if hopeless or delivery.attempt >= counting.attempts:
+
+    error_policy = policy.policy_for(error)
+    is_permanent = isinstance(error, (DeadLetter, Undecodable, *policy.never))
+    if is_permanent or delivery.attempt >= error_policy.attempts:
         trace = format_traceback(error, error.__traceback__)
-        return _give_up(delivery, describe(error), trace, handler, delivery.attempt)
+        return _dead_letter(delivery, describe(error), trace, handler, delivery.attempt)
+
     if isinstance(error, RetryAfter):
-        keep = policy.keeps_order(error.delay) if error.keep_order is None else error.keep_order
-        return Retry(delivery, error.delay, keep_order=keep, reason=describe(error))
-    delay = counting.delay(delivery.attempt)
+        keep_order = policy.keeps_order(error.delay) if error.keep_order is None else error.keep_order
+        return Retry(delivery, error.delay, keep_order=keep_order, reason=describe(error))
+
+    delay = error_policy.delay(delivery.attempt)
     return Retry(delivery, delay, keep_order=policy.keeps_order(delay), reason=describe(error))
 
 
 def after_crashes(delivery: Delivery, policy: Backoff, *, handler: str) -> DeadLettered | None:
-    """Give a message up if it has killed its process too often, or return None."""
-    if delivery.crashes < max(LEAST_CRASHES, policy.attempts - delivery.failures):
+    """Dead-letter a message that has crashed its process too often, or return None."""
+    if delivery.crashes < max(MIN_CRASHES, policy.attempts - delivery.failures):
         return None
+
     starts = delivery.attempt - 1
     reason = f"its handler was started {starts} times and the process died {delivery.crashes} times in it"
-    return _give_up(delivery, reason, "", handler, starts)
+    return _dead_letter(delivery, reason, "", handler, starts)
 
 
-def _give_up(delivery: Delivery, reason: str, trace: str, handler: str, starts: int) -> DeadLettered:
-    """Make a dead letter of a message.  starts: how often its handler has started."""
+def _dead_letter(delivery: Delivery, reason: str, trace: str, handler: str, starts: int) -> DeadLettered:
     record = DeadLetterRecord(
         message=delivery.message,
         group=delivery.group,

@@ -1,7 +1,7 @@
-"""Tells the broker, in batches, what became of each delivery.
+"""Sends acknowledgements, retries and releases to the broker, in batches.
 
-When a message is given up, its dead letter is stored before the message is acknowledged, on every broker (C5).  A
-separate task stores dead letters, so that other settlements do not wait for a dead letter that cannot be stored.
+On every broker, a dead letter is stored before its message is acknowledged (C5). A separate task stores dead letters,
+so that other settlements do not wait for one that cannot be stored.
 """
 
 from __future__ import annotations
@@ -34,143 +34,162 @@ from reliamq.spi import (
     Subscription,
 )
 
-__all__ = ["Settler", "goes_back"]
+__all__ = ["Settler", "is_requeued"]
 
 T = TypeVar("T")
 
 logger = logging.getLogger("reliamq.consuming")
-DEAD_LETTER_SECONDS = 10.0
-FEW_CHARACTERS = 200
+DEAD_LETTER_TIMEOUT_SECONDS = 10.0
+SHORT_REASON_CHARACTERS = 200
 
 
-def goes_back(conclusion: Disposition) -> bool:
-    """Return whether the broker delivers the message again before the later messages of its key."""
-    return isinstance(conclusion, Release) or (isinstance(conclusion, Retry) and conclusion.keep_order)
+def is_requeued(disposition: Disposition) -> bool:
+    """Return whether the broker redelivers the message ahead of later messages with its key."""
+    return isinstance(disposition, Release) or (isinstance(disposition, Retry) and disposition.keep_order)
 
 
 class Settler:
-    """Collects the decisions about deliveries, and tells them to the broker in batches."""
+    """Collects the dispositions of deliveries, and sends them to the broker in batches.
+
+    Attributes:
+        finished: How many deliveries were settled, not counting released ones.
+    """
 
     def __init__(
-        self, subscription: Subscription, dead_letters: DeadLetters, holdings: InFlightSet, observer: Observer
+        self, subscription: Subscription, dead_letters: DeadLetters, in_flight: InFlightSet, observer: Observer
     ) -> None:
+        self._subscription = subscription
+        self._dead_letters = dead_letters
+        self._in_flight = in_flight
         self._observer = observer
-        self.finished = 0  # settled deliveries, except released ones
-        self._buried: set[Hashable] = set()  # receipts in the next batch that are acknowledged as dead letters
-        self._subscription, self._dead_letters, self._holdings = subscription, dead_letters, holdings
-        self._settlements, self._given_up = Gathered[Settlement](), Gathered[DeadLettered]()
-        self._pause = RetryDelay(first=0.2, ceiling=5.0)
-        # Messages with a key that go back to the broker: in the next batch, and in the one that is on its way
-        self._returns = self._returning = 0
-        self._releases = 0  # in the next batch
+        self._retry_delay = RetryDelay(first=0.2, ceiling=5.0)
         self._outage_log = OutageLog(logger)
+        self.finished = 0
+
+        self._settlements = _Buffer[Settlement]()
+        self._dead_lettered = _Buffer[DeadLettered]()
+
+        # About the next batch
+        self._dead_receipts: set[Hashable] = set()  # acknowledged because their dead letters are stored
+        self._releases = 0
+        self._requeues_buffered = 0  # only messages with a key
+
+        self._requeues_sending = 0  # the same, in the batch that is being sent
 
     @property
-    def returning(self) -> bool:
+    def is_requeuing(self) -> bool:
         """True while a message with a key is on its way back to the broker."""
-        return bool(self._returns or self._returning)
+        return bool(self._requeues_buffered or self._requeues_sending)
 
-    def add(self, conclusion: Disposition) -> None:
-        """Add the decision about one delivery to the next batch."""
-        if type(conclusion) is Ack:  # nearly all are
-            self._settlements.add(conclusion)
-        elif isinstance(conclusion, DeadLettered):
-            self._given_up.add(conclusion)
+    def add(self, disposition: Disposition) -> None:
+        """Add the disposition of one delivery to the next batch."""
+        if type(disposition) is Ack:  # the common case
+            self._settlements.add(disposition)
+        elif isinstance(disposition, DeadLettered):
+            self._dead_lettered.add(disposition)
         else:
-            self._returns += _returns(conclusion)
-            self._releases += isinstance(conclusion, Release)
-            self._settlements.add(conclusion)
+            self._requeues_buffered += _is_requeued_with_key(disposition)
+            self._releases += isinstance(disposition, Release)
+            self._settlements.add(disposition)
 
     async def run(self) -> None:
-        """Tell the broker what becomes of each delivery, until cancelled."""
+        """Send settlements and store dead letters, until cancelled."""
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._store_dead_letters)
             while True:
-                # What a cancellation leaves unsettled is delivered again after its lease (C2)
+                # Messages that a cancellation leaves unsettled are redelivered after their lease (C2)
                 await self._settle(await self._settlements.take())
 
     async def _settle(self, settlements: list[Settlement]) -> None:
-        what, buried, self._buried = f"{self._holdings.label}: {len(settlements)} settlements wait", self._buried, set()
-        self._returning, self._returns = self._returns, 0
+        dead_receipts = self._dead_receipts
         releases = self._releases
+        self._requeues_sending = self._requeues_buffered
+        self._dead_receipts = set()
         self._releases = 0
+        self._requeues_buffered = 0
+
+        what = f"{self._in_flight.label}: cannot settle {len(settlements)} messages"
         late = await until_reached(lambda: self._subscription.settle(settlements), what, self._outage_log)
-        acknowledged_late = [one.delivery.message.id for one in late if isinstance(one, Ack)]
-        if acknowledged_late:
-            logger.warning("lease lost before the acknowledgement, delivered again: %s", ", ".join(acknowledged_late))
-            self._observer.lost_leases(len(acknowledged_late))
-        elif any(isinstance(one, Ack) and one.delivery.receipt not in buried for one in settlements):
+
+        late_acks = [settlement.delivery.message.id for settlement in late if isinstance(settlement, Ack)]
+        if late_acks:
+            logger.warning("lease lost before the acknowledgement, delivered again: %s", ", ".join(late_acks))
+            self._observer.lost_leases(len(late_acks))
+        elif any(isinstance(sent, Ack) and sent.delivery.receipt not in dead_receipts for sent in settlements):
             self._observer.made_progress()
-        self._returning = 0
+
+        self._requeues_sending = 0
         self.finished += len(settlements) - releases
-        self._holdings.remove(settlements)
+        self._in_flight.remove(settlements)
 
     async def _store_dead_letters(self) -> None:
         while True:
-            given_up = await self._given_up.take()
+            batch = await self._dead_lettered.take()
             try:
                 outcomes: Sequence[Outcome] = await self._dead_letters.add(
-                    [one.record for one in given_up], deadline=time.monotonic() + DEAD_LETTER_SECONDS
+                    [dead.record for dead in batch], deadline=time.monotonic() + DEAD_LETTER_TIMEOUT_SECONDS
                 )
             except BrokerUnavailable as error:
-                logger.error("%d dead letters wait, their originals stay unacknowledged: %s", len(given_up), error)
-                self._try_later(given_up)
+                logger.error("cannot store %d dead letters; their messages stay unacknowledged: %s", len(batch), error)
+                self._retry_later(batch)
             else:
-                self._conclude(given_up, outcomes)
+                self._acknowledge_stored(batch, outcomes)
 
-    def _conclude(self, given_up: Sequence[DeadLettered], outcomes: Sequence[Outcome]) -> None:
-        """Acknowledge the messages whose dead letters were stored, and have the other dead letters stored later."""
-        again: list[DeadLettered] = []
-        for one, outcome in zip(given_up, outcomes, strict=True):
+    def _acknowledge_stored(self, batch: Sequence[DeadLettered], outcomes: Sequence[Outcome]) -> None:
+        """Acknowledge the messages whose dead letters were stored, and retry the other dead letters later."""
+        failed: list[DeadLettered] = []
+        for dead, outcome in zip(batch, outcomes, strict=True):
             if isinstance(outcome, Confirmation):
-                self._buried.add(one.delivery.receipt)
-                self.add(Ack(one.delivery))
+                self._dead_receipts.add(dead.delivery.receipt)
+                self.add(Ack(dead.delivery))
             else:
-                refused = isinstance(outcome, Rejection) and outcome.reason.judges_message
-                again.append(_in_few_words(one) if refused else one)
-                logger.error("dead letter %s not stored, original kept: %s", one.record.message.id, outcome.detail)
-        if again:
-            self._try_later(again)
+                is_rejected = isinstance(outcome, Rejection) and outcome.reason.judges_message
+                failed.append(_shorten(dead) if is_rejected else dead)
+                logger.error("dead letter %s not stored, original kept: %s", dead.record.message.id, outcome.detail)
+
+        if failed:
+            self._retry_later(failed)
         else:
-            self._pause.reset()
+            self._retry_delay.reset()
 
-    def _try_later(self, given_up: Sequence[DeadLettered]) -> None:
-        """Try again to store dead letters, after a pause."""
-        # Each has a timer, so that other dead letters do not wait for it
-        seconds = self._pause.longer()
-        for one in given_up:
-            if self._subscription.may_start(one.delivery):
-                asyncio.get_running_loop().call_later(seconds, self._given_up.add, one)
-            else:  # the message belongs to another member, which decides anew
-                self.add(Release(one.delivery))
+    def _retry_later(self, batch: Sequence[DeadLettered]) -> None:
+        # Each dead letter gets its own timer, so that others do not wait for it
+        seconds = self._retry_delay.longer()
+        for dead in batch:
+            if self._subscription.may_start(dead.delivery):
+                asyncio.get_running_loop().call_later(seconds, self._dead_lettered.add, dead)
+            else:  # another consumer now owns the message, and decides again
+                self.add(Release(dead.delivery))
 
 
-class Gathered(Generic[T]):
-    """Collects items for the next batch while the current batch is on its way."""
+class _Buffer(Generic[T]):
+    """Collects items for the next batch while the current batch is being sent."""
 
     def __init__(self) -> None:
         self._items: list[T] = []
-        self._some = asyncio.Event()
+        self._has_items = asyncio.Event()
 
     def add(self, item: T) -> None:
         if not self._items:
-            self._some.set()
+            self._has_items.set()
         self._items.append(item)
 
     async def take(self) -> list[T]:
         """Wait until there is an item, then remove and return all items."""
-        await self._some.wait()
-        self._some.clear()
-        items, self._items = self._items, []
+        await self._has_items.wait()
+        self._has_items.clear()
+
+        items = self._items
+        self._items = []
         return items
 
 
-def _returns(settlement: Settlement) -> bool:
-    return settlement.delivery.message.key is not None and goes_back(settlement)
+def _is_requeued_with_key(settlement: Settlement) -> bool:
+    return settlement.delivery.message.key is not None and is_requeued(settlement)
 
 
-def _in_few_words(one: DeadLettered) -> DeadLettered:
-    """Return a dead letter that the broker rejected, with a shorter reason and no traceback."""
-    # With them the broker rejected it, although it had taken the message itself
-    reason = one.record.reason[:FEW_CHARACTERS].encode("ascii", "backslashreplace").decode()
-    return replace(one, record=replace(one.record, reason=reason, traceback=""))
+def _shorten(dead: DeadLettered) -> DeadLettered:
+    """Return a rejected dead letter with a short reason and no traceback."""
+    # The broker accepted the message itself, so these additions must have caused the rejection
+    reason = dead.record.reason[:SHORT_REASON_CHARACTERS].encode("ascii", "backslashreplace").decode()
+    return replace(dead, record=replace(dead.record, reason=reason, traceback=""))

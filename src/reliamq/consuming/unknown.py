@@ -1,4 +1,4 @@
-"""Lets messages of a type that their topic does not know wait for a newer version of the application (C14)."""
+"""Postpones messages of a type that their topic does not know, until a newer worker can handle them (C14)."""
 
 from __future__ import annotations
 
@@ -13,53 +13,72 @@ from reliamq.spi import Delivery, Retry
 __all__ = ["UnknownTypes"]
 
 logger = logging.getLogger("reliamq.consuming")
-SHORTEST_SECONDS, LONGEST_SECONDS, LOG_SECONDS = 1.0, 15.0, 60.0
-ASIDE_SECONDS = LONG.total_seconds() + 1  # for so long a message waits outside its share, where it takes no room
+MIN_DELAY_SECONDS = 1.0
+MAX_DELAY_SECONDS = 15.0
+NON_BLOCKING_SECONDS = LONG.total_seconds() + 1  # long enough for the message to wait outside its partition
+LOG_INTERVAL_SECONDS = 60.0
 WAITING = "group '%s': %s; its messages wait %.0f s more for a worker that does, and then become dead letters"
 MOST_TYPES = 1000
-"""Further types share one timer, because a faulty program may give each message another type."""
+"""Further types share one timer, because a faulty producer may give each message a different type."""
 
 
 @dataclass(slots=True)
 class _Timer:
     began: float
     last_seen: float
-    logs_at: float
+    next_log_at: float
 
 
 class UnknownTypes:
-    """Decides how long the messages of each unknown type wait in one member of a group.
+    """Decides how long the messages of each unknown type wait in one consumer.
 
-    Their waiting counts as no attempt, so that the new version has all of its own.  The time runs for the type, and not
-    for each message, so that a key with many such messages waits only once.
-    patience: after how long they are given up.  keep_order: whether later messages of their keys wait too.
+    Waiting uses up no attempts, so that the newer version gets all of them. The timer runs per type and not per
+    message, so that a key with many such messages waits only once.
+
+    Args:
+        timeout: After how long the messages are dead-lettered.
+        clock: The application's clock.
+        keep_order: Whether later messages with the same keys wait too.
     """
 
-    def __init__(self, patience: timedelta, clock: Clock, *, keep_order: bool) -> None:
-        self.patience, self._keep_order, self._timers = patience, keep_order, dict[str, _Timer]()
+    def __init__(self, timeout: timedelta, clock: Clock, *, keep_order: bool) -> None:
+        self.timeout = timeout
         self._clock = clock
+        self._keep_order = keep_order
+        self._timers: dict[str, _Timer] = {}
 
     def wait(self, delivery: Delivery, message_type: str) -> Retry | None:
-        """Return how a message of an unknown type waits, or None if its type has waited long enough."""
-        now, message = self._clock.monotonic(), delivery.message
+        """Return the retry for a message of an unknown type, or None if its type has waited long enough."""
+        now = self._clock.monotonic()
+        message = delivery.message
         timer = self._timer_of(message_type, now)
-        left = timer.began + self.patience.total_seconds() - now
-        if left <= 0:
+        remaining = timer.began + self.timeout.total_seconds() - now
+        if remaining <= 0:
             return None
-        why = f"topic '{message.topic}' does not know type '{message_type}'"
-        if now >= timer.logs_at:
-            timer.logs_at = now + LOG_SECONDS
-            logger.warning(WAITING, delivery.group, why, left)
-        keeps_order = self._keep_order and message.key is not None
-        pause = min(max(SHORTEST_SECONDS, (now - timer.began) / 4), LONGEST_SECONDS) if keeps_order else ASIDE_SECONDS
-        return Retry(delivery, timedelta(seconds=min(pause, left)), keep_order=keeps_order, counts=False, reason=why)
+
+        reason = f"topic '{message.topic}' does not know type '{message_type}'"
+        if now >= timer.next_log_at:
+            timer.next_log_at = now + LOG_INTERVAL_SECONDS
+            logger.warning(WAITING, delivery.group, reason, remaining)
+
+        is_blocking = self._keep_order and message.key is not None
+        if is_blocking:
+            seconds = min(max(MIN_DELAY_SECONDS, (now - timer.began) / 4), MAX_DELAY_SECONDS)
+        else:
+            seconds = NON_BLOCKING_SECONDS
+
+        delay = timedelta(seconds=min(seconds, remaining))
+        return Retry(delivery, delay, keep_order=is_blocking, counts=False, reason=reason)
 
     def _timer_of(self, message_type: str, now: float) -> _Timer:
-        """Return the timer of a type.  It begins anew if no such message has come for a long time."""
+        """Return the timer of a type. It restarts if no such message has arrived for a long time."""
+        if message_type not in self._timers and len(self._timers) >= MOST_TYPES:
+            message_type = ""
+
         timer = self._timers.get(message_type)
-        if timer is None and len(self._timers) >= MOST_TYPES:
-            timer = self._timers.get(message_type := "")
-        if timer is None or now - timer.last_seen > self.patience.total_seconds() + 2 * ASIDE_SECONDS:
-            timer = self._timers[message_type] = _Timer(now, now, now)
+        if timer is None or now - timer.last_seen > self.timeout.total_seconds() + 2 * NON_BLOCKING_SECONDS:
+            timer = _Timer(now, now, now)
+            self._timers[message_type] = timer
+
         timer.last_seen = now
         return timer

@@ -52,7 +52,7 @@ def proxied(url: str) -> Iterator[tuple[Proxy, str]]:
 
 async def test_retries_during_an_outage_do_not_flood_the_log(tcp_url: str, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.DEBUG, "reliamq")
-    texts = ["nothing can be received", "rows are still pending"]
+    texts = ["cannot receive messages", "rows are still pending"]
 
     def levels(text: str) -> list[int]:
         return [record.levelno for record in caplog.records if text in record.getMessage()]

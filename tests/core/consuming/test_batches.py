@@ -360,7 +360,7 @@ async def test_a_thread_whose_batch_was_cut_short_calls_the_handler_no_more_and_
             is_late.wait(30)
 
     def note(record: logging.LogRecord) -> bool:
-        if "cut short" in record.getMessage():
+        if "was interrupted" in record.getMessage():
             is_late.set()
         return True
 

@@ -11,19 +11,19 @@ pytestmark = pytest.mark.anyio
 
 
 async def test_a_suspect_waits_for_those_that_run_and_keeps_new_ones_out() -> None:
-    suspects, log, finish = CrashIsolation(), list[str](), anyio.Event()
+    isolation, log, finish = CrashIsolation(), list[str](), anyio.Event()
 
     async def other(name: str) -> None:
-        while suspects.gate is not None:
-            await suspects.gate.wait()
-        suspects.enter()
+        while isolation.barrier is not None:
+            await isolation.barrier.wait()
+        isolation.enter()
         log.append(f"{name} starts")
         await finish.wait()
         log.append(f"{name} ends")
-        suspects.leave()
+        isolation.leave()
 
     async def suspect(name: str) -> None:
-        async with suspects.alone():
+        async with isolation.alone():
             log.append(f"{name} starts")
             await anyio.sleep(0.01)
             log.append(f"{name} ends")
@@ -46,13 +46,13 @@ async def test_a_suspect_waits_for_those_that_run_and_keeps_new_ones_out() -> No
 
 
 async def test_a_suspect_that_is_cancelled_while_it_waits_lets_the_others_go_on() -> None:
-    suspects = CrashIsolation()
-    suspects.enter()
+    isolation = CrashIsolation()
+    isolation.enter()
     with anyio.move_on_after(0.01):
-        async with suspects.alone():
+        async with isolation.alone():
             raise AssertionError("somebody else runs")
 
-    assert suspects.gate is None
-    suspects.leave()
-    async with suspects.alone():
+    assert isolation.barrier is None
+    isolation.leave()
+    async with isolation.alone():
         pass

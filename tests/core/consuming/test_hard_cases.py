@@ -280,7 +280,7 @@ async def test_a_handler_that_is_cut_off_has_not_failed_whatever_its_client_make
 
 async def test_a_middleware_that_hangs_ends_as_a_dead_letter(app: Reliamq, monkeypatch: pytest.MonkeyPatch) -> None:
     """C4: its key goes on."""
-    monkeypatch.setattr(time_limit, "AROUND_SECONDS", 0.2)
+    monkeypatch.setattr(time_limit, "OVERHEAD_SECONDS", 0.2)
     orders = app.topic("orders", Order, key=lambda order: order.account)
     done: list[int] = []
 
@@ -424,7 +424,7 @@ async def test_a_store_that_does_not_answer_is_no_attempt(
     broker: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """C7"""
-    monkeypatch.setattr(time_limit, "AROUND_SECONDS", 0.2)
+    monkeypatch.setattr(time_limit, "OVERHEAD_SECONDS", 0.2)
     monkeypatch.setattr(pipeline, "OUTAGE_PAUSE", timedelta(seconds=0.1))
     app = Reliamq(settings(broker, tmp_path), lease_store=StoreThatHangs())
     orders = app.topic("orders", Order)

@@ -124,14 +124,14 @@ class Worker:
     def receive(self, limit: int) -> None:
         """Ask the broker for messages, unless it must first get others back."""
         if self.arriving is None and all(kind == "ack" for kind, _ in self.settlements):
-            self.backlog.expect()
+            self.backlog.unblock_keys()
             self.arriving = self.broker.receive(limit)
 
     def arrive(self) -> None:
         """Receive the broker's answer, some time after the question."""
         for one in self.arriving or ():
             delivered = held(one[0], one[1], one)  # type: ignore[arg-type]  # a receipt may be anything
-            if self.backlog.refuses(delivered):
+            if self.backlog.is_blocked(delivered):
                 self.settlements.append(("release", one))
             else:
                 self.backlog.add(delivered)

@@ -169,5 +169,5 @@ async def test_batches_and_circuit_breakers_log_no_error_text_of_a_sensitive_top
             await stage.publish(customers, Customer(name=EMAIL))
         await stage.advance(minutes=1)
 
-    assert "pauses after 3 failures" in caplog.text
+    assert "circuit breaker opened after 3 consecutive failures" in caplog.text
     assert EMAIL not in caplog.text

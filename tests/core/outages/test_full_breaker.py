@@ -7,8 +7,8 @@ from datetime import timedelta
 
 import pytest
 
-from reliamq import Backoff, Outage
-from reliamq.consuming.circuit_breaker import Breaker
+from reliamq import Backoff, CircuitBreaker
+from reliamq.consuming.circuit_breaker import BreakerStateMachine
 from reliamq.consuming.postponed import Postponed
 from reliamq.testing.staging.clock import StageClock
 
@@ -24,8 +24,8 @@ class Consumer:
         self.clock = StageClock(0)
         self.handled: set[str] = set()
         self.counted: set[str] = set()
-        outage = Outage(on=ConnectionError, pause=PAUSE, longest_pause=PAUSE, patience=PATIENCE)
-        self._breaker = Breaker(outage, Backoff(), "test", self.clock)
+        outage = CircuitBreaker(on=ConnectionError, pause=PAUSE, longest_pause=PAUSE, patience=PATIENCE)
+        self._breaker = BreakerStateMachine(outage, Backoff(), "test", self.clock)
 
     def deliver(self, messages: Iterable[str]) -> None:
         for message in messages:
@@ -36,8 +36,8 @@ class Consumer:
 
             if message == HEALTHY:
                 self.handled.add(message)
-                self._breaker.succeeded(call)
-            elif self._breaker.excuse(call, ConnectionError()) is None:
+                self._breaker.record_success(call)
+            elif self._breaker.record_failure(call, ConnectionError()) is None:
                 self.counted.add(message)
             self._breaker.leave(call)
 
@@ -48,7 +48,7 @@ class Consumer:
 @pytest.fixture
 def consumer(monkeypatch: pytest.MonkeyPatch) -> Consumer:
     """A consumer whose breaker is open, and remembers ``first`` and ``second`` but not ``third``."""
-    monkeypatch.setattr("reliamq.consuming.circuit_breaker.MOST_REMEMBERED", 2)
+    monkeypatch.setattr("reliamq.consuming.circuit_breaker.MAX_TRACKED_MESSAGES", 2)
     consumer = Consumer()
     consumer.deliver(["first", "second", "third"])
     return consumer

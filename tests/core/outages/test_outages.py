@@ -59,11 +59,11 @@ async def test_ten_minutes_of_outage_cost_no_attempt_on_each_broker(carrier: Car
 
 async def test_an_outage_is_two_lines_in_the_log(carrier: Carrier, caplog: pytest.LogCaptureFixture) -> None:
     await ride_out_ten_minutes(carrier)
-    pauses, goes_on = [one.getMessage() for one in caplog.records if one.name == "reliamq.consuming"]
-    assert "group 'shipping'" in pauses
-    assert "pauses after 3 failures in a row" in pauses
-    assert "ConnectError" in pauses
-    assert "goes on after a pause of 61" in goes_on
+    opened, closed = [one.getMessage() for one in caplog.records if one.name == "reliamq.consuming"]
+    assert "group 'shipping'" in opened
+    assert "circuit breaker opened after 3 consecutive failures" in opened
+    assert "ConnectError" in opened
+    assert "circuit breaker closed after 61" in closed
 
 
 @pytest.mark.parametrize("count", [1, 5])
@@ -136,7 +136,7 @@ async def test_known_poison_messages_do_not_delay_new_messages(
 async def test_more_poison_messages_than_the_breaker_remembers_all_become_dead_letters(
     monkeypatch: pytest.MonkeyPatch, after: int
 ) -> None:
-    monkeypatch.setattr("reliamq.consuming.circuit_breaker.MOST_REMEMBERED", 2)
+    monkeypatch.setattr("reliamq.consuming.circuit_breaker.MAX_TRACKED_MESSAGES", 2)
     app = Reliamq()
     outage = Outage(on=ConnectionError, after=after, longest_pause=timedelta(seconds=10), patience=timedelta(minutes=1))
 

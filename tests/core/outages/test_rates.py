@@ -127,7 +127,7 @@ async def test_no_call_is_made_and_no_attempt_counts_while_the_rate_cannot_be_ch
         await sql(str(app.settings.database), "ALTER TABLE reliamq_lock RENAME TO away")
         await send(stage, [1, 2])
         await stage.advance(seconds=10)
-        assert (done, "its rate cannot be checked" in caplog.text) == ([0], True)
+        assert (done, "its rate limit cannot be checked" in caplog.text) == ([0], True)
         await sql(str(app.settings.database), "ALTER TABLE away RENAME TO reliamq_lock")
         await stage.advance()
         assert (sorted(done), stage.retried) == ([0, 1, 2], [])
