@@ -20,7 +20,7 @@ if TYPE_CHECKING:  # they load SQLAlchemy
     from reliamq.tenancy.database import TenantDatabase
     from reliamq.tenancy.directory import TenantDirectory
 
-__all__ = ["CURRENT", "TENANT_PARAMETERS", "TenantHandler", "TenantScope", "current_site", "for_its_tenant"]
+__all__ = ["CURRENT", "TENANT_PARAMETERS", "TenantHandler", "TenantScope", "current_tenant_db", "for_its_tenant"]
 
 CURRENT: ContextVar[TenantDatabase | None] = ContextVar("site", default=None)
 """The site of the message that this task or thread handles; None if the message names no tenant."""
@@ -58,14 +58,14 @@ async def _site_of(sites: TenantDirectory, name: str) -> TenantDatabase:
     raise ConfigurationError(f"there is no tenant '{name}'; list it, and replay its messages that were given up")
 
 
-def current_site() -> TenantDatabase:
+def current_tenant_db() -> TenantDatabase:
     """Return the site of the message that is being handled.  Raises DeadLetter if the message names no tenant."""
     if (site := CURRENT.get()) is None:
         raise DeadLetter("the message names no tenant, and its handler needs one; publish it with tenant=…")
     return site
 
 
-TENANT_PARAMETERS: Mapping[type, Parameter] = {Tenant: Parameter(lambda _: current_site().tenant)}
+TENANT_PARAMETERS: Mapping[type, Parameter] = {Tenant: Parameter(lambda _: current_tenant_db().tenant)}
 """Lets handlers take the tenant of their message as a parameter."""
 
 
@@ -85,6 +85,6 @@ class TenantHandler(Handler):
         names = [name for name, kind in self.provided if kind is Tenant]
 
         def arguments(model: BaseModel, delivery: Delivery, resource: Any) -> dict[str, Any]:
-            return others(model, delivery, resource) | {name: current_site().tenant for name in names}
+            return others(model, delivery, resource) | {name: current_tenant_db().tenant for name in names}
 
         return arguments

@@ -1,4 +1,4 @@
-"""Guards the effects of each tenant apart: its transactions run in its schema or database, with its processed ids."""
+"""Idempotency guards with tenants: each transaction runs in its tenant's schema or database, with its own inbox."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from reliamq.idempotency.late_threads import OUTAGE_PAUSE
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import EffectBusy, EffectGuard, ProcessedId
-from reliamq.tenancy.context import CURRENT, current_site
+from reliamq.tenancy.context import CURRENT, current_tenant_db
 from reliamq.tenancy.database import TenantDatabase
 from reliamq.tenancy.directory import TenantDirectory, on_each
 from reliamq.topics.tenant import id_of_tenant
@@ -28,156 +28,180 @@ from reliamq.topics.tenant import id_of_tenant
 __all__ = ["TenantLeases", "TenantTransactions"]
 
 logger = logging.getLogger("reliamq.tenants")
-MakeGuard = Callable[[AsyncEngine | None, Engine | None], TransactionGuard]
-WAIT_SECONDS, CHECK_SECONDS = 1.0, 60.0
-"""Messages wait in their lanes for the first second of a check of their tenant's database, which may take a minute."""
+CreateGuard = Callable[[AsyncEngine | None, Engine | None], TransactionGuard]
+
+PROBE_TIMEOUT_SECONDS = 60.0
+PROBE_WAIT_SECONDS = 1.0
+"""Handler tasks wait only for this first part of a probe. After that, the tenant's messages are postponed."""
 
 
 class TenantTransactions:
-    """Is the guard of `effects="transaction"`; see `reliamq.spi.EffectGuard`.
+    """The guard for `effects="transaction"`, which delegates to one guard per tenant. See `reliamq.spi.EffectGuard`.
 
-    make: returns the guard for a tenant's engines.  in_threads: whether some handlers need an engine for threads.
+    Args:
+        directory: The tenants.
+        create_guard: Returns the guard for a tenant's engines.
+        in_threads: Whether any handler is a plain `def`, and needs a synchronous engine.
     """
 
-    def __init__(self, sites: TenantDirectory, make: MakeGuard, *, in_threads: bool) -> None:
-        self._sites, self._make, self._in_threads = sites, make, in_threads
-        self._batches = make(None, None)  # only writes through the session that it is given, so it serves any tenant
-        self._gates: dict[TenantDatabase, _Gate] = {}
-        self._behind: Sequence[TenantDatabase] = ()  # these have more expired ids than one call of `clean` removes
+    def __init__(self, directory: TenantDirectory, create_guard: CreateGuard, *, in_threads: bool) -> None:
+        self._directory = directory
+        self._create_guard = create_guard
+        self._in_threads = in_threads
+        self._inboxes: dict[TenantDatabase, _TenantInbox] = {}
+        self._cleanup_backlog: Sequence[TenantDatabase] = ()  # more expired ids than one call of `clean` deletes
+
+        # The batch methods only use the session that they are given, so a guard without engines serves every tenant
+        self._batch_guard = create_guard(None, None)
 
     async def apply(self, identity: ProcessedId, effect: Callable[[Any], Awaitable[None]]) -> bool:
         """See `reliamq.spi.EffectGuard.apply`."""
-        async with self._gate(current_site()).passing() as guard:
+        async with self._inbox_of(current_tenant_db()).use() as guard:
             return await guard.apply(identity, effect)
 
     async def apply_in_thread(self, identity: ProcessedId, effect: Callable[[Any], None]) -> bool:
         """See `reliamq.spi.EffectGuard.apply_in_thread`."""
-        async with self._gate(current_site()).passing() as guard:
+        async with self._inbox_of(current_tenant_db()).use() as guard:
             return await guard.apply_in_thread(identity, effect)
 
     def mark_too(self, session: Session, identities: Sequence[ProcessedId]) -> None:
         """See `reliamq.idempotency.TransactionGuard.mark_too`."""
-        self._batches.mark_too(session, identities)
+        self._batch_guard.mark_too(session, identities)
 
     def end_call(self, session: Session) -> None:
         """See `reliamq.idempotency.TransactionGuard.end_call`."""
-        self._batches.end_call(session)
+        self._batch_guard.end_call(session)
 
     async def check_available(self) -> None:
         """Raise EffectBusy if the database of the current tenant is known to be unavailable."""
-        if (site := CURRENT.get()) is not None:
-            await self._gate(site).check_available()
+        if (tenant_db := CURRENT.get()) is not None:
+            await self._inbox_of(tenant_db).check_available()
 
     async def clean(self, *, limit: int) -> int:
-        """Remove up to `limit` expired processed ids of each tenant, and return the most that one tenant had (I5)."""
-        sites = self._behind or await self._listed()
-        results = await on_each(sites, lambda site: self._gate(site).clean(limit))
+        """Delete up to `limit` expired processed ids of each tenant, and return the largest count (I5)."""
+        tenant_dbs = self._cleanup_backlog or await self._sync_with_directory()
+        results = await on_each(tenant_dbs, lambda tenant_db: self._inbox_of(tenant_db).clean(limit))
+
         for name, result in results.items():
             if isinstance(result, Exception):
-                logger.warning("tenant '%s': cleaning up processed ids waits: %s", name, summarize_error(result))
-        self._behind = [site for site in sites if results[site.tenant.name] == limit]
+                reason = summarize_error(result)
+                logger.warning("tenant '%s': cannot delete expired processed ids; retrying later: %s", name, reason)
+
+        self._cleanup_backlog = [tenant_db for tenant_db in tenant_dbs if results[tenant_db.tenant.name] == limit]
         return max((result for result in results.values() if isinstance(result, int)), default=0)
 
     def guards_by_tenant(self) -> dict[str, TransactionGuard]:
         """Return the guards that have been opened so far."""
-        return {site.tenant.name: gate.guard for site, gate in self._gates.items() if gate.guard is not None}
+        inboxes = self._inboxes.items()
+        return {tenant_db.tenant.name: inbox.guard for tenant_db, inbox in inboxes if inbox.guard is not None}
 
     async def close(self) -> None:
-        """End the checks that still run."""
-        await _end_checks(list(self._gates.values()))
+        """Cancel the probes that are still running."""
+        await _cancel_probes(list(self._inboxes.values()))
 
-    async def _listed(self) -> Sequence[TenantDatabase]:
-        """Return the sites of all tenants, and forget the guards of former tenants."""
-        await self._sites.asked.wait()
-        listed = list(self._sites.current.values())
-        await _end_checks([self._gates.pop(site) for site in self._gates.keys() - listed])
+    async def _sync_with_directory(self) -> Sequence[TenantDatabase]:
+        """Return the databases of all listed tenants, and discard the guards of former tenants."""
+        await self._directory.asked.wait()
+        listed = list(self._directory.current.values())
+        await _cancel_probes([self._inboxes.pop(tenant_db) for tenant_db in self._inboxes.keys() - listed])
         return listed
 
-    def _gate(self, site: TenantDatabase) -> _Gate:
-        if site not in self._gates:
-            self._gates[site] = _Gate(site, self._make, self._in_threads)
-        return self._gates[site]
+    def _inbox_of(self, tenant_db: TenantDatabase) -> _TenantInbox:
+        if tenant_db not in self._inboxes:
+            self._inboxes[tenant_db] = _TenantInbox(tenant_db, self._create_guard, self._in_threads)
+        return self._inboxes[tenant_db]
 
 
-class _Gate:
-    """Lets messages through to a tenant's guard while its database answers.
+class _TenantInbox:
+    """The guard of one tenant, behind a probe of its database.
 
-    Otherwise they are turned away at once, because they would fill the lanes that all tenants share.
-    check: the task that asks the database; its result is why that failed, or None.
+    While the database is unavailable, the tenant's messages fail fast. Otherwise they would occupy the handler tasks
+    that all tenants share.
+
+    Attributes:
+        guard: The tenant's guard, or None until it is first needed.
+        probe: The latest probe. Its result is the reason why the database is unavailable, or None.
     """
 
-    def __init__(self, site: TenantDatabase, make: MakeGuard, in_threads: bool) -> None:
-        self._site, self._make, self._in_threads = site, make, in_threads
-        self._guard: TransactionGuard | None = None
-        self.check: asyncio.Task[str | None] | None = None
-        self._began = self._failed_at = 0.0
+    def __init__(self, tenant_db: TenantDatabase, create_guard: CreateGuard, in_threads: bool) -> None:
+        self._tenant_db = tenant_db
+        self._create_guard = create_guard
+        self._in_threads = in_threads
 
-    @property
-    def guard(self) -> TransactionGuard | None:
-        return self._guard
+        self.guard: TransactionGuard | None = None
+        self.probe: asyncio.Task[str | None] | None = None
+        self._probe_started_at = 0.0
+        self._probe_failed_at = 0.0
 
     async def check_available(self) -> asyncio.Task[str | None]:
-        """Return the check that found the database available, or raise EffectBusy."""
-        check = self._current_check()
-        if not check.done():
-            await asyncio.wait([check], timeout=max(0.0, self._began + WAIT_SECONDS - time.monotonic()))
-        has_answered = check.done() and not check.cancelled()  # it is cancelled when its tenant is no longer listed
-        if why := check.result() if has_answered else "its database has not answered yet":
-            raise EffectBusy(OUTAGE_PAUSE, f"tenant '{self._site.tenant.name}': {why}")
-        return check
+        """Return the probe that found the database available, or raise EffectBusy."""
+        probe = self._current_probe()
+        if not probe.done():
+            timeout = max(0.0, self._probe_started_at + PROBE_WAIT_SECONDS - time.monotonic())
+            await asyncio.wait([probe], timeout=timeout)
+
+        has_answered = probe.done() and not probe.cancelled()  # it is cancelled when its tenant is no longer listed
+        reason = probe.result() if has_answered else "its database has not answered yet"
+        if reason:
+            raise EffectBusy(OUTAGE_PAUSE, f"tenant '{self._tenant_db.tenant.name}': {reason}")
+        return probe
 
     @asynccontextmanager
-    async def passing(self) -> AsyncIterator[TransactionGuard]:
-        """Yield the tenant's guard.  Raises EffectBusy while its database does not answer."""
-        check = await self.check_available()
+    async def use(self) -> AsyncIterator[TransactionGuard]:
+        """Yield the tenant's guard, or raise EffectBusy. An outage during the block triggers a new probe."""
+        probe = await self.check_available()
         try:
-            yield await self._the_guard()
-        except (EffectBusy, asyncio.CancelledError):  # an attempt that takes too long is cancelled
-            if self.check is check:
-                self.check = None
+            yield await self._open_guard()
+        except (EffectBusy, asyncio.CancelledError):  # an attempt that times out is cancelled
+            if self.probe is probe:
+                self.probe = None
             raise
 
     async def clean(self, limit: int) -> int:
-        """Remove up to `limit` expired processed ids, and return how many."""
-        if self._guard is None:
-            await self._site.prepare()
-        return await (await self._the_guard()).clean(limit=limit)
+        """Delete up to `limit` expired processed ids, and return how many."""
+        if self.guard is None:
+            await self._tenant_db.prepare()
 
-    def _current_check(self) -> asyncio.Task[str | None]:
-        """Return the last check, or start one if there is none, or if it failed a while ago."""
-        check, now = self.check, time.monotonic()
-        is_old = now > self._failed_at + OUTAGE_PAUSE.total_seconds() / 2
-        if check is None or (check.done() and check.result() is not None and is_old):
-            self.check, self._began = (check := asyncio.create_task(self._why_not())), now
-        return check
+        guard = await self._open_guard()
+        return await guard.clean(limit=limit)
 
-    async def _why_not(self) -> str | None:
+    def _current_probe(self) -> asyncio.Task[str | None]:
+        """Return the latest probe. Start a new one if there is none, or if it failed a while ago."""
+        now = time.monotonic()
+        is_old = now > self._probe_failed_at + OUTAGE_PAUSE.total_seconds() / 2
+
+        if self.probe is None or (self.probe.done() and self.probe.result() is not None and is_old):
+            self.probe = asyncio.create_task(self._run_probe())
+            self._probe_started_at = now
+        return self.probe
+
+    async def _run_probe(self) -> str | None:
         try:
-            async with asyncio.timeout(CHECK_SECONDS):
-                await self._site.prepare()
-                await self._the_guard()
-        except Exception as error:  # no message is to blame, so none of their attempts may count
-            self._failed_at = time.monotonic()
+            async with asyncio.timeout(PROBE_TIMEOUT_SECONDS):
+                await self._tenant_db.prepare()
+                await self._open_guard()
+        except Exception as error:  # no message is at fault, so this must not use up attempts
+            self._probe_failed_at = time.monotonic()
             return summarize_error(error)
         return None
 
-    async def _the_guard(self) -> TransactionGuard:
-        if self._guard is None:
-            engine = await self._site.session_engine()
-            self._guard = self._make(engine, self._site.sync_engine() if self._in_threads else None)
-        return self._guard
+    async def _open_guard(self) -> TransactionGuard:
+        if self.guard is None:
+            engine = await self._tenant_db.session_engine()
+            self.guard = self._create_guard(engine, self._tenant_db.sync_engine() if self._in_threads else None)
+        return self.guard
 
 
-async def _end_checks(gates: Sequence[_Gate]) -> None:
-    checks = [gate.check for gate in gates if gate.check is not None]
+async def _cancel_probes(inboxes: Sequence[_TenantInbox]) -> None:
+    probes = [inbox.probe for inbox in inboxes if inbox.probe is not None]
     with anyio.CancelScope(shield=True):
-        await end_tasks(checks)
+        await end_tasks(probes)
 
 
 class TenantLeases:
-    """Passes effects on to the guard of `effects="lease"`, whose store all tenants share, with the tenant's name.
+    """Wraps the guard for `effects="lease"`, whose store all tenants share, and prefixes ids with the tenant's name.
 
-    As a rule the id of a message has that name already.  It is added where another program published the message.
+    A message id usually has that prefix already. It is missing if an external producer published the message.
     """
 
     def __init__(self, guard: EffectGuard) -> None:
@@ -193,7 +217,7 @@ class TenantLeases:
 
 
 def _with_tenant(identity: ProcessedId) -> ProcessedId:
-    site = CURRENT.get()
-    return (
-        identity if site is None else replace(identity, message_id=id_of_tenant(site.tenant.name, identity.message_id))
-    )
+    tenant_db = CURRENT.get()
+    if tenant_db is None:
+        return identity
+    return replace(identity, message_id=id_of_tenant(tenant_db.tenant.name, identity.message_id))
