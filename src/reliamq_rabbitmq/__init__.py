@@ -1,1 +1,1 @@
-"""Lets reliamq use RabbitMQ as its broker."""
+"""The RabbitMQ backend of reliamq."""

@@ -1,4 +1,4 @@
-"""Defines the `reliamq.spi.Backend` for RabbitMQ, from which reliamq gets everything else in this package."""
+"""The `reliamq.spi.Backend` for RabbitMQ, which is the core's entry point to this package."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ CAPABILITIES = Capabilities(
 
 
 class RabbitmqBackend(NetworkBackend[RabbitmqSettings]):
-    """Connects reliamq to one RabbitMQ cluster.  Creating the backend does no I/O."""
+    """Connects reliamq to one RabbitMQ cluster. Creating the backend does no I/O."""
 
     name = "rabbitmq"
     capabilities = CAPABILITIES

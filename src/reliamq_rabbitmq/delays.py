@@ -1,12 +1,12 @@
-"""Lets messages wait for a late retry (after more than 30 seconds) in queues of their own, called the ladder.
+"""Holds non-blocking retries with a delay of over 30 seconds in a chain of delay queues.
 
-Each queue of the ladder holds a message for twice as long as the queue below it.  The routing key of a message is its
-waiting time, as binary digits of seconds: for each queue, a digit says whether the message waits there or skips it.  So
-all messages in one queue wait equally long, and none that is due is stuck behind one that is not.
+Each delay queue has twice the message TTL of the next one, to which it dead-letters expired messages. A message's
+routing key is its delay in seconds, in binary: each digit says whether it waits in the corresponding queue or skips it.
+All messages in a queue therefore have the same TTL, and a due message is never stuck behind one that is not due.
 
-The broker removes a message from a queue only when the next queue has it (dead-letter strategy at-least-once).  So
-each message that the ladder took comes back to the queue of its group, with its attempts and no earlier than asked.  If
-that queue has been deleted, the message becomes a dead letter.
+The queues use at-least-once dead-lettering, so the broker removes a message only after the next queue has confirmed it.
+Every accepted message returns to its group's queue with its attempt counts, and no earlier than requested. If that
+queue has been deleted, the message goes to the dead-letter queue.
 """
 
 from __future__ import annotations
@@ -18,25 +18,35 @@ from datetime import UTC, datetime, timedelta
 
 from reliamq.parts.attempts import Attempts
 from reliamq.spi import DeadLetterRecord, Message
-from reliamq_rabbitmq.catalog.dead_letters import headers_of_dead
-from reliamq_rabbitmq.catalog.names import OR_DIES, STEPS, WAITS_FOR, YES, delay_step
+from reliamq_rabbitmq.catalog.dead_letters import encode_dead_letter_headers
+from reliamq_rabbitmq.catalog.names import (
+    DEAD_LETTER_FALLBACK_HEADER,
+    DELAY_QUEUE_COUNT,
+    DESTINATION_HEADER,
+    YES,
+    delay_queue,
+)
 from reliamq_rabbitmq.catalog.topology import open_topology
 from reliamq_rabbitmq.settings import RabbitmqSettings
-from reliamq_rabbitmq.wire.attempts import headers_of_attempts
-from reliamq_rabbitmq.wire.channel import Channel, Fate
+from reliamq_rabbitmq.wire.attempts import encode_attempt_headers
+from reliamq_rabbitmq.wire.channel import Channel, PublishResult
 from reliamq_rabbitmq.wire.frames import Outgoing, media_type
 
-__all__ = ["LONGEST", "Ladder", "Postponement"]
+__all__ = ["MAX_DELAY", "DelayQueues", "DelayedRetry"]
 
-LONGEST = timedelta(seconds=(1 << STEPS) - 1)
-"""97 days.  If a message must wait longer, it waits for the rest of the time in its own queue."""
-POSTPONE_SECONDS = 10.0
-GONE = "its group or queue was deleted while it waited for a late retry"
+MAX_DELAY = timedelta(seconds=(1 << DELAY_QUEUE_COUNT) - 1)
+"""97 days. A message with a longer delay waits out the remainder in its own queue."""
+PUBLISH_TIMEOUT_SECONDS = 10.0
+QUEUE_DELETED_REASON = "its group or queue was deleted while it waited for a delayed retry"
 
 
 @dataclass(frozen=True, slots=True)
-class Postponement:
-    """A message that must wait for its retry elsewhere.  queue: the queue to which it then comes back."""
+class DelayedRetry:
+    """A message to move to the delay queues.
+
+    Attributes:
+        queue: The queue to which the message returns after the delay.
+    """
 
     message: Message
     group: str
@@ -45,43 +55,63 @@ class Postponement:
     delay: timedelta
 
 
-class Ladder:
-    """Moves messages of one worker to queues where they wait for their retry.  is_declared: it has needed them."""
+class DelayQueues:
+    """Publishes one consumer's delayed retries to the delay queues.
+
+    Attributes:
+        is_declared: Whether this consumer has declared the delay queues, which it does on first use.
+    """
 
     def __init__(self, writer: Channel, settings: RabbitmqSettings) -> None:
-        self._writer, self._settings = writer, settings
+        self._writer = writer
+        self._settings = settings
         self.is_declared = False
 
-    async def postpone(self, postponements: Sequence[Postponement]) -> Sequence[bool]:
-        """Store copies in the queues where messages wait, and return for each whether it will certainly come back."""
-        if await self._writer.is_blocked():  # the broker would store the copies all the same when it has room again
-            return [False] * len(postponements)
+    async def postpone(self, retries: Sequence[DelayedRetry]) -> Sequence[bool]:
+        """Publish copies to the delay queues, and return for each whether the broker confirmed it.
+
+        If the call is cancelled, some copies may be stored and return later.
+        """
+        if await self._writer.is_blocked():  # unconfirmed copies would still be stored after the alarm clears
+            return [False] * len(retries)
+
         if not self.is_declared:
             async with open_topology(self._writer.connection, self._settings) as topology:
-                await topology.ladder()
+                await topology.declare_delay_queues()
             self.is_declared = True
-        room = self._writer.header_room
-        outgoing = [_outgoing(one, room) for one in postponements]
-        fitting = [one for one in outgoing if len(one.headers) <= room]
-        # Cancelled here: some messages may come back all the same
-        fates = iter(await self._writer.publish(fitting, deadline=time.monotonic() + POSTPONE_SECONDS))
-        return [len(one.headers) <= room and next(fates) is Fate.CONFIRMED for one in outgoing]
+
+        max_header_bytes = self._writer.max_header_bytes
+        outgoing = [_encode(retry, max_header_bytes) for retry in retries]
+        fitting = [message for message in outgoing if len(message.headers) <= max_header_bytes]
+        results = iter(await self._writer.publish(fitting, deadline=time.monotonic() + PUBLISH_TIMEOUT_SECONDS))
+        return [
+            len(message.headers) <= max_header_bytes and next(results) is PublishResult.CONFIRMED
+            for message in outgoing
+        ]
 
 
-def _outgoing(one: Postponement, room: int) -> Outgoing:
-    seconds = int(min(one.delay, LONGEST).total_seconds())  # the rest of a second it waits in its own queue
+def _encode(retry: DelayedRetry, max_header_bytes: int) -> Outgoing:
+    seconds = int(min(retry.delay, MAX_DELAY).total_seconds())  # the fraction of a second is spent in its own queue
     now = time.time()
-    attempts = headers_of_attempts(replace(one.attempts, due=now + one.delay.total_seconds()), at=now + seconds)
+    attempts = encode_attempt_headers(replace(retry.attempts, due=now + retry.delay.total_seconds()), at=now + seconds)
+
+    # The copy carries dead-letter headers, in case its queue no longer exists when it returns
     dead = DeadLetterRecord(
-        message=one.message,
-        group=one.group,
+        message=retry.message,
+        group=retry.group,
         handler="",
-        reason=GONE,
+        reason=QUEUE_DELETED_REASON,
         traceback="",
-        attempts=one.attempts.failures + one.attempts.crashes,
+        attempts=retry.attempts.failures + retry.attempts.crashes,
         died_at=datetime.fromtimestamp(now + seconds, UTC),
-        position=one.queue,
+        position=retry.queue,
     )
-    headers = headers_of_dead(dead, room, [(OR_DIES, YES), (WAITS_FOR, one.queue), *attempts.items()])
-    routing_key = ".".join(f"{seconds:0{STEPS}b}")
-    return Outgoing(delay_step(STEPS - 1), routing_key, media_type(one.message.content_type), headers, one.message.body)
+    headers = encode_dead_letter_headers(
+        dead,
+        max_header_bytes,
+        [(DEAD_LETTER_FALLBACK_HEADER, YES), (DESTINATION_HEADER, retry.queue), *attempts.items()],
+    )
+
+    routing_key = ".".join(f"{seconds:0{DELAY_QUEUE_COUNT}b}")
+    content_type = media_type(retry.message.content_type)
+    return Outgoing(delay_queue(DELAY_QUEUE_COUNT - 1), routing_key, content_type, headers, retry.message.body)

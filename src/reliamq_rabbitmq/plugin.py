@@ -1,4 +1,4 @@
-"""Tells reliamq that this backend exists, through the entry point `rabbitmq` in the group `reliamq.backends`."""
+"""Registers this backend through the entry point `rabbitmq` in the group `reliamq.backends`."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from reliamq_rabbitmq.settings import SCHEMES
 
 @hookimpl
 def reliamq_schemes() -> Mapping[str, Capabilities]:
-    """Return the URL schemes for RabbitMQ, each with what the backend can do."""
+    """Return the URL schemes for RabbitMQ, each with the backend's capabilities."""
     return dict.fromkeys(SCHEMES, CAPABILITIES)
 
 
 @hookimpl
 def reliamq_backend(url: str, settings: Mapping[str, object]) -> Backend:
-    """Make the backend for a URL, without connecting.  settings: the section of the configuration for RabbitMQ."""
+    """Create the backend from a URL and the `[backends.rabbitmq]` settings, without connecting."""
     return RabbitmqBackend(url, settings)

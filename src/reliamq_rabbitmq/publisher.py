@@ -1,4 +1,4 @@
-"""Publishes messages to RabbitMQ, and tells the caller by the deadline what became of each message.
+"""Publishes messages with publisher confirms, and reports an outcome for each by the deadline.
 
 Messages with the same key use the same channel, so that they are stored in the order in which they are sent.
 """
@@ -28,33 +28,37 @@ from reliamq.spi import (
     return_topic,
 )
 from reliamq_rabbitmq.catalog.declarations import Declarations
-from reliamq_rabbitmq.catalog.facts import KnownTopics
-from reliamq_rabbitmq.catalog.foreign import source_of
+from reliamq_rabbitmq.catalog.facts import SizeLimitCache
+from reliamq_rabbitmq.catalog.foreign import describe_source
 from reliamq_rabbitmq.catalog.names import group_exchange, routing_key
 from reliamq_rabbitmq.settings import RabbitmqSettings
-from reliamq_rabbitmq.wire.channel import Channel, Fate
-from reliamq_rabbitmq.wire.connection import FAILURES, lacking_right, short_channel
-from reliamq_rabbitmq.wire.foreign import write_foreign
+from reliamq_rabbitmq.wire.channel import Channel, PublishResult
+from reliamq_rabbitmq.wire.connection import CLIENT_ERRORS, permission_error, temporary_channel
+from reliamq_rabbitmq.wire.foreign import encode_external
 from reliamq_rabbitmq.wire.frames import Outgoing, media_type
-from reliamq_rabbitmq.wire.link import Link, open_link
-from reliamq_rabbitmq.wire.records import headers_of
+from reliamq_rabbitmq.wire.link import ChannelPool, open_channel_pool
+from reliamq_rabbitmq.wire.records import encode_headers
 
 __all__ = ["RabbitmqPublisher", "open_publisher"]
 
-LONGEST_REMEMBERED = 256
-"""Bytes of a key whose routing key is remembered."""
-remembered_routing_key = lru_cache(maxsize=10_000)(routing_key)
-CHANNEL_DIGITS = len("0.0.0")
+MAX_CACHED_KEY_BYTES = 256
+"""The size limit for keys whose routing key is cached."""
+cached_routing_key = lru_cache(maxsize=10_000)(routing_key)
+CHANNEL_PREFIX_LENGTH = len("0.0.0")
 CHANNELS = {".".join(f"{number:03b}"): number for number in range(8)}
-"""The number of each channel, by the first digits of the routing keys that it serves.  There are several channels,
-because a quorum queue takes only 32 messages at a time from each, and stores these together.
+"""The channel index for each routing key prefix. There are several channels because a quorum queue accepts only 32
+messages at a time from each, and writes those together.
 """
-KEPT_FREE = 32 * 1024
-"""Bytes of a message's headers that are kept free for the facts of a dead letter; a quarter where frames are small."""
+RESERVED_HEADER_BYTES = 32 * 1024
+"""Header space that is reserved for dead-letter metadata. With small frames, a quarter of the space is reserved."""
 NOT_FOUND = 404
-JUDGED = {403: RejectionReason.REFUSED, NOT_FOUND: RejectionReason.UNROUTABLE, 406: RejectionReason.TOO_LARGE}
-"""What the reply code of a closed channel says about the only message that was ever sent on it: no permission, no
-exchange, over `max_message_size` (AMQP 0-9-1, section 1.5; RabbitMQ's documentation, "Channels").
+REJECTION_BY_REPLY_CODE = {
+    403: RejectionReason.REFUSED,
+    NOT_FOUND: RejectionReason.UNROUTABLE,
+    406: RejectionReason.TOO_LARGE,
+}
+"""What a channel's close code means if only one message was ever published on it: no permission, no such exchange, or
+larger than `max_message_size` (AMQP 0-9-1, section 1.5; RabbitMQ's documentation, "Channels").
 """
 
 
@@ -64,121 +68,144 @@ class RabbitmqPublisher:
     gathering_rounds = 1
 
     def __init__(
-        self, settings: RabbitmqSettings, link: Link, foreign: Mapping[str, Foreign], declarations: Declarations | None
+        self,
+        settings: RabbitmqSettings,
+        pool: ChannelPool,
+        foreign: Mapping[str, Foreign],
+        declarations: Declarations | None,
     ) -> None:
-        self._settings, self._link, self._foreign = settings, link, foreign
-        self._topics = KnownTopics(settings, foreign, declarations)
+        self._settings = settings
+        self._pool = pool
+        self._foreign = foreign
+        self._size_limits = SizeLimitCache(settings, foreign, declarations)
 
     def route(self, message: Message) -> Hashable:
         """Return the topic and the channel of a message; see `reliamq.spi.Publisher.route`."""
         return message.topic, _channel_of(message)
 
     async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
-        """Store a batch; see `reliamq.spi.Publisher.send`."""
-        if chained:  # each message of a key waits for the confirm of the one before, as confirms come in any order
+        """Publish a batch; see `reliamq.spi.Publisher.send`."""
+        if chained:  # confirms arrive in any order, so each message waits for that of its key's previous message
             return await send_in_waves(lambda wave: self.send(wave, deadline=deadline), batch, deadline)
+
         parts: dict[int, dict[int, Message]] = {}
         for index, message in enumerate(batch):
             parts.setdefault(_channel_of(message), {})[index] = message
+
         sending = [self._send_part(number, messages, deadline) for number, messages in parts.items()]
         results = await asyncio.gather(*sending, return_exceptions=True)
         failures = [result for result in results if isinstance(result, BaseException)]
         if failures and len(failures) == len(results):
             raise failures[0]
+
         outcomes: dict[int, Outcome] = {}
         for messages, result in zip(parts.values(), results, strict=True):
             if isinstance(result, BrokerUnavailable):
-                reason = RejectionReason.UNAVAILABLE
-                result = {index: Rejection(one.id, reason, str(result), result) for index, one in messages.items()}
-            if isinstance(result, BaseException):
+                for index, message in messages.items():
+                    outcomes[index] = Rejection(message.id, RejectionReason.UNAVAILABLE, str(result), result)
+            elif isinstance(result, BaseException):
                 raise result
-            outcomes.update(result)
+            else:
+                outcomes.update(result)
         return [outcomes[index] for index in range(len(batch))]
 
     async def _send_part(self, number: int, messages: Mapping[int, Message], deadline: float) -> Mapping[int, Outcome]:
-        """Send messages on channel `number`, and return their outcomes, both by index in the batch."""
-        channel = await self._link.get(deadline, number)
-        outcomes, fates = await self._send(channel, messages, deadline)
-        if Fate.REFUSED in fates:
-            self._link.renew(number, channel)
-        # If the broker closed the channel because of one message, it did not say which.  When each has a channel of its
-        # own, the answer is about this message alone.
-        if channel.closed_for in JUDGED:
-            doubtful = {index: one for index, one in messages.items() if isinstance(outcomes[index], InDoubt)}
-            outcomes |= await self._send_alone(channel.connection, doubtful, deadline)
+        """Publish messages on channel `number`. Messages and outcomes are keyed by index in the batch."""
+        channel = await self._pool.get(deadline, number)
+        outcomes, results = await self._send(channel, messages, deadline)
+        if PublishResult.REFUSED in results:
+            self._pool.renew(number, channel)
+
+        # The broker does not say which message made it close the channel. Resending each on its own channel finds out.
+        if channel.close_code in REJECTION_BY_REPLY_CODE:
+            in_doubt = {index: message for index, message in messages.items() if isinstance(outcomes[index], InDoubt)}
+            outcomes |= await self._send_individually(channel.connection, in_doubt, deadline)
         return outcomes
 
-    async def _send_alone(
+    async def _send_individually(
         self, connection: Connection, messages: Mapping[int, Message], deadline: float
     ) -> Mapping[int, Outcome]:
-        """Send each message again on a channel of its own, and return the outcomes that replace the earlier ones."""
+        """Resend each message on its own channel, and return the outcomes that replace the earlier ones."""
         outcomes: dict[int, Outcome] = {}
-        with suppress(BrokerUnavailable, *FAILURES):  # then the other messages stay in doubt
+        with suppress(BrokerUnavailable, *CLIENT_ERRORS):  # the remaining messages stay in doubt
             for index, message in messages.items():
                 async with (
                     asyncio.timeout(max(0.0, deadline - time.monotonic())),
-                    short_channel(connection, self._settings, confirms=True) as channel,
+                    temporary_channel(connection, self._settings, confirms=True) as channel,
                 ):
-                    found, _ = await self._send(channel, {index: message}, deadline, alone=True)
-                    outcome = found[index]
-                    # If it was not sent now, it stays in doubt, because the broker may have stored it the first time
+                    resent, _ = await self._send(channel, {index: message}, deadline, alone=True)
+                    outcome = resent[index]
+                    # A message that could not be resent stays in doubt, because the first attempt may have been stored
                     if not isinstance(outcome, Rejection) or outcome.reason.judges_message:
                         outcomes[index] = outcome
         return outcomes
 
     async def _send(
         self, channel: Channel, messages: Mapping[int, Message], deadline: float, *, alone: bool = False
-    ) -> tuple[dict[int, Outcome], Sequence[Fate]]:
-        """Send messages once.  Return their outcomes for the caller, and the broker's raw answers to those it got.
+    ) -> tuple[dict[int, Outcome], Sequence[PublishResult]]:
+        """Publish messages once.
 
-        messages: by index in the batch, like the outcomes.
-        alone: True if there is one message, and the channel is used for nothing else.
+        Args:
+            channel: The channel to publish on.
+            messages: The messages, by index in the batch.
+            deadline: When to stop waiting, in seconds on the monotonic clock.
+            alone: Whether this is the only message that is ever published on the channel.
+
+        Returns:
+            The outcomes by index in the batch, and the channel's results for the messages that could be encoded.
         """
         topics = dict.fromkeys(message.topic for message in messages.values())
-        limits = {topic: await self._topics.limit(channel.connection, topic, deadline) for topic in topics}
+        limits = {topic: await self._size_limits.limit(channel.connection, topic, deadline) for topic in topics}
+
         outcomes: dict[int, Outcome] = {}
         outgoing: list[tuple[int, Outgoing]] = []
         for index, message in messages.items():
-            one = _outgoing(message, limits[message.topic], channel.header_room, self._foreign.get(message.topic))
-            if isinstance(one, Rejection):
-                outcomes[index] = one
+            encoded = _check_and_encode(
+                message, limits[message.topic], channel.max_header_bytes, self._foreign.get(message.topic)
+            )
+            if isinstance(encoded, Rejection):
+                outcomes[index] = encoded
             else:
-                outgoing.append((index, one))
-        # One queue after another: a quorum queue writes and replicates at once what it gets at once, which costs the
-        # broker a third less.  Messages of one key have one routing key, so that they stay in order.  On a foreign
-        # topic they may have several.
+                outgoing.append((index, encoded))
+
+        # Sorting groups the messages by queue. A quorum queue writes and replicates consecutive messages together,
+        # which cuts the broker's work by a third. The sort is stable and each key has one routing key, so key order is
+        # preserved. That does not hold on an external topic, where a key may have several routing keys.
         if not any(topic in self._foreign for topic in topics):
             outgoing.sort(key=lambda item: item[1].routing_key)
-        fates = await channel.publish([one for _, one in outgoing], deadline=deadline)
-        if channel.closed_for == NOT_FOUND:  # an exchange is gone
-            self._topics.forget()
-        for (index, _), fate in zip(outgoing, fates, strict=True):
-            outcomes[index] = self._outcome(messages[index], fate, channel, alone=alone)
-        return outcomes, fates
 
-    def _outcome(self, message: Message, fate: Fate, channel: Channel, *, alone: bool) -> Outcome:
-        """Return the outcome of a message that was sent.  alone: whether no other message has used the channel."""
-        if fate is Fate.CONFIRMED:
+        results = await channel.publish([encoded for _, encoded in outgoing], deadline=deadline)
+        if channel.close_code == NOT_FOUND:  # an exchange was deleted
+            self._size_limits.forget()
+
+        for (index, _), result in zip(outgoing, results, strict=True):
+            outcomes[index] = self._outcome(messages[index], result, channel, alone=alone)
+        return outcomes, results
+
+    def _outcome(self, message: Message, result: PublishResult, channel: Channel, *, alone: bool) -> Outcome:
+        """Convert a channel's result into an outcome of the SPI."""
+        if result is PublishResult.CONFIRMED:
             return Confirmation(message.id)
-        if fate is Fate.RETURNED or (alone and channel.closed_for == NOT_FOUND):
+        if result is PublishResult.RETURNED or (alone and channel.close_code == NOT_FOUND):
             return _unroutable(message, self._foreign.get(message.topic))
-        if fate is Fate.UNSENT:
-            return Rejection(message.id, RejectionReason.UNAVAILABLE, "not sent: the broker took nothing in time")
-        if fate is Fate.REFUSED:
+        if result is PublishResult.UNSENT:
+            return Rejection(message.id, RejectionReason.UNAVAILABLE, "not sent: the broker did not accept it in time")
+        if result is PublishResult.REFUSED:
             why = "the broker could not store it in every queue (basic.nack); it may be in some"
             return InDoubt(message.id, why)
-        reason = JUDGED.get(channel.closed_for or 0)
+
+        reason = REJECTION_BY_REPLY_CODE.get(channel.close_code or 0)
         if alone and reason is not None:
-            cause = lacking_right(self._settings, str(channel.lost))
-            return Rejection(message.id, reason, f"the broker refuses it: {channel.lost}", cause)
-        return InDoubt(message.id, f"sent, and not confirmed: {channel.lost or 'no answer in time'}")
+            cause = permission_error(self._settings, str(channel.lost))
+            return Rejection(message.id, reason, f"the broker rejected it: {channel.lost}", cause)
+        return InDoubt(message.id, f"sent but not confirmed: {channel.lost or 'no publisher confirm in time'}")
 
 
 def _channel_of(message: Message) -> int:
-    """Return the number of the channel for a message, which is the same for all messages of a key."""
+    """Return the index of the channel for a message, which is the same for all messages of a key."""
     try:
-        return CHANNELS[_routing_key(message)[:CHANNEL_DIGITS]]
-    except UnicodeEncodeError:  # the message will be refused
+        return CHANNELS[_routing_key(message)[:CHANNEL_PREFIX_LENGTH]]
+    except UnicodeEncodeError:  # the message will be rejected
         return 0
 
 
@@ -186,16 +213,19 @@ def _routing_key(message: Message) -> str:
     key = message.key
     if key is None:
         return routing_key(message.id.encode())
-    return remembered_routing_key(key) if len(key) <= LONGEST_REMEMBERED else routing_key(key)
+    return cached_routing_key(key) if len(key) <= MAX_CACHED_KEY_BYTES else routing_key(key)
 
 
-def _outgoing(
-    message: Message, limit: int | Rejection | None, room: int, foreign: Foreign | None
+def _check_and_encode(
+    message: Message, limit: int | Rejection | None, max_header_bytes: int, foreign: Foreign | None
 ) -> Outgoing | Rejection:
-    """Encode a message for AMQP, or reject it.
+    """Check a message against its topic's size limit, and encode or reject it.
 
-    limit: how many bytes its topic allows; None: there is no such topic; a Rejection: the limit cannot be read.
-    room: how many bytes its headers can have.  foreign: how to write it, if its topic is another program's.
+    Args:
+        message: The message.
+        limit: The topic's size limit in bytes, None if the topic does not exist, or a Rejection if the lookup failed.
+        max_header_bytes: The maximum size of the encoded headers.
+        foreign: The topic's format, if it is external.
     """
     if limit is None:
         return _unroutable(message, foreign)
@@ -203,36 +233,37 @@ def _outgoing(
         return replace(limit, message_id=message.id)
     if message.size > limit:
         return too_large(message, limit)
-    return encode_or_reject(message, room, foreign)
+    return encode_or_reject(message, max_header_bytes, foreign)
 
 
-def encode_or_reject(message: Message, room: int, foreign: Foreign | None) -> Outgoing | Rejection:
-    """Encode a message, or reject it if AMQP cannot carry it.  room: how many bytes of headers fit into a frame."""
+def encode_or_reject(message: Message, max_header_bytes: int, foreign: Foreign | None) -> Outgoing | Rejection:
+    """Encode a message, or reject it if AMQP cannot represent it with `max_header_bytes` bytes of headers."""
     try:
-        outgoing, room = _encode(message, foreign), room - min(KEPT_FREE, room // 4)
-        if len(outgoing.headers) > room:
-            raise ValueError(f"its headers have {len(outgoing.headers)} bytes, and there is room for {room}")
+        outgoing = _encode(message, foreign)
+        available = max_header_bytes - min(RESERVED_HEADER_BYTES, max_header_bytes // 4)
+        if len(outgoing.headers) > available:
+            raise ValueError(f"its headers have {len(outgoing.headers)} bytes, and the limit is {available}")
         return outgoing
     except ValueError as error:
-        return Rejection(message.id, RejectionReason.INVALID, f"AMQP cannot carry it: {error}", error)
+        return Rejection(message.id, RejectionReason.INVALID, f"cannot encode it for AMQP: {error}", error)
 
 
 def _encode(message: Message, foreign: Foreign | None) -> Outgoing:
     exchange = message.topic
-    if message.only_group is not None:  # a replay, which the other program must not get
+    if message.only_group is not None:  # a replay, which external consumers must not receive
         exchange = group_exchange(exchange if foreign is None else return_topic(exchange), message.only_group)
     elif foreign is not None:
-        return write_foreign(message, foreign)
-    headers = headers_of(message)
+        return encode_external(message, foreign)
+    headers = encode_headers(message)
     return Outgoing(exchange, _routing_key(message), media_type(message.content_type), headers, message.body)
 
 
 def _unroutable(message: Message, foreign: Foreign | None) -> Rejection:
     if foreign is None or message.only_group is not None:
         return unroutable(message)
-    detail = f"{source_of(message.topic, foreign)} is not there"
+    detail = f"{describe_source(message.topic, foreign)} does not exist"
     if foreign.queue is None:
-        detail += ", or no queue is bound to it for the routing key: the message's key, or its header 'routing-key'"
+        detail += ", or no queue is bound to it with this routing key (the message's key, or its header 'routing-key')"
     return Rejection(message.id, RejectionReason.UNROUTABLE, detail)
 
 
@@ -240,6 +271,6 @@ def _unroutable(message: Message, foreign: Foreign | None) -> Rejection:
 async def open_publisher(
     settings: RabbitmqSettings, *, foreign: Mapping[str, Foreign] = NO_FOREIGN, declarations: Declarations | None = None
 ) -> AsyncIterator[RabbitmqPublisher]:
-    """Open a publisher for the `with` block.  Raises BrokerUnavailable."""
-    async with open_link(settings, "publisher", channels=len(CHANNELS)) as link:
-        yield RabbitmqPublisher(settings, link, foreign, declarations)
+    """Open a publisher for the `with` block. Raises BrokerUnavailable."""
+    async with open_channel_pool(settings, "publisher", channels=len(CHANNELS)) as pool:
+        yield RabbitmqPublisher(settings, pool, foreign, declarations)

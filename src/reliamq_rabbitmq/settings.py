@@ -1,4 +1,4 @@
-"""Reads the settings for RabbitMQ from a URL and the configuration, and checks them without connecting."""
+"""Reads and validates the RabbitMQ settings from a URL and the configuration, without connecting."""
 
 from __future__ import annotations
 
@@ -13,46 +13,49 @@ from reliamq.parts.settings import NetworkSettings, ShareCount
 __all__ = ["SCHEMES", "RabbitmqSettings", "read_settings"]
 
 SCHEMES = {"rabbitmq": False, "amqp": False, "rabbitmqs": True, "amqps": True}
-"""URL schemes, and whether each is encrypted."""
+"""The URL schemes, and whether each uses TLS."""
 FORBIDDEN = {
-    "publisher_confirms": "without them nobody knows what the broker has",
-    "mandatory": "without it a message that no queue receives is dropped in silence",
-    "delivery_mode": "what is not persistent is lost with its broker",
-    "durable": "what is not durable is lost with its broker",
-    "auto_ack": "it acknowledges what was handed out, not what was handled",
-    "no_ack": "it acknowledges what was handed out, not what was handled",
-    "queue_type": "only quorum queues are on more than one node",
-    "auto_delete": "a queue that is deleted takes its messages along",
-    "exclusive": "a queue that is deleted takes its messages along",
-    "message_ttl": "it removes messages that nobody has handled",
-    "max_length": "it removes messages that nobody has handled",
-    "verify": "the broker's certificate is always verified; leave it out",
-    "server_name_indication": "the certificate must have the server's name; name the server as its certificate does",
-    "auth_mechanism": "reliamq signs in with user and password; leave it out",
-    "channel_max": "reliamq opens as many channels as it needs; leave it out",
-    "connection_timeout": "write 'request_timeout_seconds', in seconds",
+    "publisher_confirms": "without publisher confirms, reliamq cannot know whether the broker stored a message",
+    "mandatory": "without it, the broker silently drops unroutable messages",
+    "delivery_mode": "transient messages are lost when the broker restarts",
+    "durable": "transient queues and exchanges are lost when the broker restarts",
+    "auto_ack": "it acknowledges messages on delivery, before they are handled",
+    "no_ack": "it acknowledges messages on delivery, before they are handled",
+    "queue_type": "only quorum queues are replicated",
+    "auto_delete": "deleting a queue deletes its messages",
+    "exclusive": "deleting a queue deletes its messages",
+    "message_ttl": "it drops messages that have not been handled",
+    "max_length": "it drops messages that have not been handled",
+    "verify": "the broker's certificate is always verified; remove this setting",
+    "server_name_indication": "the certificate must match the server's name; use the name in the certificate",
+    "auth_mechanism": "reliamq authenticates with a user name and password; remove this setting",
+    "channel_max": "reliamq opens as many channels as it needs; remove this setting",
+    "connection_timeout": "use 'request_timeout_seconds', in seconds",
 }
-"""Settings that are refused because they would weaken a promise or are not needed, and what the error says of each."""
+"""Settings that are rejected because they would weaken a guarantee or are not needed, each with the reason."""
 ALIASES = {"heartbeat": "heartbeat_seconds", "cacertfile": "ca_file", "certfile": "cert_file", "keyfile": "key_file"}
-"""The names that RabbitMQ's own documentation gives to settings in a URL."""
-DEFAULT_PORT, DEFAULT_TLS_PORT = 5672, 5671
+"""The URL query parameters of RabbitMQ's documentation, and the settings that they stand for."""
+DEFAULT_PORT = 5672
+DEFAULT_TLS_PORT = 5671
 
 
 class RabbitmqSettings(NetworkSettings):
-    """Settings for a RabbitMQ cluster, from its section of the configuration or from the query of its URL.
+    """Settings for a RabbitMQ cluster, from `[backends.rabbitmq]` or from the query of its URL.
 
-    servers: `host:port` of the cluster's nodes; reliamq uses any node that answers.
-    virtual_host: the virtual host of RabbitMQ, which is the path of the URL.
-    lanes: how many shares a new group gets.  Each share has its own queue, and one worker at a time.
-    replicas: on how many nodes each new queue is stored.
-    prefetch: how many unacknowledged messages of one queue a worker has at most (C10).
-    heartbeat_seconds: a connection that is silent for three times as long is taken for dead.
-    request_timeout_seconds: how long the broker may take for one answer.
-    ack_timeout_seconds: the `consumer_timeout` of the broker.  If a message is not acknowledged for so long, the
-        broker takes it back and closes the channel.  Before that, reliamq has it delivered again.
-    management_url: `http(s)://host:port` of the management plugin, which an audit reads.  None: port 15672 of each
-        server, or 15671 with TLS.
-    username, password: for signing in.  Without a username both are `guest`, as in a new RabbitMQ.
+    Attributes:
+        servers: The `host:port` of each node. reliamq uses any node that responds.
+        virtual_host: The virtual host, which is the path of the URL.
+        lanes: The number of partitions of a new consumer group. Each is a quorum queue with a single active consumer.
+        replicas: The initial number of members of each new quorum queue.
+        prefetch: The most unacknowledged messages that a worker holds from one queue (C10).
+        heartbeat_seconds: The AMQP heartbeat timeout. A connection that is silent for three times as long is dead.
+        request_timeout_seconds: How long to wait for each reply from the broker.
+        ack_timeout_seconds: The broker's `consumer_timeout`, after which it closes a channel with an unacknowledged
+            delivery. reliamq has such messages redelivered before then.
+        management_url: The `http(s)://host:port` of the management API, which the audit reads. The default is port
+            15672 of each server, or 15671 with TLS.
+        username: The user to authenticate as. Without it, both user name and password are `guest`.
+        password: That user's password.
     """
 
     virtual_host: str = "/"
@@ -66,7 +69,7 @@ class RabbitmqSettings(NetworkSettings):
 
     @property
     def connections_per_subscription(self) -> int:
-        """The measured number, which does not depend on the number of queues."""
+        """The measured number of connections, which does not depend on the number of queues."""
         return 2
 
     @property
@@ -77,14 +80,14 @@ class RabbitmqSettings(NetworkSettings):
 
     @cached_property
     def credentials(self) -> tuple[str, str]:
-        """The user name and the password for signing in."""
+        """The user name and password to authenticate with."""
         if self.username is None:
             return "guest", "guest"
         return self.username, self.password.get_secret_value() if self.password else ""
 
     @property
     def management(self) -> list[str]:
-        """The URLs at which an audit asks the management plugin of RabbitMQ."""
+        """The base URLs of the management API that the audit tries."""
         if self.management_url is not None:
             return [self.management_url.rstrip("/")]
         scheme, port = ("https", 15671) if self.tls else ("http", 15672)
@@ -92,21 +95,25 @@ class RabbitmqSettings(NetworkSettings):
         return [f"{scheme}://{host}:{port}" for host in hosts]
 
     def contradictions(self) -> Iterator[str]:
-        """Yield a sentence for each setting that makes no sense."""
+        """Yield an error message for each invalid setting."""
         if self.replicas % 2 == 0:
-            yield f"replicas {self.replicas} is even: it survives no more than {self.replicas - 1} would"
+            yield f"replicas {self.replicas} is even: it tolerates no more node failures than {self.replicas - 1}"
         if self.management_url and not self.management_url.startswith(("http://", "https://")):
             yield "'management_url' must start with http:// or https://"
         if self.management_url and "@" in self.management_url:
-            yield "'management_url' must hold no password; the one of the connection is used"
+            yield "'management_url' must not contain credentials; those of the AMQP connection are used"
         yield from super().contradictions()
 
 
 def read_settings(url: str, section: Mapping[str, object]) -> RabbitmqSettings:
-    """Read the settings in `rabbitmq://[user:password@]host[:port],host[:port]…[/virtual-host][?setting=value]`.
+    """Read and validate the settings.
 
-    section: the section of the configuration for RabbitMQ.  A setting in the URL overrides the same setting there.
-    Raises ConfigurationError if a part is wrong; the error names this part, and shows no password.
+    Args:
+        url: `rabbitmq://[user:password@]host[:port],host[:port]…[/virtual-host][?setting=value]`.
+        section: The `[backends.rabbitmq]` settings. A setting in the URL overrides the same setting here.
+
+    Raises:
+        ConfigurationError: A setting is invalid. The error names it, and never shows a password.
     """
     secure = SCHEMES.get(url.partition("://")[0].lower(), False)
     parts = read_url(url, default_port=DEFAULT_TLS_PORT if secure else DEFAULT_PORT)

@@ -1,1 +1,1 @@
-"""Reads the settings of the live cluster, and reports which of them can lose messages."""
+"""Reads the settings of the live cluster, and reports those that can lose messages."""

@@ -1,7 +1,7 @@
-"""The audit: reads the settings of the live cluster that keep messages safe, and reports the unsafe ones (S2).
+"""The audit: reads the live cluster's durability settings, and reports the unsafe ones (S2).
 
-It changes nothing.  A setting that cannot be read is reported too, and never counts as safe.  The audit asks the
-management API first.  If that does not answer, it asks by AMQP, which can tell less.
+It changes nothing. A setting that cannot be read is reported too, and never counts as safe. The audit uses the
+management API if it is available, and otherwise falls back to AMQP, which reveals less.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from aiormq.connection import Connection
 from reliamq.parts.rules import Audit
 from reliamq.spi import Durability, Finding, Foreign, Severity, TopicSpec
 from reliamq_rabbitmq.audit import rules
-from reliamq_rabbitmq.audit.foreign import judge_source
-from reliamq_rabbitmq.audit.judging import OWN, Judge
-from reliamq_rabbitmq.audit.management import Management, ManagementError, open_management
+from reliamq_rabbitmq.audit.foreign import check_source
+from reliamq_rabbitmq.audit.judging import SHARED_QUEUE_PREFIX, Checker
+from reliamq_rabbitmq.audit.management import ManagementClient, ManagementError, open_management
 from reliamq_rabbitmq.audit.probing import MISSING, probe
-from reliamq_rabbitmq.audit.values import View
+from reliamq_rabbitmq.audit.values import TopologySnapshot
 from reliamq_rabbitmq.catalog import names
 from reliamq_rabbitmq.catalog.foreign import source_exists
 from reliamq_rabbitmq.catalog.topology import count_shares, exchange_exists
@@ -33,124 +33,146 @@ from reliamq_rabbitmq.wire.connection import version_of
 __all__ = ["audit"]
 
 T = TypeVar("T")
-PAUSE_SECONDS = 0.5
-WITHOUT_FLAG = (3, 12)
-"""Since that version the feature flag stream_queue cannot be off."""
+RECHECK_DELAY_SECONDS = 0.5
+STREAM_QUEUE_REQUIRED_SINCE = (3, 12)
+"""From this version on, the feature flag `stream_queue` is always enabled."""
 
 
 async def audit(connection: Connection, settings: RabbitmqSettings, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
-    """Return what is not safe about the cluster, this client, and these topics with their groups.
+    """Return the findings about the cluster, this client, and these topics with their groups.
 
-    Raises the errors in `wire.connection.FAILURES`, and ConfigurationError for names that RabbitMQ does not allow.
+    The client's errors (`wire.connection.CLIENT_ERRORS`) pass through.
+
+    Raises:
+        ConfigurationError: A name is invalid on RabbitMQ.
     """
     names.check_specs(topics)
     async with open_management(settings) as management:
-        return await _Audit(connection, settings, management).findings(topics)
+        return await _AuditRun(connection, settings, management).run(topics)
 
 
-class _Audit:
+class _AuditRun:
     def __init__(
-        self, connection: Connection, settings: RabbitmqSettings, management: Management | ManagementError
+        self, connection: Connection, settings: RabbitmqSettings, management: ManagementClient | ManagementError
     ) -> None:
-        self._connection, self._settings, self._management = connection, settings, management
+        self._connection = connection
+        self._settings = settings
+        self._management = management
         self._unseen: dict[str, ManagementError] = {}
 
-    async def findings(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
-        """Judge everything, and return each finding once."""
-        nodes, policies = await self._seen(Management.nodes, "nodes"), await self._seen(Management.policies, "policies")
-        judge = Judge(self._settings, version_of(self._connection), nodes, policies or ())
-        view = await self._view(topics)
-        common = judge.audit(max((spec.durability for spec in topics), default=Durability.REPLICATED), f"^{OWN}")
-        judge.cluster(common)
-        if judge.version < WITHOUT_FLAG:
-            is_on = await self._seen(partial(Management.has_flag, name="stream_queue"), rules.STREAM_QUEUE)
-            common.check(rules.CLUSTER, {f"cluster {self._settings.url}": {rules.STREAM_QUEUE: is_on}})
-        of_topics = await self._topics(judge, topics, view)
-        if view is not None:
-            judge.own_queues(common, view)
+    async def run(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
+        """Run all checks, and return the findings without duplicates."""
+        nodes = await self._fetch(ManagementClient.nodes, "nodes")
+        policies = await self._fetch(ManagementClient.policies, "policies")
+        checker = Checker(self._settings, version_of(self._connection), nodes, policies or ())
+        snapshot = await self._fetch_topology(topics)
+
+        durability = max((spec.durability for spec in topics), default=Durability.REPLICATED)
+        common = checker.start_audit(durability, f"^{SHARED_QUEUE_PREFIX}")
+        checker.check_cluster(common)
+        if checker.version < STREAM_QUEUE_REQUIRED_SINCE:
+            is_enabled = await self._fetch(partial(ManagementClient.has_flag, name="stream_queue"), rules.STREAM_QUEUE)
+            common.check(rules.CLUSTER, {f"cluster {self._settings.url}": {rules.STREAM_QUEUE: is_enabled}})
+
+        topic_findings = await self._check_topics(checker, topics, snapshot)
+        if snapshot is not None:
+            checker.check_shared_queues(common, snapshot)
+
+        self._report_unseen(common)
+        return list(dict.fromkeys(chain(common.findings, *topic_findings)))
+
+    def _report_unseen(self, audit: Audit) -> None:
+        """Add one finding for each distinct failure of the management API."""
         by_cause: dict[tuple[str, str], list[str]] = {}
-        for what, error in self._unseen.items():
-            by_cause.setdefault((error.detail, error.fix), []).append(what)
+        for subject, error in self._unseen.items():
+            by_cause.setdefault((error.detail, error.fix), []).append(subject)
+
         for (detail, fix), things in by_cause.items():
-            common.unseen(f"cluster {self._settings.url}", ", ".join(things), f"not seen ({detail})", fix)
-        return list(dict.fromkeys(chain(common.findings, *of_topics)))
+            audit.unseen(f"cluster {self._settings.url}", ", ".join(things), f"not seen ({detail})", fix)
 
     # --- the management API ----------------------------------------------------------------------------------------
 
-    async def _seen(self, ask: Callable[[Management], Awaitable[T]], what: str) -> T | None:
-        """Return what `ask` gets from the management API; if it fails, report `what` as unseen and return None."""
+    async def _fetch(self, request: Callable[[ManagementClient], Awaitable[T]], subject: str) -> T | None:
+        """Run a request against the management API. If it fails, record `subject` as unseen and return None."""
         try:
             if isinstance(self._management, ManagementError):
                 raise self._management
-            return await ask(self._management)
+            return await request(self._management)
         except ManagementError as error:
             if not error.reached:
-                self._management = error  # the next question would wait as long
-            self._unseen.setdefault(what, error)
+                self._management = error  # further requests would only time out too
+            self._unseen.setdefault(subject, error)
             return None
 
-    async def _view(self, specs: Sequence[TopicSpec]) -> View | None:
-        """Return what the API tells of these topics and of reliamq's own queues; None if some of it cannot be seen."""
+    async def _fetch_topology(self, specs: Sequence[TopicSpec]) -> TopologySnapshot | None:
+        """Return the topology of these topics and of the shared queues, or None if any of it cannot be read."""
         topics = [spec.name for spec in specs]
-        exchanges = await self._seen(partial(Management.exchanges, parts=topics), "exchanges and their bindings")
-        theirs = [spec.foreign.queue for spec in specs if spec.foreign and spec.foreign.queue]
-        parts = [*(f"{topic}/" for topic in topics), *theirs, OWN]
-        queues = await self._seen(partial(Management.queues, parts=parts), "queues and their members")
+        exchanges = await self._fetch(partial(ManagementClient.exchanges, parts=topics), "exchanges and their bindings")
+        external_queues = [spec.foreign.queue for spec in specs if spec.foreign and spec.foreign.queue]
+        parts = [*(f"{topic}/" for topic in topics), *external_queues, SHARED_QUEUE_PREFIX]
+        queues = await self._fetch(partial(ManagementClient.queues, parts=parts), "queues and their members")
         if exchanges is None or queues is None:
             return None
-        bindings = dict[str, frozenset[tuple[str, str]]]()
+
+        bindings: dict[str, frozenset[tuple[str, str]]] = {}
         for source in [names.DELAYS_OVER, *(name for name in exchanges if name.rpartition("@")[2] in topics)]:
-            told = await self._seen(partial(Management.bindings, exchange=source), "exchanges and their bindings")
-            if told is None:
+            observed = await self._fetch(
+                partial(ManagementClient.bindings, exchange=source), "exchanges and their bindings"
+            )
+            if observed is None:
                 return None
-            bindings[source] = told
-        return View(exchanges, queues, bindings)
+            bindings[source] = observed
+        return TopologySnapshot(exchanges, queues, bindings)
 
     # --- the topics ------------------------------------------------------------------------------------------------
 
-    async def _topics(
-        self, judge: Judge, topics: Sequence[TopicSpec], view: View | None
+    async def _check_topics(
+        self, checker: Checker, topics: Sequence[TopicSpec], snapshot: TopologySnapshot | None
     ) -> Iterable[Sequence[Finding]]:
-        found = {spec: await self._look_at(judge, spec, view) for spec in topics}
+        found = {spec: await self._check_topic(checker, spec, snapshot) for spec in topics}
         losing = [spec for spec in topics if any(finding.severity is Severity.LOSES for finding in found[spec])]
         if losing:
-            # Somebody may be declaring them at this moment, or their nodes have not all heard of it
-            await asyncio.sleep(PAUSE_SECONDS)
-            view = await self._view(losing)
-            found |= {spec: await self._look_at(judge, spec, view) for spec in losing}
+            # Check again: another process may be declaring these topics, or the change has not reached all nodes
+            await asyncio.sleep(RECHECK_DELAY_SECONDS)
+            snapshot = await self._fetch_topology(losing)
+            found |= {spec: await self._check_topic(checker, spec, snapshot) for spec in losing}
         return found.values()
 
-    async def _look_at(self, judge: Judge, spec: TopicSpec, view: View | None) -> Sequence[Finding]:
-        audit = judge.audit(spec.durability, f"(^|@){re.escape(spec.name)}/")
+    async def _check_topic(
+        self, checker: Checker, spec: TopicSpec, snapshot: TopologySnapshot | None
+    ) -> Sequence[Finding]:
+        audit = checker.start_audit(spec.durability, f"(^|@){re.escape(spec.name)}/")
         if spec.foreign is not None:
-            return await self._look_at_foreign(judge, audit, spec, spec.foreign, view)
-        # AMQP is asked first: the API may be that of another cluster
+            return await self._check_external_topic(checker, audit, spec, spec.foreign, snapshot)
+
+        # Check existence over AMQP, because the management API may belong to another cluster
         if not await self._exists(spec.name):
             audit.check(rules.TOPIC, {spec.name: {"declaration": MISSING}}, kind="topic")
-        elif view is not None and spec.name in view.exchanges:
-            judge.topic(audit, spec, view)
+        elif snapshot is not None and spec.name in snapshot.exchanges:
+            checker.check_topic(audit, spec, snapshot)
         else:
-            if view is not None:
-                found = f"it knows no such topic, at {self._settings.management[0]}"
-                fix = "Set 'management_url' to the management API of the cluster that the messages go to."
+            if snapshot is not None:
+                found = f"the topic does not exist at {self._settings.management[0]}"
+                fix = "Set 'management_url' to the management API of the cluster that reliamq connects to."
                 audit.unseen(f"topic {spec.name}", "management API", found, fix)
-            await self._probe_topic(judge, audit, spec)
+            await self._probe_topic(checker, audit, spec)
         return audit.findings
 
-    async def _look_at_foreign(
-        self, judge: Judge, audit: Audit, spec: TopicSpec, foreign: Foreign, view: View | None
+    async def _check_external_topic(
+        self, checker: Checker, audit: Audit, spec: TopicSpec, foreign: Foreign, snapshot: TopologySnapshot | None
     ) -> Sequence[Finding]:
         exists = await source_exists(self._connection, self._settings, spec.name, foreign)
-        if exists and view is not None and (foreign.queue in view.queues or spec.name in view.exchanges):
-            judge.foreign_groups(audit, spec, foreign, view)
+        if exists and snapshot is not None and (foreign.queue in snapshot.queues or spec.name in snapshot.exchanges):
+            checker.check_external_groups(audit, spec, foreign, snapshot)
         elif exists:
-            await self._probe_topic(judge, audit, spec)
-        return [*audit.findings, *judge_source(judge, spec, foreign, view, exists=exists)]
+            await self._probe_topic(checker, audit, spec)
+        return [*audit.findings, *check_source(checker, spec, foreign, snapshot, exists=exists)]
 
     # --- without the management API --------------------------------------------------------------------------------
 
-    async def _probe_topic(self, judge: Judge, audit: Audit, spec: TopicSpec) -> None:
-        topic, queues = spec.name, [] if spec.foreign else [names.facts_queue(spec.name)]
+    async def _probe_topic(self, checker: Checker, audit: Audit, spec: TopicSpec) -> None:
+        topic = spec.name
+        queues = [] if spec.foreign else [names.size_limit_queue(spec.name)]
         for group in [group.name for group in spec.groups]:
             shares = await count_shares(self._connection, self._settings, topic, group)
             if shares and spec.foreign and spec.foreign.queue:
@@ -160,9 +182,10 @@ class _Audit:
             else:
                 queues += [names.share_queue(topic, group, share) for share in range(shares)]
                 queues += [names.ledger_queue(topic, group, share) for share in range(shares)]
+
         arguments = names.quorum_arguments(self._settings.replicas)
-        told = {quote(name): await probe(self._connection, self._settings, name, arguments) for name in queues}
-        judge.probed(audit, told)
+        observed = {quote(name): await probe(self._connection, self._settings, name, arguments) for name in queues}
+        checker.check_probed_queues(audit, observed)
 
     async def _exists(self, exchange: str) -> bool:
         return await exchange_exists(self._connection, self._settings, exchange)

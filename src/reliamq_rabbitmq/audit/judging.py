@@ -1,4 +1,4 @@
-"""Applies the audit's rules to what a cluster has told of itself.  Nothing here asks the cluster."""
+"""Applies the audit's rules to the data that was collected from a cluster. Nothing here does I/O."""
 
 from __future__ import annotations
 
@@ -11,147 +11,182 @@ from shlex import quote
 from reliamq.parts.rules import Audit, Rule, names_of
 from reliamq.spi import Durability, Foreign, TopicSpec
 from reliamq_rabbitmq.audit import rules, values
-from reliamq_rabbitmq.audit.management import Declared, Node, OperatorPolicy, Policy
+from reliamq_rabbitmq.audit.management import Node, OperatorPolicy, Policy, Resource
 from reliamq_rabbitmq.catalog import names
 from reliamq_rabbitmq.settings import RabbitmqSettings
 
-__all__ = ["OWN", "Judge"]
+__all__ = ["SHARED_QUEUE_PREFIX", "Checker"]
 
-OWN = "reliamq."
-"""How the names of reliamq's own queues begin."""
-MEMBERS_UNTOLD = "Look yourself: rabbitmq-queues quorum_status QUEUE"
-NODES_UNTOLD = "Ask again in some seconds, or look yourself: rabbitmq-diagnostics status"
-QUEUES_UNTOLD = "Let this user configure reliamq's queues, or see the management API."
-LOOK = "Look yourself: rabbitmqctl eval 'application:get_env(rabbit, {}).'"
-WITHOUT_PARTITIONS = (4, 3)
-"""Since that version there is no setting for what a node does when it has lost sight of others."""
+SHARED_QUEUE_PREFIX = "reliamq."
+"""The name prefix of the queues that all topics share."""
+UNREPORTED_MEMBERS_FIX = "Check manually: rabbitmq-queues quorum_status QUEUE"
+UNREPORTED_NODES_FIX = "Run the audit again in a few seconds, or check manually: rabbitmq-diagnostics status"
+UNREPORTED_QUEUES_FIX = "Grant this user the configure permission on reliamq's queues, or access to the management API."
+CHECK_MANUALLY = "Check manually: rabbitmqctl eval 'application:get_env(rabbit, {}).'"
+NO_PARTITION_HANDLING_SINCE = (4, 3)
+"""From this version on, there is no `cluster_partition_handling` setting."""
 
 
 @dataclass(frozen=True, slots=True)
-class Judge:
-    """Judges a cluster and its topics by the rules of the audit."""
+class Checker:
+    """Checks a cluster and its topics against the rules of the audit.
+
+    Attributes:
+        settings: This client's settings.
+        version: The RabbitMQ version of the connected node, or empty if it is unknown.
+        nodes: All nodes of the cluster, or None if the management API did not report them.
+        policies: The policies and operator policies of the virtual host.
+    """
 
     settings: RabbitmqSettings
-    version: tuple[int, ...]  # the RabbitMQ version of the node that answers; empty if it is not known
-    nodes: Sequence[Node] | None  # all nodes of the cluster; None if the management API did not tell them
+    version: tuple[int, ...]
+    nodes: Sequence[Node] | None
     policies: Sequence[Policy]
 
-    def audit(self, durability: Durability, queues: str) -> Audit:
-        """Begin an audit for topics of this durability.  queues: a regular expression for the names of their queues."""
-        host, nodes = self.settings.virtual_host, [node.name for node in self.nodes or () if node.running]
-        those = f"all --vhost-pattern {quote(f'^{re.escape(host)}$')} --queue-pattern {quote(queues)}"
-        grow = " && ".join(f"rabbitmq-queues grow {node} {those}" for node in nodes[:3] or ["NODE"])
+    def start_audit(self, durability: Durability, queue_pattern: str) -> Audit:
+        """Start an audit for topics of this durability, whose queues match the regular expression `queue_pattern`."""
+        host = self.settings.virtual_host
+        nodes = [node.name for node in self.nodes or () if node.running]
+        selector = f"all --vhost-pattern {quote(f'^{re.escape(host)}$')} --queue-pattern {quote(queue_pattern)}"
+        grow = " && ".join(f"rabbitmq-queues grow {node} {selector}" for node in nodes[:3] or ["NODE"])
         return Audit(durability, host=f"-p {quote(host)}", grow=grow)
 
     # --- the cluster -----------------------------------------------------------------------------------------------
 
-    def cluster(self, audit: Audit) -> None:
-        """Judge the nodes and this client, and report the settings that no API tells."""
-        settings, cluster = self.settings, f"cluster {self.settings.url}"
-        is_readable = settings.username is not None and not settings.tls
-        client = {"replicas": settings.replicas, "tls": "off" if is_readable else "on"}
+    def check_cluster(self, audit: Audit) -> None:
+        """Check the nodes and this client, and report the settings that no API exposes."""
+        settings = self.settings
+        cluster = f"cluster {settings.url}"
+
+        is_plaintext = settings.username is not None and not settings.tls
+        client = {"replicas": settings.replicas, "tls": "off" if is_plaintext else "on"}
         audit.check(rules.CLIENT, {"this client": client})
+
         if self.nodes is None:
             version = ".".join(map(str, self.version)) or None
-            audit.check(rules.NODE, {"that answers": {"version": version}}, kind="node")
+            audit.check(rules.NODE, {"in use": {"version": version}}, kind="node")
         else:
-            away = values.listed(node.name for node in self.nodes if not node.running)
-            audit.check(rules.CLUSTER, {cluster: {"nodes": len(self.nodes), "nodes that do not run": away}})
-            told = {node.name: values.node_values(node) for node in self.nodes if node.running}
-            audit.check(rules.NODE, told, kind="node", untold=NODES_UNTOLD)
-        least = f"It must be at least {int(settings.ack_timeout_seconds * 1000)}, see 'ack_timeout_seconds'."
-        audit.unseen(cluster, "consumer_timeout", "not told", f"{least} {LOOK.format('consumer_timeout')}")
-        if self.version < WITHOUT_PARTITIONS:
-            setting, least = "cluster_partition_handling", "It should be pause_minority, else groups may be forgotten."
-            audit.unseen(cluster, setting, "not told", f"{least} {LOOK.format(setting)}")
+            down = values.format_names(node.name for node in self.nodes if not node.running)
+            audit.check(rules.CLUSTER, {cluster: {"nodes": len(self.nodes), "nodes that do not run": down}})
+            observed = {node.name: values.node_values(node) for node in self.nodes if node.running}
+            audit.check(rules.NODE, observed, kind="node", untold=UNREPORTED_NODES_FIX)
+
+        advice = f"It must be at least {int(settings.ack_timeout_seconds * 1000)}; see 'ack_timeout_seconds'."
+        audit.unseen(
+            cluster, "consumer_timeout", "not reported", f"{advice} {CHECK_MANUALLY.format('consumer_timeout')}"
+        )
+
+        if self.version < NO_PARTITION_HANDLING_SINCE:
+            setting = "cluster_partition_handling"
+            advice = "It should be pause_minority, or groups declared during a network partition may be lost."
+            audit.unseen(cluster, setting, "not reported", f"{advice} {CHECK_MANUALLY.format(setting)}")
 
     # --- topics ----------------------------------------------------------------------------------------------------
 
-    def topic(self, audit: Audit, spec: TopicSpec, view: values.View) -> None:
-        """Judge a topic, its groups and all their queues by what the management API tells of them."""
-        topic, wanted = spec.name, [group.name for group in spec.groups]
-        groups = dict.fromkeys([*wanted, *view.groups(topic)])
-        told = {f"{name} of topic {topic}": view.group_values(topic, name, is_wanted=name in wanted) for name in groups}
-        audit.check(rules.TOPIC, {topic: view.topic_values(topic)}, kind="topic")
-        audit.check(rules.GROUP, told, kind="group")
-        ours = [names.group_exchange(topic, group) for group in groups]
-        self._exchanges(audit, [view.exchanges[topic]], "fanout")
-        self._exchanges(audit, [view.exchanges[name] for name in ours if name in view.exchanges], "topic")
-        facts = names.facts_queue(topic)
-        its = [queue for name, queue in view.queues.items() if name == facts or name.partition("/")[0] in ours]
-        self._queues(audit, its)
+    def check_topic(self, audit: Audit, spec: TopicSpec, snapshot: values.TopologySnapshot) -> None:
+        """Check a topic, its groups and all their queues."""
+        topic = spec.name
+        wanted = [group.name for group in spec.groups]
+        groups = dict.fromkeys([*wanted, *snapshot.groups(topic)])
+        observed = {
+            f"{name} of topic {topic}": snapshot.group_values(topic, name, is_wanted=name in wanted) for name in groups
+        }
+        audit.check(rules.TOPIC, {topic: snapshot.topic_values(topic)}, kind="topic")
+        audit.check(rules.GROUP, observed, kind="group")
 
-    def foreign_groups(self, audit: Audit, spec: TopicSpec, foreign: Foreign, view: values.View) -> None:
-        """Judge the groups of another program's topic, and the exchanges and queues that reliamq made for them."""
-        topic, groups = spec.name, [group.name for group in spec.groups]
-        told = {f"{name} of topic {topic}": view.foreign_group_values(topic, name, foreign) for name in groups}
-        audit.check(rules.GROUP, told, kind="group")
         ours = [names.group_exchange(topic, group) for group in groups]
-        self._exchanges(audit, [view.exchanges[name] for name in ours if name in view.exchanges], "topic")
-        self._queues(audit, [queue for name, queue in view.queues.items() if name.partition("/")[0] in ours])
+        self._check_exchanges(audit, [snapshot.exchanges[topic]], "fanout")
+        self._check_exchanges(audit, [snapshot.exchanges[name] for name in ours if name in snapshot.exchanges], "topic")
 
-    def own_queues(self, audit: Audit, view: values.View) -> None:
-        """Judge the queues that reliamq has for all topics together, such as the one of dead letters."""
-        expected = names.own_queues(self.settings.replicas)
-        there = [queue for name, queue in view.queues.items() if name in expected]
-        self._queues(audit, [queue for queue in there if queue.name == names.DEAD_LETTERS])
-        waiting = [queue for queue in there if queue.name != names.DEAD_LETTERS]
-        table = [*rules.WAITING, *rules.limits(self.settings)]
-        self._check_queues(
-            audit, waiting, table, lambda queue, _: {"arguments": values.arguments_of(queue, expected[queue.name])}
+        limit_queue = names.size_limit_queue(topic)
+        queues = [
+            queue for name, queue in snapshot.queues.items() if name == limit_queue or name.partition("/")[0] in ours
+        ]
+        self._check_regular_queues(audit, queues)
+
+    def check_external_groups(
+        self, audit: Audit, spec: TopicSpec, foreign: Foreign, snapshot: values.TopologySnapshot
+    ) -> None:
+        """Check the groups of an external topic, and the exchanges and queues that reliamq declared for them."""
+        topic = spec.name
+        groups = [group.name for group in spec.groups]
+        observed = {f"{name} of topic {topic}": snapshot.external_group_values(topic, name, foreign) for name in groups}
+        audit.check(rules.GROUP, observed, kind="group")
+
+        ours = [names.group_exchange(topic, group) for group in groups]
+        self._check_exchanges(audit, [snapshot.exchanges[name] for name in ours if name in snapshot.exchanges], "topic")
+        self._check_regular_queues(
+            audit, [queue for name, queue in snapshot.queues.items() if name.partition("/")[0] in ours]
         )
 
-    def probed(self, audit: Audit, told: Mapping[str, values.Values]) -> None:
-        """Judge queues that the management API does not show, by what AMQP tells of each."""
-        audit.check(rules.PROBED, told, kind="queue", untold=QUEUES_UNTOLD)
-        audit.check(rules.MEMBERS, told, kind="queue")
+    def check_shared_queues(self, audit: Audit, snapshot: values.TopologySnapshot) -> None:
+        """Check the dead-letter queue and the delay queues, which all topics share."""
+        expected = names.shared_queues(self.settings.replicas)
+        existing = [queue for name, queue in snapshot.queues.items() if name in expected]
+        self._check_regular_queues(audit, [queue for queue in existing if queue.name == names.DEAD_LETTERS])
 
-    def _exchanges(self, audit: Audit, exchanges: Sequence[Declared], kind: str) -> None:
-        """Judge how exchanges were declared, and the policies on them.  kind: the type that they should have."""
-        told = {quote(exchange.name): values.exchange_values(exchange, kind) for exchange in exchanges}
-        audit.check(rules.EXCHANGE, told, kind="exchange")
+        def compare_arguments(queue: Resource, _: Sequence[Policy]) -> values.Values:
+            return {"arguments": values.describe_arguments(queue, expected[queue.name])}
+
+        delay_queues = [queue for queue in existing if queue.name != names.DEAD_LETTERS]
+        table = [*rules.DELAY_QUEUE, *rules.limits(self.settings)]
+        self._check_queues(audit, delay_queues, table, compare_arguments)
+
+    def check_probed_queues(self, audit: Audit, observed: Mapping[str, values.Values]) -> None:
+        """Check queues that could only be inspected over AMQP."""
+        audit.check(rules.PROBED, observed, kind="queue", untold=UNREPORTED_QUEUES_FIX)
+        audit.check(rules.MEMBERS, observed, kind="queue")
+
+    def _check_exchanges(self, audit: Audit, exchanges: Sequence[Resource], kind: str) -> None:
+        """Check exchanges that should have the type `kind`, and their policies."""
+        observed = {quote(exchange.name): values.exchange_values(exchange, kind) for exchange in exchanges}
+        audit.check(rules.EXCHANGE, observed, kind="exchange")
         for exchange in exchanges:
-            for policy in values.in_effect(self.policies, exchange):
+            for policy in values.effective_policies(self.policies, exchange):
                 _check_policy(audit, [rules.ALTERNATE], policy, policy.definition, [exchange.name])
 
-    def _queues(self, audit: Audit, queues: Sequence[Declared]) -> None:
-        """Judge queues other than those in which messages wait for a late retry."""
+    def _check_regular_queues(self, audit: Audit, queues: Sequence[Resource]) -> None:
+        """Check queues other than the delay queues."""
         limits = partial(values.limit_values, version=self.version)
         self._check_queues(audit, queues, rules.limits(self.settings), limits)
 
     def _check_queues(
         self,
         audit: Audit,
-        queues: Sequence[Declared],
+        queues: Sequence[Resource],
         table: Sequence[Rule],
-        declared: Callable[[Declared, Sequence[Policy]], values.Values],
+        get_settings: Callable[[Resource, Sequence[Policy]], values.Values],
     ) -> None:
-        """Judge queues and their policies by the rules in `table`.
+        """Check queues and their policies.
 
-        declared: a function that returns the settings of a queue that has these policies.
+        Args:
+            audit: Collects the findings.
+            queues: The queues.
+            table: The rules for the arguments and policies of quorum queues.
+            get_settings: Returns a queue's own settings, given the policies that apply to it.
         """
         audit.check(rules.QUEUE, {quote(queue.name): vars(queue) for queue in queues}, kind="queue")
+
         quorum = {
-            quote(queue.name): (queue, values.in_effect(self.policies, queue))
+            quote(queue.name): (queue, values.effective_policies(self.policies, queue))
             for queue in queues
             if queue.type == "quorum"
         }
         members = {name: values.member_values(queue) for name, (queue, _) in quorum.items()}
-        audit.check(rules.MEMBERS, members, kind="queue", untold=MEMBERS_UNTOLD)
-        audit.check(table, {name: declared(*ruled) for name, ruled in quorum.items()}, kind="queue")
+        audit.check(rules.MEMBERS, members, kind="queue", untold=UNREPORTED_MEMBERS_FIX)
+        own_settings = {name: get_settings(queue, policies) for name, (queue, policies) in quorum.items()}
+        audit.check(table, own_settings, kind="queue")
+
         for policy in self.policies:
-            if under := [ruled for ruled in quorum.values() if policy in ruled[1]]:
-                told = values.policy_values(policy, under)
-                _check_policy(audit, table, policy, told, [queue.name for queue, _ in under])
+            if affected := [(queue, policies) for queue, policies in quorum.values() if policy in policies]:
+                observed = values.policy_values(policy, affected)
+                _check_policy(audit, table, policy, observed, [queue.name for queue, _ in affected])
 
 
 def _check_policy(
-    audit: Audit, table: Sequence[Rule], policy: Policy, told: values.Values, those: Sequence[str]
+    audit: Audit, table: Sequence[Rule], policy: Policy, observed: values.Values, targets: Sequence[str]
 ) -> None:
-    """Judge the settings of a policy, `told`, by the rules in `table`.
-
-    those: the names of the queues or exchanges on which the policy is in effect.
-    """
-    is_operators = isinstance(policy, OperatorPolicy)
-    kind = f"{names_of(those)} under {'operator ' if is_operators else ''}policy"
-    audit.check(rules.of_policy(table, operator=is_operators), {quote(policy.name): told}, kind=kind)
+    """Check the settings of a policy that applies to the queues or exchanges named in `targets`."""
+    is_operator = isinstance(policy, OperatorPolicy)
+    kind = f"{names_of(targets)} under {'operator ' if is_operator else ''}policy"
+    audit.check(rules.of_policy(table, operator=is_operator), {quote(policy.name): observed}, kind=kind)

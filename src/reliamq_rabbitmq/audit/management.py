@@ -1,6 +1,6 @@
-"""Asks RabbitMQ's management HTTP API, and changes nothing.  A question without an answer raises ManagementError.
+"""A read-only client for RabbitMQ's management HTTP API. Any failed request raises ManagementError.
 
-Queues are asked for without their statistics, which are seconds old and slow to collect.
+Queues are requested without their statistics, which are seconds old and slow to collect.
 """
 
 from __future__ import annotations
@@ -10,7 +10,8 @@ import re
 import ssl
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
-from shlex import quote as quoted
+from http import HTTPStatus
+from shlex import quote as shell_quote
 from typing import Any, TypeVar
 from urllib.parse import quote
 
@@ -19,24 +20,23 @@ from pydantic import BaseModel, Field, TypeAdapter, ValidationError
 
 from reliamq_rabbitmq.settings import RabbitmqSettings
 
-__all__ = ["Declared", "Management", "ManagementError", "Node", "OperatorPolicy", "Policy", "open_management"]
+__all__ = ["ManagementClient", "ManagementError", "Node", "OperatorPolicy", "Policy", "Resource", "open_management"]
 
 T = TypeVar("T")
-PAGE = 500
-NAMES_AT_ONCE = 10
-"""How many names one request asks for, so that their pattern is not too long for a URL."""
+PAGE_SIZE = 500
+NAMES_PER_REQUEST = 10
+"""The number of names in one request, which keeps the pattern short enough for a URL."""
 CONNECT_SECONDS = 3.0
-OK, UNAUTHORIZED, FORBIDDEN, NOT_FOUND = 200, 401, 403, 404
 NODE_COLUMNS = (
     "name,running,partitions,mem_alarm,disk_free_alarm,disk_free_limit,applications.name,applications.version"
 )
-ENABLE = (
-    "Enable it on each node (rabbitmq-plugins enable rabbitmq_management) and set 'management_url' to where it listens."
+ENABLE_PLUGIN = (
+    "Enable the plugin on each node (rabbitmq-plugins enable rabbitmq_management), and set 'management_url' to its URL."
 )
-ELSEWHERE = "Set 'management_url' to where the management API listens."
+SET_URL = "Set 'management_url' to the URL of the management API."
 
 
-class Declared(BaseModel):
+class Resource(BaseModel):
     """An exchange or a queue, as it was declared."""
 
     name: str
@@ -46,20 +46,20 @@ class Declared(BaseModel):
     internal: bool = False
     exclusive: bool = False
     arguments: dict[str, Any]
-    policy: str | None = None  # the name of the users' policy that is in effect
-    members: frozenset[str] | None = None  # the nodes that have a quorum queue; None if the broker does not tell
-    online: frozenset[str] | None = None  # those of them that are online
+    policy: str | None = None  # the name of the effective policy
+    members: frozenset[str] | None = None  # the nodes with a replica of a quorum queue; None if not reported
+    online: frozenset[str] | None = None  # the members that are online
 
 
 class Policy(BaseModel):
-    """A policy that users have set."""
+    """A policy, whose definition maps the names of settings to values."""
 
     name: str
-    definition: dict[str, Any]  # its settings, by their names
+    definition: dict[str, Any]
 
 
 class OperatorPolicy(Policy):
-    """A policy that operators have set, which is in effect besides the policy of users."""
+    """An operator policy, which applies in addition to a queue's regular policy."""
 
     pattern: re.Pattern[str]
     applies_to: str = Field(alias="apply-to")
@@ -69,7 +69,7 @@ class OperatorPolicy(Policy):
 class Node(BaseModel):
     name: str
     running: bool
-    partitions: list[str] = []  # the names of the nodes that it has lost sight of
+    partitions: list[str] = []  # the nodes from which a network partition separates it
     mem_alarm: bool = False
     disk_free_alarm: bool = False
     disk_free_limit: int | str | None = None
@@ -82,115 +82,130 @@ class _Binding(BaseModel):
 
 
 class _Page(BaseModel):
-    items: list[Declared]
+    items: list[Resource]
     page_count: int
 
 
 class ManagementError(Exception):
-    """The management API did not answer a question."""
+    """A request to the management API failed.
+
+    Attributes:
+        detail: The reason, which contains no password.
+        fix: What to do about it.
+        reached: False if no server responded at all.
+    """
 
     def __init__(self, detail: str, fix: str, *, reached: bool = True) -> None:
-        super().__init__(detail)  # the reason, without passwords
-        # fix: what to do about it.  reached: False if no server answered at all
-        self.detail, self.fix, self.reached = detail, fix, reached
+        super().__init__(detail)
+        self.detail = detail
+        self.fix = fix
+        self.reached = reached
 
 
-class Management:
-    """Asks the management API of one node, which tells of all nodes."""
+class ManagementClient:
+    """Queries the management API at one `http(s)://host:port`. Any node reports on the whole cluster."""
 
     def __init__(self, client: httpx.AsyncClient, settings: RabbitmqSettings, address: str) -> None:
-        self._client, self._settings, self._address = client, settings, address  # http(s)://host:port
+        self._client = client
+        self._settings = settings
+        self._address = address
         self._host = quote(settings.virtual_host, safe="")
 
-    async def greeted(self) -> Management | ManagementError:
-        """Return this object if the API answers and lets the user in, or the error that says why not."""
+    async def check_access(self) -> ManagementClient | ManagementError:
+        """Return this client if the API responds and accepts the credentials, or else the error."""
         try:
-            await self._ask("overview")
+            await self._get("overview")
         except ManagementError as error:
             return error
         return self
 
     async def nodes(self) -> list[Node]:
-        """Return all nodes of the cluster, running or not.  Raises ManagementError."""
-        return _read(list[Node], await self._ask("nodes", columns=NODE_COLUMNS))
+        """Return all nodes of the cluster, running or not."""
+        return _parse(list[Node], await self._get("nodes", columns=NODE_COLUMNS))
 
-    async def exchanges(self, parts: Sequence[str]) -> Mapping[str, Declared]:
+    async def exchanges(self, parts: Sequence[str]) -> Mapping[str, Resource]:
         """Return the exchanges of the virtual host whose names contain one of `parts`, by name."""
-        return await self._named("exchanges", parts)
+        return await self._search("exchanges", parts)
 
-    async def queues(self, parts: Sequence[str]) -> Mapping[str, Declared]:
+    async def queues(self, parts: Sequence[str]) -> Mapping[str, Resource]:
         """Return the queues of the virtual host whose names contain one of `parts`, by name."""
-        return await self._named("queues", parts)
+        return await self._search("queues", parts)
 
     async def bindings(self, exchange: str) -> frozenset[tuple[str, str]]:
-        """Return the queues and exchanges bound to an exchange, with their routing keys; none if it does not exist."""
+        """Return an exchange's (destination, binding key) pairs, or none if it does not exist."""
         path = f"exchanges/{self._host}/{quote(exchange, safe='')}/bindings/source"
-        bindings = _read(list[_Binding], await self._ask(path, otherwise=[]))
+        bindings = _parse(list[_Binding], await self._get(path, if_missing=[]))
         return frozenset((binding.destination, binding.routing_key) for binding in bindings)
 
     async def policies(self) -> list[Policy]:
-        """Return the policies of the virtual host, both of users and of operators."""
-        users = _read(list[Policy], await self._ask(f"policies/{self._host}"))
-        return [*users, *_read(list[OperatorPolicy], await self._ask(f"operator-policies/{self._host}"))]
+        """Return the policies and the operator policies of the virtual host."""
+        users = _parse(list[Policy], await self._get(f"policies/{self._host}"))
+        return [*users, *_parse(list[OperatorPolicy], await self._get(f"operator-policies/{self._host}"))]
 
     async def has_flag(self, name: str) -> bool:
-        """Return whether a feature flag is enabled.  Raises ManagementError, also if the user is no administrator."""
-        flags = _read(list[dict[str, Any]], await self._ask("feature-flags"))
+        """Return whether a feature flag is enabled. This request needs the `administrator` tag."""
+        flags = _parse(list[dict[str, Any]], await self._get("feature-flags"))
         return any(flag.get("name") == name and flag.get("state") == "enabled" for flag in flags)
 
-    async def _named(self, path: str, parts: Sequence[str]) -> Mapping[str, Declared]:
-        """Return the exchanges or queues whose names contain one of `parts`.  path: `exchanges` or `queues`."""
-        found = dict[str, Declared]()
-        for start in range(0, len(parts), NAMES_AT_ONCE):
-            pattern = "|".join(map(re.escape, parts[start : start + NAMES_AT_ONCE]))
-            number, pages = 1, 1
-            while number <= pages:
-                query: dict[str, str | int] = {
-                    "name": pattern,
-                    "use_regex": "true",
-                    "disable_stats": "true",
-                    "page_size": PAGE,
-                }
-                page = _read(_Page, await self._ask(f"{path}/{self._host}", **query, page=number))
-                found |= {one.name: one for one in page.items}
-                number, pages = number + 1, page.page_count
+    async def _search(self, path: str, parts: Sequence[str]) -> Mapping[str, Resource]:
+        """Return the `exchanges` or `queues`, as `path` says, whose names contain one of `parts`."""
+        found: dict[str, Resource] = {}
+        for start in range(0, len(parts), NAMES_PER_REQUEST):
+            query: dict[str, str | int] = {
+                "name": "|".join(map(re.escape, parts[start : start + NAMES_PER_REQUEST])),
+                "use_regex": "true",
+                "disable_stats": "true",
+                "page_size": PAGE_SIZE,
+            }
+
+            number = 1
+            page_count = 1
+            while number <= page_count:
+                page = _parse(_Page, await self._get(f"{path}/{self._host}", **query, page=number))
+                found |= {resource.name: resource for resource in page.items}
+                number += 1
+                page_count = page.page_count
         return found
 
-    async def _ask(self, path: str, *, otherwise: Any = None, **query: str | int) -> Any:
-        """Return the answer to a GET request.  otherwise: what to return if `path` does not exist; None: an error."""
+    async def _get(self, path: str, *, if_missing: Any = None, **query: str | int) -> Any:
+        """Send a GET request and return its JSON. For a 404, return `if_missing` unless that is None."""
         try:
             response = await self._client.get(f"{self._address}/api/{path}", params=query)
         except (httpx.HTTPError, httpx.InvalidURL) as error:
-            detail = f"nobody answers at {self._address}: {str(error) or type(error).__name__}"
-            raise ManagementError(detail, ENABLE, reached=False) from error
-        if response.status_code == NOT_FOUND and otherwise is not None:
-            return otherwise
-        if response.status_code != OK:
-            raise self._refusal(response)
+            detail = f"no response from {self._address}: {str(error) or type(error).__name__}"
+            raise ManagementError(detail, ENABLE_PLUGIN, reached=False) from error
+
+        if response.status_code == HTTPStatus.NOT_FOUND and if_missing is not None:
+            return if_missing
+        if response.status_code != HTTPStatus.OK:
+            raise self._status_error(response)
+
         try:
             return response.json()
         except ValueError as error:
-            raise ManagementError(f"{self._address} answers no JSON", ELSEWHERE) from error
+            raise ManagementError(f"{self._address} did not return JSON", SET_URL) from error
 
-    def _refusal(self, response: httpx.Response) -> ManagementError:
-        user, reason = quoted(self._settings.credentials[0]), _reason(response)
-        detail = f"{self._address} answers {response.status_code} {reason}".rstrip()
-        if response.status_code not in (UNAUTHORIZED, FORBIDDEN):
-            return ManagementError(detail, ELSEWHERE)
+    def _status_error(self, response: httpx.Response) -> ManagementError:
+        user = shell_quote(self._settings.credentials[0])
+        reason = _reason(response)
+        detail = f"{self._address} returned {response.status_code} {reason}".rstrip()
+        if response.status_code not in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
+            return ManagementError(detail, SET_URL)
+
         if "virtual host" in reason:
-            permit = f"set_permissions -p {quoted(self._settings.virtual_host)} {user} '.*' '.*' '.*'"
+            command = f"set_permissions -p {shell_quote(self._settings.virtual_host)} {user} '.*' '.*' '.*'"
         else:
-            permit = f"set_user_tags {user} {'administrator' if 'administrator' in reason else 'monitoring'}"
-        return ManagementError(f"{detail} to user {user}", f"Correct user and password, or: rabbitmqctl {permit}")
+            command = f"set_user_tags {user} {'administrator' if 'administrator' in reason else 'monitoring'}"
+        return ManagementError(f"{detail} for user {user}", f"Correct the credentials, or: rabbitmqctl {command}")
 
 
-def _read(kind: type[T], told: Any) -> T:
+def _parse(kind: type[T], data: Any) -> T:
     try:
-        return TypeAdapter(kind).validate_python(told)
+        return TypeAdapter(kind).validate_python(data)
     except ValidationError as error:
         first = error.errors()[0]
-        detail = f"the management API answers otherwise than reliamq knows it: {first['loc']} {first['msg']}"
-        raise ManagementError(detail, "Look yourself, and tell reliamq's developers.") from error
+        detail = f"unexpected response from the management API: {first['loc']} {first['msg']}"
+        raise ManagementError(detail, "Check this manually, and report it to reliamq's developers.") from error
 
 
 def _reason(response: httpx.Response) -> str:
@@ -201,19 +216,18 @@ def _reason(response: httpx.Response) -> str:
 
 
 @asynccontextmanager
-async def open_management(settings: RabbitmqSettings) -> AsyncIterator[Management | ManagementError]:
-    """Yield the management API of a node that answers, or the error that says why none does."""
+async def open_management(settings: RabbitmqSettings) -> AsyncIterator[ManagementClient | ManagementError]:
+    """Yield a client for a node whose management API responds, or the error if none does."""
     seconds = settings.request_timeout_seconds
     async with httpx.AsyncClient(
         auth=settings.credentials,
         verify=settings.ssl_context() or ssl.create_default_context(),
         timeout=httpx.Timeout(seconds, connect=min(seconds, CONNECT_SECONDS)),
-        trust_env=False,  # no proxy of the environment gets to see the password
+        trust_env=False,  # so that no proxy from the environment sees the password
     ) as client:
-        # All at once: where a firewall swallows what is sent, each question would take its time
-        # Without `management_url` these are all nodes
-        asking = [Management(client, settings, address).greeted() for address in settings.management]
-        answers = await asyncio.gather(*asking)
-        refusals = [answer for answer in answers if isinstance(answer, ManagementError)]
-        there = [answer for answer in answers if isinstance(answer, Management)]
-        yield there[0] if there else max(refusals, key=lambda refusal: refusal.reached)
+        # Try all addresses concurrently, because each would time out behind a firewall that drops packets
+        checks = [ManagementClient(client, settings, address).check_access() for address in settings.management]
+        results = await asyncio.gather(*checks)
+        errors = [result for result in results if isinstance(result, ManagementError)]
+        available = [result for result in results if isinstance(result, ManagementClient)]
+        yield available[0] if available else max(errors, key=lambda error: error.reached)

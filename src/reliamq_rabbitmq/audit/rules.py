@@ -1,8 +1,7 @@
 """The rules of the audit: what must hold on RabbitMQ so that a confirmed message is not lost.
 
-The `fix` of a rule says what to do.  Besides the names in braces that `reliamq.parts.rules.Rule` explains, it
-may contain `{host}`, which stands for the option that names the virtual host, and `{grow}`, which stands for the
-command that adds members to the queues that are judged together.
+A rule's `fix` may contain the placeholders that `reliamq.parts.rules.Rule` describes, and two more: `{host}` is the
+command-line option for the virtual host, and `{grow}` is the command that adds members to the audited queues.
 """
 
 from __future__ import annotations
@@ -17,192 +16,194 @@ from reliamq_rabbitmq.catalog.names import NO_DELIVERY_LIMIT
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.connection import version_in
 
-RISKS, NOTE = Severity.RISKS, Severity.NOTE
+RISKS = Severity.RISKS
+NOTE = Severity.NOTE
 always = partial(Rule, needed_for=Durability.DEVELOPMENT)
-"""A rule that one machine can keep as well as several."""
-copies = partial(Rule, needed_for=Durability.REPLICATED)
-"""A rule that only several machines can keep.  Breaking it is one step milder where one copy is enough: a quorum queue
-confirms from the disk.
+"""Creates a rule that applies to a single node as much as to a cluster."""
+replicated = partial(Rule, needed_for=Durability.REPLICATED)
+"""Creates a rule that only a cluster can satisfy. A violation is one level milder for topics that need only one copy,
+because a quorum queue confirms a message after writing it to disk.
 """
 
-# --- words that values and rules share --------------------------------------------------------------------------------
+# --- values that `audit.values` reports and the rules match -----------------------------------------------------------
 
 AS_DECLARED = "as reliamq declares it"
-UNWANTED = "none, and nobody asks for the group here"
-STRANGERS = "none bound, and other queues or exchanges are"
+UNUSED_GROUP = "none, and this application does not use the group"
+ONLY_EXTERNAL_BINDINGS = "none bound, but other queues or exchanges are"
 DROPPING = "and a full queue drops its oldest messages"
-NO_MAJORITY = "which is no majority"
+NO_MAJORITY = "which is not a majority"
 LENGTHS = ("max-length", "max-length-bytes")
 STREAM_QUEUE = "feature flag stream_queue"
 
 
-def _lacks(words: str) -> Callable[[object], bool]:
-    return lambda found: words not in str(found)
+def _lacks(text: str) -> Callable[[object], bool]:
+    return lambda found: text not in str(found)
 
 
 # --- topics, groups and their exchanges -------------------------------------------------------------------------------
 
 DECLARE = "Start the application once, or call 'await app.declare()'."
-UNBIND = "Delete the bindings that reliamq did not make and that nobody needs."
+UNBIND = "Delete the bindings that reliamq did not create, unless another application needs them."
 REPLACE_EXCHANGE = "Stop the publishers, delete the exchange {name}, then call 'await app.declare()'."
 
-UNROUTABLE = "Publishing is rejected as unroutable; nothing that was confirmed is lost."
-NO_FACTS = "Nobody can publish, because what the topic was declared with is written there."
-NOBODY = "Messages are confirmed because others get them, and no group does."
-MORE = "These get each message too; when they are full, publishing is refused."
-MISSES = "Messages are confirmed without this group where another group gets them."
-FOREIGN = "Messages that other programs publish with routing keys of their own are confirmed, and no worker gets them."
-UNHEARD = "The group's members do not hear of one another, and get no share of its messages."
-GONE = (
-    "What was in them is gone, and new messages are refused, or confirmed without them where another group gets them."
+UNROUTABLE = "Publishing is rejected as unroutable. No confirmed message is lost."
+NO_SIZE_LIMIT = "Publishing fails, because this queue stores the topic's message size limit."
+NO_GROUP_BOUND = "Messages are confirmed because other queues receive them, but no consumer group does."
+EXTRA_BINDINGS = "These also receive every message. When one of them is full, publishing is rejected."
+GROUP_SKIPPED = "If another group receives a message, it is confirmed although this group misses it."
+NO_FALLBACK_ROUTE = (
+    "Messages that external publishers send with their own routing keys are confirmed but never handled."
 )
-TWICE = "These queues get messages that belong to another queue too: they are handled twice, in any order."
-STUCK = "What waits in the broker for a late retry does not come back to these queues."
-HIDDEN = "What no queue of the group gets goes there, and is confirmed instead of refused."
+NO_MEMBERS_EXCHANGE = "The group's consumers cannot discover each other, and are assigned no partitions."
+QUEUES_MISSING = "Their messages are lost. New messages are rejected, or confirmed if another group receives them."
+DUPLICATE_ROUTES = "These queues also receive another partition's messages, which are handled twice and out of order."
+RETRIES_UNROUTABLE = "Delayed retries cannot return to these queues."
+UNROUTABLE_HIDDEN = "Messages that match no queue of the group go there, and are confirmed instead of rejected."
 
 TOPIC = (
     always("declaration", "declared", UNROUTABLE, DECLARE, RISKS),
-    always("facts", "declared", NO_FACTS, DECLARE),
-    always("groups", ("bound", "none bound"), NOBODY, DECLARE, required="bound"),
+    always("facts", "declared", NO_SIZE_LIMIT, DECLARE),
+    always("groups", ("bound", "none bound"), NO_GROUP_BOUND, DECLARE, required="bound"),
     always("groups", "bound", UNROUTABLE, DECLARE, RISKS),
-    always("other bindings", "none", MORE, UNBIND, NOTE),
+    always("other bindings", "none", EXTRA_BINDINGS, UNBIND, NOTE),
 )
 GROUP = (
-    always("declaration", "declared", MISSES, DECLARE),
-    always("binding", ("bound", UNWANTED), MISSES, DECLARE, required="bound"),
-    always("binding", "bound", MISSES, DECLARE, RISKS),
-    always("binding for other routing keys", "bound", FOREIGN, DECLARE, RISKS),
-    always("members exchange", "declared", UNHEARD, DECLARE, RISKS),
-    always("missing queues", "none", GONE, DECLARE),
-    always("missing bindings", "none", MISSES, DECLARE),
-    always("other bindings", "none", TWICE, UNBIND, RISKS),
-    always("queues without late retries", "none", STUCK, DECLARE, RISKS),
+    always("declaration", "declared", GROUP_SKIPPED, DECLARE),
+    always("binding", ("bound", UNUSED_GROUP), GROUP_SKIPPED, DECLARE, required="bound"),
+    always("binding", "bound", GROUP_SKIPPED, DECLARE, RISKS),
+    always("binding for other routing keys", "bound", NO_FALLBACK_ROUTE, DECLARE, RISKS),
+    always("members exchange", "declared", NO_MEMBERS_EXCHANGE, DECLARE, RISKS),
+    always("missing queues", "none", QUEUES_MISSING, DECLARE),
+    always("missing bindings", "none", GROUP_SKIPPED, DECLARE),
+    always("other bindings", "none", DUPLICATE_ROUTES, UNBIND, RISKS),
+    always("queues without late retries", "none", RETRIES_UNROUTABLE, DECLARE, RISKS),
 )
-ALTERNATE = always("alternate-exchange", "none", HIDDEN, REPLACE_EXCHANGE, RISKS)
+ALTERNATE = always("alternate-exchange", "none", UNROUTABLE_HIDDEN, REPLACE_EXCHANGE, RISKS)
 EXCHANGE = (
-    always("type", AS_DECLARED, "Messages reach other queues than they should, or none.", REPLACE_EXCHANGE),
-    always("durable", "true", "Its bindings are gone with its nodes, and messages go nowhere.", REPLACE_EXCHANGE),
-    always("auto_delete", "false", "It is deleted with its last binding.", REPLACE_EXCHANGE),
-    always("internal", "false", "Publishing to it is refused.", REPLACE_EXCHANGE),
+    always("type", AS_DECLARED, "Messages are routed to the wrong queues, or to none.", REPLACE_EXCHANGE),
+    always("durable", "true", "A restart deletes it and its bindings, so messages are not routed.", REPLACE_EXCHANGE),
+    always("auto_delete", "false", "It is deleted when its last binding is removed.", REPLACE_EXCHANGE),
+    always("internal", "false", "Publishing to it is rejected.", REPLACE_EXCHANGE),
     ALTERNATE,
 )
 
 # --- queues -----------------------------------------------------------------------------------------------------------
 
-REPLACE = "Have its messages handled, then: rabbitmqctl delete_queue {host} {name}; then call 'await app.declare()'."
+REPLACE = "Drain the queue, then: rabbitmqctl delete_queue {host} {name}; then call 'await app.declare()'."
 REPLACE_EMPTY = REPLACE.replace("{name}", "{name} --if-empty")  # RabbitMQ has no such check for quorum queues
-START = "Start the nodes that are away; never delete the queue, or a member that is away."
+START_NODES = "Start the nodes that are down. Never delete the queue or an offline member."
 
-ONE_NODE = "Only a quorum queue is on more than one node; this one is lost with its own."
-LAST_COPY = "The only copy of a confirmed message is lost with its node's disk."
-TWO_COPIES = "With one node away nothing can be published, and one copy is left."
-STANDSTILL = "Publishing and handling stop until a majority of the members is back."
-ONE_MORE = "When a further member fails, publishing and handling may stop."
-OTHERWISE = "It may drop messages, have them on one node alone, or hand them out in any order."
-EARLY = "What waits here for a late retry comes back at another time than it should."
-UNCONFIRMED = "What waits here for a late retry is handed on without a confirm, and is lost where that fails."
+NOT_REPLICATED = "Only quorum queues are replicated. This queue is lost if its node is."
+ONE_COPY = "The only copy of a confirmed message is lost if its node's disk fails."
+TWO_COPIES = "If one node is down, publishing stops and only one copy is left."
+NO_QUORUM = "Publishing and consuming stop until a majority of the members is online."
+QUORUM_AT_RISK = "If another member fails, publishing and consuming may stop."
+WRONG_ARGUMENTS = "The queue may drop messages, store them on only one node, or deliver them out of order."
+WRONG_DELAY = "Delayed retries in this queue return at the wrong time."
+AT_MOST_ONCE = "Delayed retries in this queue are dead-lettered at most once, and are lost if forwarding fails."
 
 QUEUE = (
-    always("type", "quorum", ONE_NODE, REPLACE_EMPTY),
-    always("durable", "true", "A transient queue and its messages are gone with its node.", REPLACE_EMPTY),
-    always("auto_delete", "false", "It is deleted, messages and all, with its last consumer.", REPLACE_EMPTY),
-    always("exclusive", "false", "It is deleted, messages and all, with its owner's connection.", REPLACE_EMPTY),
+    always("type", "quorum", NOT_REPLICATED, REPLACE_EMPTY),
+    always("durable", "true", "A transient queue and its messages are lost when its node restarts.", REPLACE_EMPTY),
+    always("auto_delete", "false", "It is deleted with its messages when its last consumer leaves.", REPLACE_EMPTY),
+    always("exclusive", "false", "It is deleted with its messages when its connection closes.", REPLACE_EMPTY),
 )
 MEMBERS = (
-    copies("members", 2, LAST_COPY, "{grow}", required="at least 3"),
-    copies("members", 3, TWO_COPIES, "{grow}", RISKS),
-    copies("members online", _lacks(NO_MAJORITY), STANDSTILL, START, required="all", passing=True),
-    copies("members online", "all", ONE_MORE, START, RISKS, passing=True),
+    replicated("members", 2, ONE_COPY, "{grow}", required="at least 3"),
+    replicated("members", 3, TWO_COPIES, "{grow}", RISKS),
+    replicated("members online", _lacks(NO_MAJORITY), NO_QUORUM, START_NODES, required="all", passing=True),
+    replicated("members online", "all", QUORUM_AT_RISK, START_NODES, RISKS, passing=True),
 )
 PROBED = (
-    always("declaration", _lacks("missing"), GONE, DECLARE, required="declared"),
-    always("declaration", AS_DECLARED, OTHERWISE, REPLACE),
+    always("declaration", _lacks("missing"), QUEUES_MISSING, DECLARE, required="declared"),
+    always("declaration", AS_DECLARED, WRONG_ARGUMENTS, REPLACE),
 )
-"""For a queue of which only AMQP tells something."""
-WAITING = (
-    always("arguments", AS_DECLARED, f"{EARLY} Or: {UNCONFIRMED}", REPLACE),
-    always("message-ttl", "none", EARLY, REPLACE, RISKS),
-    always("overflow", "reject-publish", UNCONFIRMED, REPLACE),
+"""The rules for a queue that can only be inspected over AMQP."""
+DELAY_QUEUE = (
+    always("arguments", AS_DECLARED, f"{WRONG_DELAY} Or: {AT_MOST_ONCE}", REPLACE),
+    always("message-ttl", "none", WRONG_DELAY, REPLACE, RISKS),
+    always("overflow", "reject-publish", AT_MOST_ONCE, REPLACE),
 )
-"""For the queues in which late retries wait; the limits of every queue come after these."""
+"""The rules for delay queues, which take precedence over those of `limits`."""
 
-# --- what a queue's arguments set, or a policy ------------------------------------------------------------------------
+# --- queue arguments and policies -------------------------------------------------------------------------------------
 
-ANY_ORDER = "Two members may get messages of one key at once: they are handled in any order."
-EXPIRES = "The broker removes messages that are so many milliseconds old, handled or not."
-DELETED = "The broker deletes the queue, messages and all, when nobody consumes from it for so many milliseconds."
-GIVEN_UP = "A message that was given back so often, by restarts too, is dropped."
-DROPS = "A full queue drops its oldest messages, handled or not."
-REFUSES = "When it is full, publishing is refused; groups with room have the message, again with each try."
-MAY_DROP = "With a limit of its length, which a policy can set at any time, its oldest messages are dropped."
-LATE = "What a worker gives back when it stops comes back after later messages of its key."
-TAKEN_BACK = "The broker takes back what a slow handler holds, by closing the channel, before reliamq renews it."
+OUT_OF_ORDER = "Two consumers may receive messages with the same key at once, and handle them out of order."
+MESSAGES_EXPIRE = "The broker drops messages after this many milliseconds, even if they have not been handled."
+QUEUE_EXPIRES = "The broker deletes the queue and its messages after this many milliseconds without a consumer."
+DELIVERY_LIMITED = "A message is dropped after this many redeliveries, including those caused by restarts."
+DROPS_WHEN_FULL = "A full queue drops its oldest messages, even if they have not been handled."
+REJECTS_WHEN_FULL = "When the queue is full, publishing is rejected, and each retry duplicates it in other groups."
+MAY_DROP = "If the queue gets a length limit, which a policy can set at any time, it drops its oldest messages."
+REQUEUE_DELAYED = "Messages that a stopping worker requeues are redelivered after later messages with the same key."
+CONSUMER_TIMES_OUT = "The broker closes the channel of a slow handler before reliamq renews the delivery."
 
 
 def limits(settings: RabbitmqSettings) -> Sequence[Rule]:
-    """Return the rules for settings that a queue gets from its arguments or a policy, such as `max-length`."""
-    unlimited, held = f"at least {NO_DELIVERY_LIMIT}", int(settings.ack_timeout_seconds * 1000)
-    return (  # the arguments of a queue have an `x-` before these names
-        always("single-active-consumer", "true", ANY_ORDER, REPLACE),
-        always("message-ttl", "none", EXPIRES, REPLACE),
-        always("expires", "none", DELETED, REPLACE),
-        always("delivery-limit", _is_no_limit, GIVEN_UP, REPLACE, required=unlimited),
-        *(always(length, _lacks(DROPPING), DROPS, REPLACE, required="none") for length in LENGTHS),
-        *(always(length, "none", REFUSES, REPLACE, RISKS) for length in LENGTHS),
+    """Return the rules for settings that a queue gets from a policy, or from an argument with the prefix `x-`."""
+    unlimited = f"at least {NO_DELIVERY_LIMIT}"
+    ack_timeout_ms = int(settings.ack_timeout_seconds * 1000)
+    shorten_timeout = f"Set a shorter 'ack_timeout_seconds', or: {REPLACE}"
+    return (
+        always("single-active-consumer", "true", OUT_OF_ORDER, REPLACE),
+        always("message-ttl", "none", MESSAGES_EXPIRE, REPLACE),
+        always("expires", "none", QUEUE_EXPIRES, REPLACE),
+        always("delivery-limit", _is_unlimited, DELIVERY_LIMITED, REPLACE, required=unlimited),
+        *(always(length, _lacks(DROPPING), DROPS_WHEN_FULL, REPLACE, required="none") for length in LENGTHS),
+        *(always(length, "none", REJECTS_WHEN_FULL, REPLACE, RISKS) for length in LENGTHS),
         always("overflow", "reject-publish", MAY_DROP, REPLACE, RISKS),
-        always("delayed-retry-type", "disabled", LATE, REPLACE),
-        always("consumer-timeout", held, TAKEN_BACK, f"Set a shorter 'ack_timeout_seconds', or: {REPLACE}", RISKS),
+        always("delayed-retry-type", "disabled", REQUEUE_DELAYED, REPLACE),
+        always("consumer-timeout", ack_timeout_ms, CONSUMER_TIMES_OUT, shorten_timeout, RISKS),
     )
 
 
-def _is_no_limit(found: object) -> bool:
+def _is_unlimited(found: object) -> bool:
     return isinstance(found, int) and not 0 <= found < NO_DELIVERY_LIMIT
 
 
 def of_policy(rules: Iterable[Rule], *, operator: bool) -> Sequence[Rule]:
-    """Return the same rules with another `fix`: to clear the policy.  operator: whether operators have set it."""
+    """Return copies of the rules whose fix is to clear the policy, or the operator policy if `operator` is set."""
     fix = f"rabbitmqctl clear_{'operator_' if operator else ''}policy {{host}} {{name}}"
     return [replace(rule, fix=fix) for rule in rules]
 
 
 # --- nodes and clients ------------------------------------------------------------------------------------------------
 
-UPGRADE = "Upgrade the nodes one by one, as RabbitMQ's own guide says."
-TOO_FEW = "With fewer, either the only copy of a message can be lost, or one node away stops publishing."
-FORGOTTEN = "What is declared now is known to one side alone and forgotten later: a new group misses its messages."
-UNTESTED = "reliamq is tested with 3.10 and later; before it no message of a quorum queue can wait for a time."
-DIVERGING = "Logs of a quorum queue's members may diverge, which loses messages (rabbitmq-server#13326)."
-UNWRITTEN = "A quorum queue may confirm what a majority has not written: a crash loses it (ra#637)."
-FULL_DISK = "A disk that fills up before its alarm is raised takes the node down while it writes its logs."
-BLOCKED = "Every publisher of the cluster waits until the alarm is over, and then fails as unconfirmed."
-READABLE = "Who listens on the network reads user, password and messages, and can publish and settle in their name."
+UPGRADE = "Perform a rolling upgrade, as described in RabbitMQ's upgrade guide."
+TOO_FEW_NODES = "With fewer nodes, either a message has only one copy, or one node failure stops publishing."
+SPLIT_BRAIN = "New declarations reach only one side and may be discarded later, so a new group misses messages."
+UNTESTED = "reliamq is tested with 3.10 and later. Earlier versions have no message TTL for quorum queues."
+LOGS_DIVERGE = "The logs of a quorum queue's members may diverge, which loses messages (rabbitmq-server#13326)."
+EARLY_CONFIRM = "A quorum queue may confirm a message before a majority has written it, so a crash loses it (ra#637)."
+FULL_DISK = "If the disk fills up before the alarm is raised, the node crashes while writing its logs."
+BLOCKED = "All publishers in the cluster are blocked until the alarm clears, and their messages end as unconfirmed."
+PLAINTEXT = "An eavesdropper can read the credentials and messages, and then publish and acknowledge as this user."
 LIMIT_DISK = (
     "disk_free_limit.absolute = 2GB in each rabbitmq.conf; "
     "until the next restart: rabbitmqctl -n {name} set_disk_free_limit 2GB"
 )
+INSPECT_ALARMS = "Find out what uses its memory or disk: rabbitmq-diagnostics -n {name} alarms"
 
 
-def _is_not_in(first: str, mended: str) -> Callable[[str], bool]:
-    """Return a function that returns True for versions before `first` and from `mended` on, which lack a fault."""
-    return lambda found: not version_in(first) <= version_in(found) < version_in(mended)
+def _unaffected(first: str, fixed: str) -> Callable[[str], bool]:
+    """Return a predicate that accepts versions before `first` and from `fixed` on."""
+    return lambda found: not version_in(first) <= version_in(found) < version_in(fixed)
 
 
 CLUSTER = (
-    copies("nodes", 3, TOO_FEW, "Add nodes: rabbitmqctl join_cluster"),
-    copies("nodes that do not run", "none", ONE_MORE, "Start them.", RISKS),
-    always(STREAM_QUEUE, "true", UNCONFIRMED, "rabbitmqctl enable_feature_flag stream_queue"),
+    replicated("nodes", 3, TOO_FEW_NODES, "Add nodes: rabbitmqctl join_cluster"),
+    replicated("nodes that do not run", "none", QUORUM_AT_RISK, "Start them.", RISKS),
+    always(STREAM_QUEUE, "true", AT_MOST_ONCE, "rabbitmqctl enable_feature_flag stream_queue"),
 )
 NODE = (
-    always("partitions", "none", FORGOTTEN, "Restart the nodes of one side, one by one.", passing=True),
-    always("version", _is_not_in("0", "3.10"), UNTESTED, UPGRADE, RISKS, required="at least 3.10"),
-    always("version", _is_not_in("4.0", "4.0.7"), DIVERGING, UPGRADE, RISKS, required="at least 4.0.7"),
-    always("version", _is_not_in("4.3", "4.3.3"), UNWRITTEN, UPGRADE, RISKS, required="at least 4.3.3"),
+    always("partitions", "none", SPLIT_BRAIN, "Restart the nodes of one side, one by one.", passing=True),
+    always("version", _unaffected("0", "3.10"), UNTESTED, UPGRADE, RISKS, required="at least 3.10"),
+    always("version", _unaffected("4.0", "4.0.7"), LOGS_DIVERGE, UPGRADE, RISKS, required="at least 4.0.7"),
+    always("version", _unaffected("4.3", "4.3.3"), EARLY_CONFIRM, UPGRADE, RISKS, required="at least 4.3.3"),
     always("disk_free_limit", 1_000_000_000, FULL_DISK, LIMIT_DISK, RISKS),
-    always(
-        "alarms", "none", BLOCKED, "See what fills its memory or disk: rabbitmq-diagnostics -n {name} alarms", RISKS
-    ),
+    always("alarms", "none", BLOCKED, INSPECT_ALARMS, RISKS),
 )
 CLIENT = (
-    copies("replicas", 3, "The queues that it declares can be lost with one node.", "Set 'replicas' to 3.", RISKS),
-    always("tls", "on", READABLE, "Use rabbitmqs://.", NOTE),
+    replicated("replicas", 3, "One node failure can lose the queues that it declares.", "Set 'replicas' to 3.", RISKS),
+    always("tls", "on", PLAINTEXT, "Use rabbitmqs://.", NOTE),
 )

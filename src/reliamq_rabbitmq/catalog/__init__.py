@@ -1,1 +1,1 @@
-"""Knows what reliamq creates on a RabbitMQ cluster: its queues and exchanges, facts about topics, and dead letters."""
+"""What reliamq creates on a RabbitMQ cluster: queues and exchanges, size limits, checkpoints and dead letters."""

@@ -1,7 +1,7 @@
 """Stores the checkpoints by which the core detects that the broker went back in time.
 
-Each group has a quorum queue of checkpoints.  A write appends a record.  A read waits for its turn as the queue's
-single active consumer, returns the highest record, and removes the others.
+Each group has a quorum queue of checkpoints. A write appends a record. A read waits to become the queue's single active
+consumer, returns the highest record, and removes the others.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from reliamq.spi import BrokerUnavailable
 from reliamq_rabbitmq.catalog.names import checkpoint_queue
 from reliamq_rabbitmq.catalog.topology import NO_QUEUE, open_topology
 from reliamq_rabbitmq.settings import RabbitmqSettings
-from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost, Fate, Received
-from reliamq_rabbitmq.wire.connection import answered, reaching
+from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost, PublishResult, Received
+from reliamq_rabbitmq.wire.connection import await_reply, translate_errors
 from reliamq_rabbitmq.wire.frames import Outgoing, header_table, media_type
 from reliamq_rabbitmq.wire.journal import DEFAULT_EXCHANGE, open_journal
-from reliamq_rabbitmq.wire.link import Link
+from reliamq_rabbitmq.wire.link import ChannelPool
 
 __all__ = ["RabbitmqCheckpoints", "open_checkpoints"]
 
@@ -39,16 +39,16 @@ class RabbitmqCheckpoints:
     Both methods raise BrokerUnavailable, or NotPermitted if the user lacks a permission.
     """
 
-    def __init__(self, settings: RabbitmqSettings, link: Link) -> None:
+    def __init__(self, settings: RabbitmqSettings, pool: ChannelPool) -> None:
         self._settings = settings
-        self._link = link
+        self._pool = pool
 
     async def read(self, groups: Sequence[tuple[str, str]]) -> Sequence[int]:
         """Return the checkpoint of each (topic, group), or 0 if it has none."""
         return await self._for_each(groups, self._read)
 
     async def write(self, groups: Sequence[tuple[str, str]], value: int) -> None:
-        """Store a checkpoint for each (topic, group) as durably as messages.  A higher stored value stays."""
+        """Store a checkpoint for each (topic, group) as durably as messages. A higher stored value stays."""
         await self._for_each(groups, partial(self._write, value=value))
 
     async def _for_each(
@@ -58,8 +58,8 @@ class RabbitmqCheckpoints:
         results: list[T] = []
 
         try:
-            with reaching(self._settings, "updating checkpoints", starts=True):
-                writer = await self._link.get(self._deadline())
+            with translate_errors(self._settings, "updating checkpoints", at_startup=True):
+                writer = await self._pool.get(self._deadline())
                 for start in range(0, len(queues), CONCURRENT_QUEUES):
                     calls = [operation(writer, queue) for queue in queues[start : start + CONCURRENT_QUEUES]]
                     for result in await asyncio.gather(*calls, return_exceptions=True):
@@ -67,7 +67,7 @@ class RabbitmqCheckpoints:
                             raise result
                         results.append(result)
         except BrokerUnavailable:
-            await self._link.close()  # a consumer that could not be closed would block the readers of other processes
+            await self._pool.close()  # a consumer that could not be closed would block the readers of other processes
             raise
 
         return results
@@ -79,14 +79,14 @@ class RabbitmqCheckpoints:
             if NO_QUEUE not in str(error):
                 raise
 
-        # A node may not have heard of the queue yet, so only the queue itself can say that it is empty
+        # The queue may exist without this node knowing it yet, so only reading it proves that there is no checkpoint
         await self._declare(writer, queue)
         return await self._read_and_compact(writer, queue)
 
     async def _read_and_compact(self, writer: Channel, queue: str) -> int:
         records: list[Received] = []
         async with open_journal(writer.connection, self._settings, queue, records.append, writer) as journal:
-            await answered(journal.read_all(), self._settings.request_timeout_seconds)
+            await await_reply(journal.read_all(), self._settings.request_timeout_seconds)
 
             ordered = sorted(records, key=_value_of)
             if len(ordered) > 1:
@@ -96,17 +96,17 @@ class RabbitmqCheckpoints:
 
     async def _write(self, writer: Channel, queue: str, *, value: int) -> None:
         record = Outgoing(DEFAULT_EXCHANGE, queue, TEXT, NO_HEADERS, b"%d" % value)
-        (fate,) = await writer.publish([record], deadline=self._deadline())
-        if fate is Fate.RETURNED:
+        (result,) = await writer.publish([record], deadline=self._deadline())
+        if result is PublishResult.RETURNED:
             await self._declare(writer, queue)
-            (fate,) = await writer.publish([record], deadline=self._deadline())
+            (result,) = await writer.publish([record], deadline=self._deadline())
 
-        if fate is not Fate.CONFIRMED:
-            raise ConnectionLost(f"queue '{queue}' did not confirm a checkpoint: {writer.lost or fate.value}")
+        if result is not PublishResult.CONFIRMED:
+            raise ConnectionLost(f"queue '{queue}' did not confirm a checkpoint: {writer.lost or result.value}")
 
     async def _declare(self, writer: Channel, queue: str) -> None:
         async with open_topology(writer.connection, self._settings) as topology:
-            await topology.queue(queue)
+            await topology.declare_queue(queue)
 
     def _deadline(self) -> float:
         return time.monotonic() + self._settings.request_timeout_seconds
@@ -118,9 +118,9 @@ def _value_of(record: Received) -> int:
 
 @asynccontextmanager
 async def open_checkpoints(settings: RabbitmqSettings) -> AsyncIterator[RabbitmqCheckpoints]:
-    """Open the checkpoints for the `with` block.  The first read or write connects."""
-    link = Link(settings, "checkpoints")
+    """Open the checkpoints for the `with` block. The first read or write connects."""
+    pool = ChannelPool(settings, "checkpoints")
     try:
-        yield RabbitmqCheckpoints(settings, link)
+        yield RabbitmqCheckpoints(settings, pool)
     finally:
-        await link.close()
+        await pool.close()

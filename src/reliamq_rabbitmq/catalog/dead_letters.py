@@ -1,6 +1,6 @@
-"""Stores the dead letters of all topics in one quorum queue, where no message expires.
+"""Stores the dead letters of all topics in one quorum queue, in which nothing expires.
 
-To find dead letters, a process reads the whole queue and leaves every message in it.  One process at a time does so.
+To find dead letters, a process consumes the whole queue without acknowledging. Only one process reads at a time.
 """
 
 from __future__ import annotations
@@ -22,239 +22,270 @@ from reliamq.spi import Confirmation, DeadLetterRecord, InDoubt, Outcome, Reject
 from reliamq_rabbitmq.catalog.names import DEAD_LETTERS
 from reliamq_rabbitmq.catalog.topology import open_topology
 from reliamq_rabbitmq.settings import RabbitmqSettings
-from reliamq_rabbitmq.wire.channel import Fate, Received
-from reliamq_rabbitmq.wire.connection import answered, reaching, short_channel
+from reliamq_rabbitmq.wire.channel import PublishResult, Received
+from reliamq_rabbitmq.wire.connection import await_reply, temporary_channel, translate_errors
 from reliamq_rabbitmq.wire.frames import Outgoing, media_type
-from reliamq_rabbitmq.wire.link import Link, open_link
-from reliamq_rabbitmq.wire.long_journal import LongJournal, open_long_journal
-from reliamq_rabbitmq.wire.records import OURS, headers_of, message_of, own_headers
+from reliamq_rabbitmq.wire.link import ChannelPool, open_channel_pool
+from reliamq_rabbitmq.wire.long_journal import SegmentedJournal, open_segmented_journal
+from reliamq_rabbitmq.wire.records import INTERNAL_PREFIX, decode_message, encode_headers, internal_headers
 
-__all__ = ["RabbitmqDeadLetters", "count_by_group", "headers_of_dead", "open_dead_letters"]
+__all__ = ["RabbitmqDeadLetters", "count_by_group", "encode_dead_letter_headers", "open_dead_letters"]
 
 logger = logging.getLogger("reliamq.rabbitmq")
-SHARE = 10
-"""The reason and the traceback may each take a tenth of the room for headers, which AMQP has in one frame."""
-SETTLE_SECONDS = 120.0
+FAILURE_TEXT_DIVISOR = 10
+"""The reason and the traceback may each use a tenth of the header space, which AMQP limits to one frame."""
+REMOVAL_TIMEOUT_SECONDS = 120.0
 
 
-class _Name(NamedTuple):
-    """Identifies one dead letter.  source, time: which application made its message, and when."""
+class _Key(NamedTuple):
+    """Identifies one dead letter by its message, its group and the time at which it was dead-lettered."""
 
     topic: str
     group: str
     message_id: str
-    # Other programs may give several messages the same id
+    # External publishers may reuse an id, so the message's source and creation time are part of the key
     source: str
     time: str
     died_at: str
 
     @property
-    def identity(self) -> _Name:
-        """The name without `died_at`, which is the same for all dead letters of one message in one group."""
-        return _Name(*self[:-1], "")
+    def identity(self) -> _Key:
+        """The key without `died_at`, which is the same for all dead letters of one message in one group."""
+        return _Key(*self[:-1], "")
 
     def matches(self, topic: str | None, group: str | None, message_id: str | None = None) -> bool:
-        """Return whether each argument that is not None is that of this dead letter."""
+        """Return whether this dead letter matches each filter that is not None."""
         return topic in (None, self.topic) and group in (None, self.group) and message_id in (None, self.message_id)
 
 
 class RabbitmqDeadLetters:
     """Stores, finds and removes the dead letters of one cluster; see `reliamq.spi.DeadLetters`."""
 
-    def __init__(self, settings: RabbitmqSettings, link: Link) -> None:
-        self._settings, self._link = settings, link
+    def __init__(self, settings: RabbitmqSettings, pool: ChannelPool) -> None:
+        self._settings = settings
+        self._pool = pool
 
     async def add(self, records: Sequence[DeadLetterRecord], *, deadline: float) -> Sequence[Outcome]:
         """Store dead letters; see `reliamq.spi.DeadLetters.add`."""
-        channel = await self._link.get(deadline)
-        room = channel.header_room
-        outgoing, outcomes = encode_each(records, lambda one: _outgoing(one, room), "a text of it cannot be stored")
-        fates = await channel.publish(list(outgoing.values()), deadline=deadline)
-        if Fate.RETURNED in fates:
-            logger.error("%s was deleted, with what was in it, and is declared again", DEAD_LETTERS)
-            with reaching(self._settings, f"declaring {DEAD_LETTERS}"):
+        channel = await self._pool.get(deadline)
+        max_header_bytes = channel.max_header_bytes
+        outgoing, outcomes = encode_each(
+            records, lambda record: _encode(record, max_header_bytes), "cannot encode it for AMQP"
+        )
+        results = await channel.publish(list(outgoing.values()), deadline=deadline)
+
+        if PublishResult.RETURNED in results:
+            logger.error("queue %s was deleted with its dead letters; declaring it again", DEAD_LETTERS)
+            with translate_errors(self._settings, f"declaring {DEAD_LETTERS}"):
                 await _declare(channel.connection, self._settings)
-        if Fate.REFUSED in fates:
-            self._link.renew(0, channel)
-        for index, fate in zip(outgoing, fates, strict=True):
-            outcomes[index] = _outcome(records[index].message.id, fate)
+        if PublishResult.REFUSED in results:
+            self._pool.renew(0, channel)
+
+        for index, result in zip(outgoing, results, strict=True):
+            outcomes[index] = _outcome(records[index].message.id, result)
         return [outcomes[index] for index in range(len(records))]
 
     async def find(
         self, *, topic: str | None = None, group: str | None = None, message_id: str | None = None, limit: int = 100
     ) -> Sequence[DeadLetterRecord]:
         """Return matching dead letters, oldest first; see `reliamq.spi.DeadLetters.find`."""
-        newest, bodies = dict[_Name, _Name](), dict[_Name, Received]()
+        newest: dict[_Key, _Key] = {}
+        bodies: dict[_Key, Received] = {}
 
-        def note(name: _Name, received: Received) -> None:
-            if name.matches(topic, group, message_id):
-                newest[name.identity] = max(name, newest.get(name.identity, name), key=_died)
-                if len(bodies) < limit or name in bodies:
-                    bodies[name] = received
+        def collect(key: _Key, received: Received) -> None:
+            if key.matches(topic, group, message_id):
+                newest[key.identity] = max(key, newest.get(key.identity, key), key=_died_at)
+                if len(bodies) < limit or key in bodies:
+                    bodies[key] = received
 
-        await self._read(note)
-        names = sorted(newest.values(), key=_died)[: max(0, limit)]
-        if missing := set(names) - bodies.keys():  # the oldest were not the first, and memory must not hold all
-            await self._read(lambda name, received: bodies.update({name: received} if name in missing else {}))
-        return [_record(bodies[name]) for name in names if name in bodies]
+        await self._read(collect)
+        keys = sorted(newest.values(), key=_died_at)[: max(0, limit)]
+
+        # To bound memory, only the first `limit` bodies were kept. If those were not the oldest, read the queue again.
+        if missing := set(keys) - bodies.keys():
+            await self._read(lambda key, received: bodies.update({key: received} if key in missing else {}))
+        return [_decode(bodies[key]) for key in keys if key in bodies]
 
     async def scan(
         self, *, topic: str | None = None, group: str | None = None
     ) -> AsyncGenerator[Sequence[DeadLetterRecord], None]:
         """Yield the dead letters that match; see `reliamq.spi.PagedDeadLetters.scan`."""
-        async with self._reading() as journal, aclosing(_named(journal)) as pages:
+        async with self._reading() as journal, aclosing(_keyed_pages(journal)) as pages:
             async for page in pages:
-                if records := [_record(received) for name, received in page if name.matches(topic, group)]:
+                if records := [_decode(received) for key, received in page if key.matches(topic, group)]:
                     yield records
 
     async def remove(self, records: Sequence[DeadLetterRecord], *, progress: Callable[[int], None] = unheard) -> int:
         """Remove dead letters; see `reliamq.spi.PagedDeadLetters.remove`."""
         if not records:
             return 0
-        deaths = dict[_Name, list[tuple[_Name, int]]]()
-        async with self._reading() as journal:
-            await _take_all(journal, lambda name, one: deaths.setdefault(name.identity, []).append((name, one.tag)))
-            doomed = await _choose(deaths, records)
-            staying = sorted(tag for each in deaths.values() for _, tag in each)
-            for page in pages_of(doomed):
-                await journal.remove_among([tag for tags in page for tag in tags], staying)
-                progress(len(page))
-            await answered(journal.settle(), SETTLE_SECONDS)
-        progress(len(records) - len(doomed))
-        return len(doomed)
 
-    async def _read(self, take: Callable[[_Name, Received], None]) -> None:
+        by_message: dict[_Key, list[tuple[_Key, int]]] = {}
+
+        def collect(key: _Key, received: Received) -> None:
+            by_message.setdefault(key.identity, []).append((key, received.tag))
+
         async with self._reading() as journal:
-            await _take_all(journal, take)
+            await _visit_all(journal, collect)
+            removals = await _select_removals(by_message, records)
+            retained = sorted(tag for entries in by_message.values() for _, tag in entries)
+
+            for page in pages_of(removals):
+                await journal.remove_among([tag for tags in page for tag in tags], retained)
+                progress(len(page))
+            await await_reply(journal.settle(), REMOVAL_TIMEOUT_SECONDS)
+
+        progress(len(records) - len(removals))
+        return len(removals)
+
+    async def _read(self, visit: Callable[[_Key, Received], None]) -> None:
+        async with self._reading() as journal:
+            await _visit_all(journal, visit)
 
     @asynccontextmanager
-    async def _reading(self) -> AsyncIterator[LongJournal]:
-        """Join the readers of the dead letters.  Once reading has begun, others wait until the `with` block ends."""
-        channel = await self._link.get(time.monotonic() + self._settings.request_timeout_seconds)
-        with reaching(self._settings, f"reading {DEAD_LETTERS}"):
-            async with open_long_journal(channel.connection, self._settings, DEAD_LETTERS) as journal:
+    async def _reading(self) -> AsyncIterator[SegmentedJournal]:
+        """Consume the dead-letter queue. Once reading has begun, other readers wait until the `with` block ends."""
+        channel = await self._pool.get(time.monotonic() + self._settings.request_timeout_seconds)
+        with translate_errors(self._settings, f"reading {DEAD_LETTERS}"):
+            async with open_segmented_journal(channel.connection, self._settings, DEAD_LETTERS) as journal:
                 yield journal
 
 
-async def _named(journal: LongJournal) -> AsyncGenerator[Sequence[tuple[_Name, Received]], None]:
-    """Yield all dead letters with their names, page by page."""
-    foreign = 0
+async def _keyed_pages(journal: SegmentedJournal) -> AsyncGenerator[Sequence[tuple[_Key, Received]], None]:
+    """Yield all dead letters with their keys, page by page."""
+    unrecognized = 0
     async with aclosing(journal.pages()) as pages:
         async for page in pages:
-            named = [(name, received) for received in page if (name := _name_in(received))]
-            foreign += len(page) - len(named)
-            yield named
-    if foreign:
-        logger.error("%s holds %d messages that reliamq did not write", DEAD_LETTERS, foreign)
+            keyed = [(key, received) for received in page if (key := _key_of_delivery(received))]
+            unrecognized += len(page) - len(keyed)
+            yield keyed
+
+    if unrecognized:
+        logger.error("%s holds %d messages that reliamq did not write", DEAD_LETTERS, unrecognized)
     if journal.is_full:
         logger.warning("%s may hold more, but before RabbitMQ 4.0 only 65,535 can be read at a time", DEAD_LETTERS)
 
 
-async def _take_all(journal: LongJournal, take: Callable[[_Name, Received], None]) -> None:
-    async with aclosing(_named(journal)) as pages:
+async def _visit_all(journal: SegmentedJournal, visit: Callable[[_Key, Received], None]) -> None:
+    async with aclosing(_keyed_pages(journal)) as pages:
         async for page in pages:
-            for name, received in page:
-                take(name, received)
+            for key, received in page:
+                visit(key, received)
 
 
-async def _choose(
-    deaths: dict[_Name, list[tuple[_Name, int]]], records: Sequence[DeadLetterRecord]
+async def _select_removals(
+    by_message: dict[_Key, list[tuple[_Key, int]]], records: Sequence[DeadLetterRecord]
 ) -> Sequence[Sequence[int]]:
-    """Take the messages to remove out of `deaths`, and return the tags of each, in the order of the queue."""
-    doomed: list[Sequence[int]] = []
+    """Pop the messages to remove from `by_message`, and return the delivery tags of each, in queue order."""
+    removals: list[Sequence[int]] = []
     for page in pages_of(records):
-        doomed += filter(None, [_pop_if_last(deaths, _name_of(record)) for record in page])
+        removals += filter(None, [_pop_if_latest(by_message, _key_of_record(record)) for record in page])
         await asyncio.sleep(0)
-    return sorted(doomed, key=min)
+    return sorted(removals, key=min)
 
 
-def _pop_if_last(deaths: dict[_Name, list[tuple[_Name, int]]], name: _Name) -> Sequence[int]:
-    """If `name` is the last death of its message, forget all deaths of the message and return their tags."""
-    # The last death goes last: if the removal stops halfway, no former death comes to light again
-    in_order = sorted(deaths.get(name.identity, ()), key=lambda one: _died(one[0]))
-    if not in_order or in_order[-1][0] != name:
+def _pop_if_latest(by_message: dict[_Key, list[tuple[_Key, int]]], key: _Key) -> Sequence[int]:
+    """If `key` is its message's latest dead letter, pop all dead letters of that message and return their tags."""
+    # The latest is removed last, so that an interrupted removal does not expose an earlier one
+    in_order = sorted(by_message.get(key.identity, ()), key=lambda entry: _died_at(entry[0]))
+    if not in_order or in_order[-1][0] != key:
         return ()
-    del deaths[name.identity]
+    del by_message[key.identity]
     return [tag for _, tag in in_order]
 
 
-def _died(name: _Name) -> float:
-    return datetime.fromisoformat(name.died_at).timestamp()
+def _died_at(key: _Key) -> float:
+    return datetime.fromisoformat(key.died_at).timestamp()
 
 
 async def count_by_group(connection: Connection, settings: RabbitmqSettings, number: int) -> Counter[tuple[str, str]]:
-    """Read the first `number` messages in the queue of dead letters, and count them by topic and group.
+    """Count the first `number` messages of the dead-letter queue by topic and group.
 
-    This writes nothing and leaves all in the queue.  It waits for ever if there are fewer, or another process reads.
+    This publishes and removes nothing. It waits forever if there are fewer messages, or if another process is reading.
     """
-    found, all_came = list[_Name | None](), asyncio.Event()
+    found: list[_Key | None] = []
+    all_received = asyncio.Event()
 
-    def came(received: Received) -> None:
-        found.append(_name_in(received))
+    def on_delivery(received: Received) -> None:
+        found.append(_key_of_delivery(received))
         if len(found) >= number:
-            all_came.set()
+            all_received.set()
 
-    async with short_channel(connection, settings) as channel:
-        reading = channel.consume(DEAD_LETTERS, prefetch=number, deliver=came, cancelled=all_came.set)
-        await answered(reading, settings.request_timeout_seconds)
-        await all_came.wait()
-    return Counter((name.topic, name.group) for name in {one.identity for one in found if one is not None})
+    async with temporary_channel(connection, settings) as channel:
+        reading = channel.consume(DEAD_LETTERS, prefetch=number, on_delivery=on_delivery, cancelled=all_received.set)
+        await await_reply(reading, settings.request_timeout_seconds)
+        await all_received.wait()
+
+    identities = {key.identity for key in found if key is not None}
+    return Counter((identity.topic, identity.group) for identity in identities)
 
 
-def headers_of_dead(record: DeadLetterRecord, room: int, more: Iterable[tuple[str, str]] = ()) -> bytes:
-    """Encode the headers of a dead letter.  A long reason or traceback is cut to a tenth of `room`.
+def encode_dead_letter_headers(
+    record: DeadLetterRecord, max_header_bytes: int, extra: Iterable[tuple[str, str]] = ()
+) -> bytes:
+    """Encode the headers of a dead letter.
 
-    room: how many bytes AMQP has for headers; the result may still be longer.  more: headers to add.
+    Args:
+        record: The dead letter.
+        max_header_bytes: The header space in bytes. The reason and the traceback are each truncated to a tenth of it, but the
+            result may still be longer.
+        extra: Headers to add.
     """
-    facts = {"topic": record.message.topic, "group": record.group, **facts_of(record, longest=room // SHARE)}
-    return headers_of(record.message, [*((OURS + name, text) for name, text in facts.items()), *more])
+    fields = {
+        "topic": record.message.topic,
+        "group": record.group,
+        **facts_of(record, longest=max_header_bytes // FAILURE_TEXT_DIVISOR),
+    }
+    return encode_headers(
+        record.message, [*((INTERNAL_PREFIX + field, text) for field, text in fields.items()), *extra]
+    )
 
 
-def _outgoing(record: DeadLetterRecord, room: int) -> Outgoing:
-    headers = headers_of_dead(record, room)
-    if len(headers) > room:
-        raise ValueError(f"its headers have {len(headers)} bytes with why it died, and there is room for {room}")
+def _encode(record: DeadLetterRecord, max_header_bytes: int) -> Outgoing:
+    headers = encode_dead_letter_headers(record, max_header_bytes)
+    if len(headers) > max_header_bytes:
+        raise ValueError(f"its dead-letter headers have {len(headers)} bytes, and the limit is {max_header_bytes}")
     return Outgoing("", DEAD_LETTERS, media_type(record.message.content_type), headers, record.message.body)
 
 
-def _name_of(record: DeadLetterRecord) -> _Name:
+def _key_of_record(record: DeadLetterRecord) -> _Key:
     message = record.message
-    return _Name(
+    return _Key(
         message.topic, record.group, message.id, message.source, rfc3339(message.time), record.died_at.isoformat()
     )
 
 
-def _name_in(received: Received) -> _Name | None:
-    facts, attributes = own_headers(received.headers), ("id", "source", "time")
-    message = [received.headers.get(f"cloudEvents:{name}") for name in attributes]
-    parts = [facts.get("topic"), facts.get("group"), *message, facts.get("died-at")]
-    return _Name(*[str(part) for part in parts]) if all(isinstance(part, str) for part in parts) else None
+def _key_of_delivery(received: Received) -> _Key | None:
+    fields = internal_headers(received.headers)
+    message = [received.headers.get(f"cloudEvents:{attribute}") for attribute in ("id", "source", "time")]
+    parts = [fields.get("topic"), fields.get("group"), *message, fields.get("died-at")]
+    return _Key(*[str(part) for part in parts]) if all(isinstance(part, str) for part in parts) else None
 
 
-def _record(received: Received) -> DeadLetterRecord:
-    facts = {name: str(value) for name, value in own_headers(received.headers).items()}
-    message = message_of(facts["topic"], received.content_type, received.body, received.headers)
-    return record_of(message, facts["group"], facts)
+def _decode(received: Received) -> DeadLetterRecord:
+    fields = {field: str(value) for field, value in internal_headers(received.headers).items()}
+    message = decode_message(fields["topic"], received.content_type, received.body, received.headers)
+    return record_of(message, fields["group"], fields)
 
 
-def _outcome(message_id: str, fate: Fate) -> Outcome:
-    if fate is Fate.CONFIRMED:
+def _outcome(message_id: str, result: PublishResult) -> Outcome:
+    if result is PublishResult.CONFIRMED:
         return Confirmation(message_id)
-    if fate in (Fate.UNSENT, Fate.RETURNED):
-        return Rejection(message_id, RejectionReason.UNAVAILABLE, f"the dead letter is not stored: {fate.value}")
-    return InDoubt(message_id, f"the dead letter is not confirmed: {fate.value}")
+    if result in (PublishResult.UNSENT, PublishResult.RETURNED):
+        return Rejection(message_id, RejectionReason.UNAVAILABLE, f"the dead letter is not stored: {result.value}")
+    return InDoubt(message_id, f"the dead letter is not confirmed: {result.value}")
 
 
 async def _declare(connection: Connection, settings: RabbitmqSettings) -> None:
     async with open_topology(connection, settings) as topology:
-        await topology.queue(DEAD_LETTERS)
+        await topology.declare_queue(DEAD_LETTERS)
 
 
 @asynccontextmanager
 async def open_dead_letters(settings: RabbitmqSettings) -> AsyncIterator[RabbitmqDeadLetters]:
-    """Connect for the `with` block, to store and read dead letters.  Raises BrokerUnavailable, NotPermitted."""
-    async with open_link(settings, "dead letters") as link:
-        with reaching(settings, f"declaring {DEAD_LETTERS}", starts=True):
-            channel = await link.get(time.monotonic() + settings.request_timeout_seconds)
+    """Connect for the `with` block, to store and read dead letters. Raises BrokerUnavailable or NotPermitted."""
+    async with open_channel_pool(settings, "dead letters") as pool:
+        with translate_errors(settings, f"declaring {DEAD_LETTERS}", at_startup=True):
+            channel = await pool.get(time.monotonic() + settings.request_timeout_seconds)
             await _declare(channel.connection, settings)
-        yield RabbitmqDeadLetters(settings, link)
+        yield RabbitmqDeadLetters(settings, pool)

@@ -52,7 +52,7 @@ class Declarations:
     async def restore(self, topic: str, missing: str) -> None:
         """Report the loss of a remembered topic, and declare it again with all its groups.
 
-        If the call is cancelled, the declaration continues.  It may take longer than any deadline of a publisher, which
+        If the call is cancelled, the declaration continues. It may take longer than any deadline of a publisher, which
         would otherwise start it over and over.
 
         Args:
@@ -83,11 +83,11 @@ class Declarations:
         if (error := task.exception()) is None:
             self._lost.remove(topic)
         else:
-            self._failures.warning("topic '%s' is not declared again yet: %s", topic, error)
+            self._failures.warning("cannot declare topic '%s' again yet: %s", topic, error)
 
     async def _declare(self, spec: TopicSpec) -> None:
         async with self._open_storage() as storage:
-            # A queue that is declared while the cluster is still forming keeps too few members for good
+            # A queue that is declared while the cluster is still forming permanently has too few members
             findings = [finding for finding in await storage.audit([spec]) if finding.setting == "nodes"]
             if not any(finding.severity is Severity.LOSES for finding in findings):
                 findings = list(await storage.declare([spec]))

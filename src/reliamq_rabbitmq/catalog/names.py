@@ -1,15 +1,15 @@
-"""Names the queues and exchanges that reliamq declares, and gives the arguments for declaring them.
+"""The names and arguments of the queues and exchanges that reliamq declares.
 
-A topic is a fanout exchange with the topic's name.  Beside it is a queue with one message, which says how large the
-messages of the topic may be.  A group is an exchange `group@topic`, bound to the exchange of the topic.  The messages
-of a group are divided into shares.  Each share is a quorum queue with a single active consumer.
+A topic is a fanout exchange with the topic's name, plus a queue with one record that holds the topic's message size
+limit. A consumer group is a topic exchange `group@topic`, bound to the topic's exchange. A group's messages are divided
+into shares, which users know as partitions. Each share is a quorum queue with a single active consumer, plus a *ledger*
+queue with the attempt counts of its messages.
 
-The routing key of a message is six binary digits of its key's hash.  The first few of these digits decide which share
-gets the message, so a publisher need not know how many shares a group has.  Messages of other programs may have other
-routing keys, and then arrive in the first share.  The ledger of a share is a queue with the attempts at its messages.
+A message's routing key is six bits of its key's hash. The leading bits select the share, so a publisher need not know
+how many shares a group has. Messages from external publishers may have other routing keys, and go to the first share.
 
-A foreign topic is an exchange or a queue of another program.  Its routing keys say nothing about the keys of its
-messages, so each of its groups has only one share.
+An external topic is an exchange or a queue that another system owns. Its routing keys are unrelated to message keys, so
+each of its groups has only one share.
 """
 
 from __future__ import annotations
@@ -22,49 +22,56 @@ from typing import Any
 from reliamq.spi import ConfigurationError, Foreign, TopicSpec
 
 DEAD_LETTERS = "reliamq.dead-letters"
-"""The name of a queue, and of an exchange that leads to it."""
+"""The name of the dead-letter queue, and of the exchange that routes to it."""
 DELAYS = "reliamq.delays"
 DELAYS_OVER = f"{DELAYS}/over"
-"""The exchange for messages whose wait is over.  The header `WAITS_FOR` names the queue that gets a message."""
+"""The exchange for messages whose delay has expired. The header `DESTINATION_HEADER` names the destination queue."""
 DELAYS_RETURN = f"{DELAYS}/return"
-"""Like `DELAYS_OVER`, but a message becomes a dead letter if its queue is gone.  Otherwise the broker would try
-again and again to hand it on, and it tries no more than 32 messages at a time for all topics together.
+"""Like `DELAYS_OVER`, but routes a message to the dead-letter queue if its destination is gone. The broker would
+otherwise retry it forever, and it forwards at most 32 messages at a time for all topics together.
 """
-OR_DIES, YES = "reliamq-or-dies", "yes"
-"""The header of a message that goes through `DELAYS_RETURN`, and its value."""
-WAITS_FOR = "reliamq-lane"
-STEPS = 23
-"""How many queues the ladder has; together they can hold a message for 97 days."""
+DEAD_LETTER_FALLBACK_HEADER = "reliamq-or-dies"
+"""The header that routes a message through `DELAYS_RETURN`."""
+YES = "yes"
+DESTINATION_HEADER = "reliamq-lane"
+DELAY_QUEUE_COUNT = 23
+"""The number of delay queues. Together they can hold a message for 97 days."""
 GROUP_SIZE = "x-quorum-initial-group-size"
-DIGITS = 6
-SHARE_COUNTS = tuple(1 << bits for bits in range(DIGITS + 1))
-ROUTING_KEYS = tuple(".".join(f"{number:0{DIGITS}b}") for number in range(1 << DIGITS))
-CHARACTERS = re.compile(r"[a-zA-Z0-9_.:#,+-]*")
-QUEUE_NAME = re.compile(r"[a-zA-Z0-9_.:#,+@/ -]{1,255}")
-LONGEST_ROUTE = 255
-RESERVED = "amq."
-LONGEST_EXCHANGE = 127
+ROUTING_KEY_BITS = 6
+SHARE_COUNTS = tuple(1 << bits for bits in range(ROUTING_KEY_BITS + 1))
+ROUTING_KEYS = tuple(".".join(f"{number:0{ROUTING_KEY_BITS}b}") for number in range(1 << ROUTING_KEY_BITS))
+VALID_NAME = re.compile(r"[a-zA-Z0-9_.:#,+-]*")
+VALID_QUEUE_NAME = re.compile(r"[a-zA-Z0-9_.:#,+@/ -]{1,255}")
+MAX_ROUTE_BYTES = 255
+RESERVED_PREFIX = "amq."
+MAX_EXCHANGE_NAME_LENGTH = 127
 """The limits of pamqp, which is stricter than RabbitMQ (255 bytes of UTF-8)."""
-ROOM = LONGEST_EXCHANGE - len("@/lanes/64")
+MAX_COMBINED_NAME_LENGTH = MAX_EXCHANGE_NAME_LENGTH - len("@/lanes/64")
 NO_DELIVERY_LIMIT = 1_000_000_000
-"""RabbitMQ 4 drops a message after 20 deliveries unless a limit is set, and earlier versions cannot set "none"."""
+"""RabbitMQ 4 drops a message after 20 deliveries by default, and earlier versions have no value for "unlimited"."""
 
 
 def check_names(topic: str, group: str = "", *, is_foreign: bool = False) -> None:
-    """Raise ConfigurationError if RabbitMQ or its client does not accept a name.  group: empty if there is none.
+    """Validate the names of a topic and a group.
 
-    is_foreign: reliamq does not declare the topic, so it may be one of RabbitMQ's own exchanges.
+    Args:
+        topic: The topic's name.
+        group: The group's name, or empty to check only the topic.
+        is_foreign: Whether the topic is external, in which case it may be one of RabbitMQ's predeclared exchanges.
+
+    Raises:
+        ConfigurationError: RabbitMQ or its client library would reject a name.
     """
-    for what, name in (("topic", topic), ("group", group)):
-        if name.startswith(RESERVED) and not (is_foreign and what == "topic"):
-            raise ConfigurationError(f"{what} '{name}': RabbitMQ keeps names that begin with '{RESERVED}' to itself")
-        if not CHARACTERS.fullmatch(name):
-            raise ConfigurationError(
-                f"{what} '{name}': RabbitMQ's client knows names of letters, digits and -_.:#,+ only"
-            )
-    if (taken := len(topic) + len(group)) > ROOM:
+    for kind, name in (("topic", topic), ("group", group)):
+        if name.startswith(RESERVED_PREFIX) and not (is_foreign and kind == "topic"):
+            raise ConfigurationError(f"{kind} '{name}': RabbitMQ reserves names that begin with '{RESERVED_PREFIX}'")
+        if not VALID_NAME.fullmatch(name):
+            raise ConfigurationError(f"{kind} '{name}': the AMQP client allows only letters, digits and -_.:#,+")
+
+    if (length := len(topic) + len(group)) > MAX_COMBINED_NAME_LENGTH:
         raise ConfigurationError(
-            f"topic '{topic}' and group '{group}' have {taken} characters; RabbitMQ's client has room for {ROOM}"
+            f"topic '{topic}' and group '{group}' have {length} characters; "
+            f"the AMQP client allows at most {MAX_COMBINED_NAME_LENGTH}"
         )
 
 
@@ -74,95 +81,95 @@ def check_specs(topics: Iterable[TopicSpec]) -> None:
         for group in ("", *(group.name for group in spec.groups)):
             check_names(spec.name, group, is_foreign=spec.foreign is not None)
         if spec.foreign is not None:
-            _check_foreign(spec.name, spec.foreign)
+            _check_external(spec.name, spec.foreign)
 
 
-def _check_foreign(topic: str, foreign: Foreign) -> None:
-    if foreign.queue is not None and not QUEUE_NAME.fullmatch(foreign.queue):
-        known = "up to 255 letters, digits, spaces and -_.:#,+@/"
-        raise ConfigurationError(f"topic '{topic}': queue '{foreign.queue}': RabbitMQ's client knows names of {known}")
-    if any(len(route.encode()) > LONGEST_ROUTE for route in foreign.routes):
-        raise ConfigurationError(f"topic '{topic}': RabbitMQ knows no routes of more than {LONGEST_ROUTE} bytes")
+def _check_external(topic: str, foreign: Foreign) -> None:
+    if foreign.queue is not None and not VALID_QUEUE_NAME.fullmatch(foreign.queue):
+        allowed = "up to 255 letters, digits, spaces and -_.:#,+@/"
+        raise ConfigurationError(f"topic '{topic}': queue '{foreign.queue}': the AMQP client allows {allowed}")
+    if any(len(route.encode()) > MAX_ROUTE_BYTES for route in foreign.routes):
+        raise ConfigurationError(f"topic '{topic}': RabbitMQ allows routes of at most {MAX_ROUTE_BYTES} bytes")
 
 
 def routes_of(foreign: Foreign) -> tuple[str, ...]:
-    """Return the keys with which a group is bound to the exchange of another program."""
+    """Return the binding keys with which a group is bound to an external exchange."""
     return foreign.routes or ("#",)
 
 
-def facts_queue(topic: str) -> str:
-    """Return the name of the queue that stores how large the messages of a topic may be."""
+def size_limit_queue(topic: str) -> str:
+    """Return the name of the queue that stores a topic's message size limit."""
     return f"{topic}/facts"
 
 
 def group_exchange(topic: str, group: str) -> str:
-    """Return the name of the exchange at which the messages of a group arrive."""
+    """Return the name of the exchange that routes a group's messages to its shares."""
     return f"{group}@{topic}"
 
 
 def share_queue(topic: str, group: str, share: int) -> str:
-    """Return the name of the queue with the messages of one share.  share: its number, from 0."""
+    """Return the name of the queue with one share's messages. Shares are numbered from 0."""
     return f"{group}@{topic}/{share}"
 
 
 def source_queue(topic: str, group: str, share: int, foreign: Foreign | None) -> str:
-    """Return the name of the queue from which a share receives: another program's, or else `share_queue`."""
+    """Return the name of the queue that a share consumes: the external queue if there is one, or `share_queue`."""
     return share_queue(topic, group, share) if foreign is None or foreign.queue is None else foreign.queue
 
 
 def ledger_queue(topic: str, group: str, share: int) -> str:
-    """Return the name of the queue with the attempts at a share's messages.  share: its number, from 0."""
+    """Return the name of the queue with the attempt counts of a share's messages."""
     return f"{group}@{topic}/{share}/ledger"
 
 
 def checkpoint_queue(topic: str, group: str) -> str:
-    """Return the name of the queue with a group's checkpoints.  Workers may declare names with this prefix."""
+    """Return the name of the queue with a group's checkpoints. Workers may declare names with this prefix."""
     return f"reliamq.checkpoints/{group}@{topic}"
 
 
-def shares_mark(topic: str, group: str, shares: int) -> str:
-    """Return the name of an exchange that is only there to tell, by its name, how many shares a group has."""
+def share_count_exchange(topic: str, group: str, shares: int) -> str:
+    """Return the name of an unused exchange whose name records how many shares a group has."""
     return f"{group}@{topic}/lanes/{shares}"
 
 
 def sorting_exchange(topic: str, group: str) -> str:
-    """Return the name of the exchange that sends a message on to `others_exchange` if no share would get it."""
+    """Return the name of the exchange that forwards a message to `others_exchange` if no share's binding matches."""
     return f"{group}@{topic}/sorting"
 
 
 def others_exchange(topic: str, group: str) -> str:
-    """Return the name of the exchange for messages that other programs publish with routing keys of their own."""
+    """Return the name of the exchange for messages that external publishers send with their own routing keys."""
     return f"{group}@{topic}/others"
 
 
 def members_exchange(topic: str, group: str) -> str:
-    """Return the name of the exchange through which the members of a group hear of one another."""
+    """Return the name of the exchange on which a group's consumers announce themselves."""
     return f"{group}@{topic}/members"
 
 
-def delay_step(step: int) -> str:
-    """Return the common name of a queue, where messages wait 2 ** step seconds for a retry, and of its exchange."""
+def delay_queue(step: int) -> str:
+    """Return the name of the delay queue with a TTL of 2 ** step seconds, which is also that of its exchange."""
     return f"{DELAYS}/{step}"
 
 
-def step_arguments(step: int, replicas: int) -> Mapping[str, Any]:
-    """Return the arguments for declaring the queue where messages wait 2 ** step seconds for a retry."""
+def delay_queue_arguments(step: int, replicas: int) -> Mapping[str, Any]:
+    """Return the arguments of the delay queue with a TTL of 2 ** step seconds."""
     return {
         **quorum_arguments(replicas, single_consumer=False),
         "x-message-ttl": 1000 << step,
-        "x-dead-letter-exchange": delay_step(step - 1) if step else DELAYS_OVER,
+        "x-dead-letter-exchange": delay_queue(step - 1) if step else DELAYS_OVER,
         "x-dead-letter-strategy": "at-least-once",
     }
 
 
-def own_queues(replicas: int) -> Mapping[str, Mapping[str, Any]]:
-    """Return the queues that serve all topics: the name of each, and the arguments for declaring it."""
-    steps = {delay_step(step): step_arguments(step, replicas) for step in range(STEPS)}
+def shared_queues(replicas: int) -> Mapping[str, Mapping[str, Any]]:
+    """Return the arguments of each queue that all topics share, by name."""
+    steps = {delay_queue(step): delay_queue_arguments(step, replicas) for step in range(DELAY_QUEUE_COUNT)}
     return {DEAD_LETTERS: quorum_arguments(replicas), **steps}
 
 
-def share_pattern(share: int, shares: int) -> str:
-    """Return the pattern for the routing keys of share number `share`, from 0, in a group of `shares` shares."""
+def share_binding_key(share: int, shares: int) -> str:
+    """Return the binding key of share number `share` in a group with `shares` shares."""
     bits = shares.bit_length() - 1
     return ".".join([*f"{share:0{bits}b}", "#"]) if bits else "#"
 
@@ -173,9 +180,11 @@ def routing_key(key: bytes) -> str:
 
 
 def quorum_arguments(replicas: int, *, single_consumer: bool = True) -> Mapping[str, Any]:
-    """Return the arguments for declaring a queue that is stored on `replicas` nodes and never drops a message.
+    """Return the arguments of a quorum queue that never drops a message.
 
-    single_consumer: whether the queue delivers to only one consumer at a time.
+    Args:
+        replicas: The initial number of members.
+        single_consumer: Whether to enable single active consumer.
     """
     arguments: dict[str, Any] = {
         "x-queue-type": "quorum",

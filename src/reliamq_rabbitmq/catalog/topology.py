@@ -1,4 +1,4 @@
-"""Declares the queues and exchanges of topics and groups, and the queues where messages wait for a retry."""
+"""Declares the queues, exchanges and bindings of topics, consumer groups and delayed retries."""
 
 from __future__ import annotations
 
@@ -13,130 +13,147 @@ from reliamq.spi import Foreign
 from reliamq_rabbitmq.catalog import names
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel
-from reliamq_rabbitmq.wire.connection import answered, close_channel, new_channel, short_channel
+from reliamq_rabbitmq.wire.connection import await_reply, close_channel, new_channel, temporary_channel
 
 __all__ = ["NO_QUEUE", "Topology", "count_shares", "exchange_exists", "open_topology", "queue_exists"]
 
-QUEUE_TIMES = 3
-"""A new queue may take so many times longer than other requests, because its replicas must start."""
+QUEUE_TIMEOUT_FACTOR = 3
+"""Declaring a quorum queue may take this many request timeouts, because its members must start."""
 NO_QUEUE = "no queue"
-"""What the broker says of a queue that is gone.  A queue that does not answer has the same reply code."""
+"""The broker's reply text for a missing queue. An unresponsive queue has the same reply code, but another text."""
 NO_EXCHANGE = "no exchange"
 
 
 class Topology:
-    """Declares queues and exchanges over one channel.  What exists already may be declared again."""
+    """Declares queues and exchanges on one channel. All declarations are idempotent."""
 
     def __init__(self, connection: Connection, settings: RabbitmqSettings, channel: Channel) -> None:
-        self._connection, self._settings, self.channel = connection, settings, channel
+        self._connection = connection
+        self._settings = settings
+        self.channel = channel
 
-    async def topic(self, topic: str) -> None:
-        """Declare the exchange of a topic, and the queue that stores how large the topic's messages may be."""
-        await self._exchange(topic, "fanout")
-        await self.queue(names.facts_queue(topic))
+    async def declare_topic(self, topic: str) -> None:
+        """Declare a topic's exchange, and the queue that stores its message size limit."""
+        await self._declare_exchange(topic, "fanout")
+        await self.declare_queue(names.size_limit_queue(topic))
 
-    async def mark(self, topic: str, group: str, shares: int) -> None:
-        """Store on the broker how many shares a new group has; `count_shares` reads it."""
-        await self._exchange(names.shares_mark(topic, group, shares), "fanout")
+    async def declare_share_count(self, topic: str, group: str, shares: int) -> None:
+        """Record on the broker how many shares a new group has; `count_shares` reads it."""
+        await self._declare_exchange(names.share_count_exchange(topic, group, shares), "fanout")
 
-    async def group(self, topic: str, group: str, shares: int) -> None:
+    async def declare_group(self, topic: str, group: str, shares: int) -> None:
         """Declare the queues and exchanges of a group with this number of shares."""
-        await self._shares(topic, group, shares)
-        # Only now, when all its queues exist, the group gets messages
-        await self._join(names.group_exchange(topic, group), topic)
-        await self._others(topic, group, shares)
+        await self._declare_shares(topic, group, shares)
+        # The group must not receive messages before all its queues exist
+        await self._bind_exchange(names.group_exchange(topic, group), topic)
+        await self._declare_fallback_route(topic, group, shares)
 
-    async def foreign_group(self, topic: str, group: str, foreign: Foreign) -> None:
-        """Declare a group with one share on another program's exchange or queue, which is not declared here."""
+    async def declare_external_group(self, topic: str, group: str, foreign: Foreign) -> None:
+        """Declare a group with one share on an external exchange or queue, which must already exist."""
         if foreign.queue is None:
-            await self._shares(topic, group, 1)
+            await self._declare_shares(topic, group, 1)
             for route in names.routes_of(foreign):
-                await self._join(names.group_exchange(topic, group), topic, route)
+                await self._bind_exchange(names.group_exchange(topic, group), topic, route)
         else:
-            await self._exchange(names.members_exchange(topic, group), "fanout")
-            await self.queue(names.ledger_queue(topic, group, 0))
-        await self.mark(topic, group, 1)  # last, so that a group that has the mark is complete
+            await self._declare_exchange(names.members_exchange(topic, group), "fanout")
+            await self.declare_queue(names.ledger_queue(topic, group, 0))
 
-    async def _shares(self, topic: str, group: str, shares: int) -> None:
-        """Declare the exchanges of a group and of its members, and the queue and the ledger of each share."""
+        await self.declare_share_count(topic, group, 1)  # last, so that a group with a share count is complete
+
+    async def _declare_shares(self, topic: str, group: str, shares: int) -> None:
+        """Declare a group's exchange and members exchange, and the queue and ledger of each share."""
         exchange = names.group_exchange(topic, group)
-        await self._returns()
-        await self._exchange(exchange, "topic")
-        await self._exchange(names.members_exchange(topic, group), "fanout")
+        await self._declare_return_exchanges()
+        await self._declare_exchange(exchange, "topic")
+        await self._declare_exchange(names.members_exchange(topic, group), "fanout")
+
         for share in range(shares):
             queue = names.share_queue(topic, group, share)
-            await self.queue(names.ledger_queue(topic, group, share))
-            await self.queue(queue)
-            await self._bind(queue, exchange, names.share_pattern(share, shares))
+            await self.declare_queue(names.ledger_queue(topic, group, share))
+            await self.declare_queue(queue)
+            await self._bind_queue(queue, exchange, names.share_binding_key(share, shares))
             for source in (names.DELAYS_OVER, names.DELAYS_RETURN):
-                await self._bind(queue, source, **{"x-match": "all", names.WAITS_FOR: queue})
+                await self._bind_queue(queue, source, **{"x-match": "all", names.DESTINATION_HEADER: queue})
 
-    async def _others(self, topic: str, group: str, shares: int) -> None:
-        """Let the group's first share also get messages that other programs publish with routing keys of their own."""
-        sorting, others = names.sorting_exchange(topic, group), names.others_exchange(topic, group)
-        # RabbitMQ has no binding for "no pattern fits", only an alternate exchange for such messages
-        await self._exchange(sorting, "topic", otherwise=others)
+    async def _declare_fallback_route(self, topic: str, group: str, shares: int) -> None:
+        """Route external messages whose routing key matches no share to the first share."""
+        sorting = names.sorting_exchange(topic, group)
+        others = names.others_exchange(topic, group)
+
+        # RabbitMQ has no binding for "nothing else matches", only alternate exchanges
+        await self._declare_exchange(sorting, "topic", alternate=others)
         for share in range(shares):
-            await self._join(names.group_exchange(topic, group), sorting, names.share_pattern(share, shares))
-        await self._join(sorting, topic)  # a message that now reaches a queue in two ways comes there once
-        await self._exchange(others, "fanout")
-        await self._bind(names.share_queue(topic, group, 0), others)
+            await self._bind_exchange(
+                names.group_exchange(topic, group), sorting, names.share_binding_key(share, shares)
+            )
+        await self._bind_exchange(sorting, topic)  # a message that reaches a queue by two routes is enqueued once
 
-    async def _returns(self) -> None:
-        """Declare the exchanges through which messages return to their queues after they waited for a retry."""
-        await self._exchange(names.DELAYS_OVER, "headers")
-        await self._exchange(names.DELAYS_RETURN, "headers", otherwise=names.DEAD_LETTERS)
+        await self._declare_exchange(others, "fanout")
+        await self._bind_queue(names.share_queue(topic, group, 0), others)
 
-    async def ladder(self) -> None:
-        """Declare the queues where messages wait for retries that are more than 30 seconds away."""
-        await self._returns()
-        await self._exchange(names.DEAD_LETTERS, "fanout")
-        await self.queue(names.DEAD_LETTERS)
-        await self._bind(names.DEAD_LETTERS, names.DEAD_LETTERS)
-        await self._join(names.DELAYS_RETURN, names.DELAYS_OVER, **{"x-match": "all", names.OR_DIES: names.YES})
+    async def _declare_return_exchanges(self) -> None:
+        """Declare the exchanges through which delayed retries return to their queues."""
+        await self._declare_exchange(names.DELAYS_OVER, "headers")
+        await self._declare_exchange(names.DELAYS_RETURN, "headers", alternate=names.DEAD_LETTERS)
+
+    async def declare_delay_queues(self) -> None:
+        """Declare the chain of delay queues; see `reliamq_rabbitmq.delays`."""
+        await self._declare_return_exchanges()
+        await self._declare_exchange(names.DEAD_LETTERS, "fanout")
+        await self.declare_queue(names.DEAD_LETTERS)
+        await self._bind_queue(names.DEAD_LETTERS, names.DEAD_LETTERS)
+        await self._bind_exchange(
+            names.DELAYS_RETURN, names.DELAYS_OVER, **{"x-match": "all", names.DEAD_LETTER_FALLBACK_HEADER: names.YES}
+        )
+
         below = names.DELAYS_OVER
-        for step in range(names.STEPS):
-            name = names.delay_step(step)
-            await self._exchange(name, "topic")
-            await self.queue(name, names.step_arguments(step, self._settings.replicas))
-            await self._bind(name, name, _digit(step, "1"))
-            await self._join(below, name, _digit(step, "0"))
+        for step in range(names.DELAY_QUEUE_COUNT):
+            name = names.delay_queue(step)
+            await self._declare_exchange(name, "topic")
+            await self.declare_queue(name, names.delay_queue_arguments(step, self._settings.replicas))
+            await self._bind_queue(name, name, _delay_binding_key(step, "1"))
+            await self._bind_exchange(below, name, _delay_binding_key(step, "0"))
             below = name
 
-    # --- one thing -------------------------------------------------------------------------------------------------
+    # --- single declarations ---------------------------------------------------------------------------------------
 
-    async def queue(self, name: str, arguments: Mapping[str, Any] | None = None) -> None:
-        """Declare a quorum queue.  Raises ChannelPreconditionFailed if it exists with other arguments.
+    async def declare_queue(self, name: str, arguments: Mapping[str, Any] | None = None) -> None:
+        """Declare a quorum queue. An existing queue that differs only in its initial member count is accepted.
 
-        If only its number of replicas differs, the queue stays as it is, and nothing is raised.
-        arguments: such as `x-message-ttl`; None: those for the queue of a share.
+        Args:
+            name: The queue's name.
+            arguments: Its arguments, by default those of a share's queue.
+
+        Raises:
+            ChannelPreconditionFailed: The queue exists with other arguments.
         """
         wanted = dict(arguments or names.quorum_arguments(self._settings.replicas))
         try:
-            await self._done(self.channel.queue_declare(name, durable=True, arguments=wanted), QUEUE_TIMES)
+            await self._request(self.channel.queue_declare(name, durable=True, arguments=wanted), QUEUE_TIMEOUT_FACTOR)
         except ChannelPreconditionFailed as error:
-            if f"'{names.GROUP_SIZE}'" not in str(error):  # another number of replicas is reported by an audit
+            if f"'{names.GROUP_SIZE}'" not in str(error):  # the audit reports a different member count
                 raise
-            self.channel = await new_channel(self._connection, self._settings)  # the broker closed the other one
+            self.channel = await new_channel(self._connection, self._settings)  # the broker closed the previous one
 
-    async def _exchange(self, name: str, kind: str, *, otherwise: str | None = None) -> None:
-        """Declare an exchange.  kind: its AMQP type.  otherwise: the exchange for messages that fit no binding."""
-        arguments = {"alternate-exchange": otherwise} if otherwise is not None else None
-        await self._done(self.channel.exchange_declare(name, exchange_type=kind, durable=True, arguments=arguments))
+    async def _declare_exchange(self, name: str, kind: str, *, alternate: str | None = None) -> None:
+        arguments = {"alternate-exchange": alternate} if alternate is not None else None
+        await self._request(self.channel.exchange_declare(name, exchange_type=kind, durable=True, arguments=arguments))
 
-    async def _join(self, exchange: str, source: str, routing_key: str = "", **arguments: str) -> None:
-        await self._done(self.channel.exchange_bind(exchange, source, routing_key, arguments=dict(arguments) or None))
+    async def _bind_exchange(self, exchange: str, source: str, routing_key: str = "", **arguments: str) -> None:
+        await self._request(
+            self.channel.exchange_bind(exchange, source, routing_key, arguments=dict(arguments) or None)
+        )
 
-    async def _bind(self, queue: str, exchange: str, routing_key: str = "", **arguments: str) -> None:
-        await self._done(self.channel.queue_bind(queue, exchange, routing_key, arguments=dict(arguments) or None))
+    async def _bind_queue(self, queue: str, exchange: str, routing_key: str = "", **arguments: str) -> None:
+        await self._request(self.channel.queue_bind(queue, exchange, routing_key, arguments=dict(arguments) or None))
 
-    async def _done(self, declaring: Awaitable[object], times: int = 1) -> None:
-        await answered(declaring, times * self._settings.request_timeout_seconds)
+    async def _request(self, request: Awaitable[object], timeout_factor: int = 1) -> None:
+        await await_reply(request, timeout_factor * self._settings.request_timeout_seconds)
 
 
-def _digit(step: int, digit: str) -> str:
-    """Return the routing pattern for messages that wait 2 ** step seconds in a queue (digit "1") or skip it ("0")."""
-    return ".".join(["*"] * (names.STEPS - 1 - step) + [digit, "#"])
+def _delay_binding_key(step: int, digit: str) -> str:
+    """Return the binding key for messages that wait in a delay queue (digit "1") or skip it (digit "0")."""
+    return ".".join(["*"] * (names.DELAY_QUEUE_COUNT - 1 - step) + [digit, "#"])
 
 
 @asynccontextmanager
@@ -151,8 +168,8 @@ async def open_topology(connection: Connection, settings: RabbitmqSettings) -> A
 
 async def exchange_exists(connection: Connection, settings: RabbitmqSettings, name: str) -> bool:
     try:
-        async with short_channel(connection, settings) as channel:
-            await answered(channel.exchange_declare(name, passive=True), settings.request_timeout_seconds)
+        async with temporary_channel(connection, settings) as channel:
+            await await_reply(channel.exchange_declare(name, passive=True), settings.request_timeout_seconds)
     except ChannelNotFoundEntity as error:
         if NO_EXCHANGE not in str(error):
             raise
@@ -162,8 +179,8 @@ async def exchange_exists(connection: Connection, settings: RabbitmqSettings, na
 
 async def queue_exists(connection: Connection, settings: RabbitmqSettings, name: str) -> bool:
     try:
-        async with short_channel(connection, settings) as channel:
-            await answered(channel.queue_declare(name, passive=True), settings.request_timeout_seconds)
+        async with temporary_channel(connection, settings) as channel:
+            await await_reply(channel.queue_declare(name, passive=True), settings.request_timeout_seconds)
     except ChannelNotFoundEntity as error:
         if NO_QUEUE not in str(error):
             raise
@@ -172,9 +189,9 @@ async def queue_exists(connection: Connection, settings: RabbitmqSettings, name:
 
 
 async def count_shares(connection: Connection, settings: RabbitmqSettings, topic: str, group: str) -> int:
-    """Return how many shares a group has; 0 if the group is not declared."""
-    # Two processes of an early version could store two numbers at once.  The smaller one counts.
+    """Return how many shares a group has, or 0 if it is not declared."""
+    # Two processes of an early version could record different counts concurrently. The smaller one wins.
     for count in names.SHARE_COUNTS:
-        if await exchange_exists(connection, settings, names.shares_mark(topic, group, count)):
+        if await exchange_exists(connection, settings, names.share_count_exchange(topic, group, count)):
             return count
     return 0

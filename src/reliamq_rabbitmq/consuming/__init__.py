@@ -1,1 +1,1 @@
-"""Receives and settles the messages of one topic for one member of a group."""
+"""Consumes and settles the messages of one topic, as one consumer of a consumer group."""

@@ -1,6 +1,6 @@
-"""Defines the message that asks the members of a group which deliveries they hold, and the answer of a member.
+"""The status request that is sent to a group's consumers, and the report with which each replies.
 
-AMQP reports only how many messages wait in a queue.  Only the members know the number and age of delivered messages.
+AMQP reports only how many messages are ready. Only the consumers know the number and age of unacknowledged messages.
 """
 
 from __future__ import annotations
@@ -11,24 +11,27 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from reliamq.parts.window import Entry
-from reliamq_rabbitmq.consuming.window import Held
+from reliamq_rabbitmq.consuming.window import QueueEntry
 
-__all__ = ["ANSWER_TO", "Answer", "Holding", "question"]
+__all__ = ["REPLY_TO", "ConsumerReport", "ShareReport", "status_request"]
 
-ANSWER_TO = "answer-to"
-
-
-def question(queue: str) -> bytes:
-    """Return the message that asks all members of a group to send their `Answer` to a queue."""
-    # Members of version 0.1 read this message as the farewell of an unknown member, and ignore it
-    return json.dumps({"since": 0, "id": queue, "left": True, ANSWER_TO: queue}).encode()
+REPLY_TO = "answer-to"
 
 
-class Holding(NamedTuple):
-    """Describes the unfinished messages that a member holds in one share.
+def status_request(queue: str) -> bytes:
+    """Return the request that makes every consumer of a group send its `ConsumerReport` to a queue."""
+    # Consumers of version 0.1 read this as an unknown consumer leaving, and ignore it
+    return json.dumps({"since": 0, "id": queue, "left": True, REPLY_TO: queue}).encode()
 
-    retrying: how many of these messages wait for a retry.
-    oldest: the Unix time at which the oldest message was created; None if no message has a usable time.
+
+class ShareReport(NamedTuple):
+    """Describes the unacknowledged messages that a consumer holds from one share.
+
+    Attributes:
+        share: The share's number.
+        messages: The number of messages.
+        retrying: How many of them are waiting for a retry.
+        oldest: The Unix time at which the oldest was created, or None if none has a usable time.
     """
 
     share: int
@@ -37,32 +40,41 @@ class Holding(NamedTuple):
     oldest: float | None
 
     @classmethod
-    def of(cls, share: int, entries: Iterable[Entry[Held]]) -> Holding:
-        """Count the messages in the window of a share."""
-        held, now = list(entries), time.monotonic()
-        # Another program may have written a time without a time zone, from which no age can be computed
-        times = [one.content.message.time for one in held if one.content.message.time.tzinfo]
-        return cls(share, len(held), sum(one.due > now for one in held), min(times).timestamp() if times else None)
+    def of(cls, share: int, entries: Iterable[Entry[QueueEntry]]) -> ShareReport:
+        """Summarize the entries in a share's window."""
+        held = list(entries)
+        now = time.monotonic()
+        retrying = sum(entry.due > now for entry in held)
+
+        # An external publisher may have written a time without a time zone, from which no age can be computed
+        times = [entry.content.message.time for entry in held if entry.content.message.time.tzinfo]
+        return cls(share, len(held), retrying, min(times).timestamp() if times else None)
 
 
-class Answer(NamedTuple):
-    """Holds the answer of one member.
+class ConsumerReport(NamedTuple):
+    """One consumer's reply to a status request. It is encoded as a JSON array, so the order of fields is fixed.
 
-    exchange: the exchange through which the member was asked.  members: how many members it knows, including itself.
-    postpones: whether the member has moved a message to the queues of late retries.
+    Attributes:
+        exchange: The exchange on which the request arrived.
+        name: The consumer's display name.
+        members: The number of consumers that it knows, including itself.
+        shares: A report on each share that it owns.
+        uses_delay_queues: Whether it has used the delay queues.
     """
 
     exchange: str
     name: str
     members: int
-    holdings: Sequence[Holding]
-    postpones: bool
+    shares: Sequence[ShareReport]
+    uses_delay_queues: bool
 
     def encode(self) -> bytes:
         return json.dumps(self).encode()
 
     @classmethod
-    def decode(cls, body: bytes) -> Answer:
-        """Read an answer, ignoring fields that later versions append.  Raises ValueError or TypeError if malformed."""
-        exchange, name, members, holdings, postpones, *_ = json.loads(body)
-        return cls(exchange, name, members, [Holding(*one[: len(Holding._fields)]) for one in holdings], postpones)
+    def decode(cls, body: bytes) -> ConsumerReport:
+        """Decode a report, ignoring fields that later versions append. Raises ValueError or TypeError if malformed."""
+        exchange, name, members, rows, uses_delay_queues, *_ = json.loads(body)
+        return cls(
+            exchange, name, members, [ShareReport(*row[: len(ShareReport._fields)]) for row in rows], uses_delay_queues
+        )

@@ -1,4 +1,4 @@
-"""Makes this process a member of a group on one topic while it asks for messages, and gets its part of the shares."""
+"""Keeps a consumer in its group while it polls for messages, and acquires and releases its assigned shares."""
 
 from __future__ import annotations
 
@@ -18,40 +18,48 @@ from reliamq.spi import BrokerUnavailable, Foreign
 from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.catalog.names import others_exchange
 from reliamq_rabbitmq.catalog.topology import NO_QUEUE, count_shares, exchange_exists, open_topology
-from reliamq_rabbitmq.consuming.holdings import Holding
-from reliamq_rabbitmq.consuming.ledger import NotWritten
-from reliamq_rabbitmq.consuming.place import Place
+from reliamq_rabbitmq.consuming.holdings import ShareReport
+from reliamq_rabbitmq.consuming.ledger import LedgerWriteError
+from reliamq_rabbitmq.consuming.place import ConsumerContext
 from reliamq_rabbitmq.consuming.probe import Probe
 from reliamq_rabbitmq.consuming.roster import Roster, new_identity, open_roster
 from reliamq_rabbitmq.consuming.share import Share
-from reliamq_rabbitmq.delays import Ladder
+from reliamq_rabbitmq.delays import DelayQueues
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import ConnectionLost
-from reliamq_rabbitmq.wire.connection import FAILURES, close, describe, lacking_right, open_connection, unavailable
-from reliamq_rabbitmq.wire.link import open_link
+from reliamq_rabbitmq.wire.connection import (
+    CLIENT_ERRORS,
+    close,
+    describe_error,
+    open_connection,
+    permission_error,
+    unavailable,
+)
+from reliamq_rabbitmq.wire.link import open_channel_pool
 from reliamq_rabbitmq.wire.servers import avoid_node
 
 __all__ = ["Membership"]
 
 logger = logging.getLogger("reliamq.rabbitmq")
-WATCH_SECONDS = 0.2
-LEAVE_SECONDS = 10.0
+ASSIGNMENT_POLL_SECONDS = 0.2
+LEAVE_TIMEOUT_SECONDS = 10.0
 ELECTION_SECONDS = 5.0
-"""A member keeps connections that do not work for this much longer than the request timeout."""
-STOOD_STILL = 2
-"""A process that did nothing for so many heartbeats has lost its connections, and counts as one that died.  If a
-handler blocked the process, it will do so again, and stop all other handlers there.
+"""Time for a leader election. A consumer keeps stalled connections for this much longer than the request timeout."""
+FROZEN_HEARTBEATS = 2
+"""A process that was frozen for this many heartbeat timeouts has lost its connections, and counts as crashed. If a
+handler blocked the event loop, it would do so again and stall all other handlers.
 """
 
 
 class Membership(Presence):
-    """Joins a group on one topic while somebody asks for messages, and leaves it afterwards.
+    """One consumer's membership in a group on one topic. It joins when it is polled, and leaves when it is idle.
 
-    shares: the shares that this member has or waits for, by number.
-    ladder: moves messages to queues where they wait for their retry; None while there is no connection.
-    foreign: how to read the topic, if another program made it.
-    probe: knows whether the broker still serves the group.
-    outage_log: for the warnings about lost shares, which all fail together and repeatedly during an outage.
+    Attributes:
+        shares: The shares that this consumer owns or is waiting for, by number.
+        delay_queues: Publishes delayed retries, or None while there is no connection.
+        foreign: The topic's format, if it is external.
+        probe: Checks that the broker still serves the group.
+        outage_log: Throttles the warnings about lost shares, which all fail together and repeatedly during an outage.
     """
 
     def __init__(
@@ -62,58 +70,65 @@ class Membership(Presence):
         foreign: Foreign | None,
         declarations: Declarations | None = None,
     ) -> None:
-        super().__init__(f"group '{group}' on '{topic}'", logger, FAILURES)
-        self._settings, self._topic, self._group, self.foreign = settings, topic, group, foreign
+        super().__init__(f"group '{group}' on '{topic}'", logger, CLIENT_ERRORS)
+        self._settings = settings
+        self._topic = topic
+        self._group = group
+        self.foreign = foreign
         self._declarations = declarations
-        self._me = new_identity()
+        self._identity = new_identity()
         self.shares: dict[int, Share] = {}
         self._tasks: dict[int, asyncio.Task[None]] = {}
-        self.ladder: Ladder | None = None
+        self.delay_queues: DelayQueues | None = None
         self.probe = Probe(self.label)
         self.outage_log = OutageLog(logger)
 
-    def unavailable(self, what: str, error: BaseException) -> BrokerUnavailable:
-        """Return the error that callers get when the broker fails.  what: what failed, for the text of the error."""
-        return unavailable(self._settings, what, error)
+    def unavailable(self, operation: str, error: BaseException) -> BrokerUnavailable:
+        """Wrap a broker or network error in BrokerUnavailable, naming the operation `operation`."""
+        return unavailable(self._settings, operation, error)
 
-    def fail(self, what: str, error: BaseException) -> None:
-        """Let `receive` raise an error instead of waiting for messages.  what: what failed, for the error's text."""
-        # A missing right ends a worker that has had no share yet
-        super().fail(what, lacking_right(self._settings, str(error)) or error)
+    def fail(self, operation: str, error: BaseException) -> None:
+        """Make `receive` raise an error about the operation `operation`, instead of waiting for messages."""
+        # A missing permission stops a worker that has never owned a share
+        super().fail(operation, permission_error(self._settings, str(error)) or error)
 
     def handed(self) -> int:
         """Return how many deliveries are not settled."""
         return sum(window.handed for share in self.shares.values() if (window := share.window) is not None)
 
-    def _holdings(self) -> tuple[list[Holding], bool]:
-        """Return what this member has of each share, and whether it has postponed a message, for the status."""
+    def _share_reports(self) -> tuple[list[ShareReport], bool]:
+        """Return a report on each owned share, and whether this consumer has used the delay queues."""
         windows = {number: share.window for number, share in self.shares.items()}
-        holdings = [Holding.of(number, window.entries()) for number, window in windows.items() if window is not None]
-        return holdings, self.ladder is not None and self.ladder.is_declared
+        reports = [ShareReport.of(number, window.entries()) for number, window in windows.items() if window is not None]
+        return reports, self.delay_queues is not None and self.delay_queues.is_declared
 
-    # --- in the group ----------------------------------------------------------------------------------------------
+    # --- the group -------------------------------------------------------------------------------------------------
 
     async def join(self) -> None:
-        """Join the group, receive from a part of its shares, and leave when nobody asks for messages any more."""
+        """Join the group, consume the assigned shares, and leave once this consumer is idle."""
         label = f"{self._group}@{self._topic}"
         async with (
             open_connection(self._settings, f"member of {label}") as connection,
-            open_link(self._settings, f"attempts of {label}", near=connection) as link,
+            open_channel_pool(self._settings, f"attempts of {label}", near=connection) as pool,
         ):
-            writer = await link.get(time.monotonic() + self._settings.request_timeout_seconds)
+            writer = await pool.get(time.monotonic() + self._settings.request_timeout_seconds)
             count = await self._count_or_restore_shares(connection)
             if not count:
                 raise BrokerUnavailable(self._settings.url, f"{self.label} is not declared")
-            place = Place(self._settings, self._topic, self._group, connection, writer, self.foreign)
-            self.ladder = Ladder(writer, self._settings)
-            async with open_roster(self._me, place, self._holdings) as roster:
+
+            context = ConsumerContext(self._settings, self._topic, self._group, connection, writer, self.foreign)
+            self.delay_queues = DelayQueues(writer, self._settings)
+            async with open_roster(self._identity, context, self._share_reports) as roster:
                 self.joined = True
-                await self._be_member(place, roster, count)
-        self._me = new_identity()  # it has left
+                await self._run_until_idle(context, roster, count)
+
+        self._identity = new_identity()  # it has left, and will rejoin as a new consumer
 
     async def _count_or_restore_shares(self, connection: Connection) -> int:
-        """Return how many shares the group has.  If this process declared it and it is gone, declare it again first."""
-        settings, topic, group = self._settings, self._topic, self._group
+        """Return how many shares the group has. If this process declared it and it is gone, declare it again first."""
+        settings = self._settings
+        topic = self._topic
+        group = self._group
         count = await count_shares(connection, settings, topic, group)
         if self._declarations is None or not self._declarations.has_group(topic, group):
             return count
@@ -127,33 +142,33 @@ class Membership(Presence):
         await self._declarations.restore(topic, f"group '{group}'")
         return await count_shares(connection, settings, topic, group)
 
-    async def _be_member(self, place: Place, roster: Roster, count: int) -> None:
-        beating = asyncio.create_task(roster.run(), name=f"roster of {self.label}")
-        probing = asyncio.create_task(self.probe.run(place, self.shares.keys()), name=f"probe of {self.label}")
+    async def _run_until_idle(self, context: ConsumerContext, roster: Roster, count: int) -> None:
+        heartbeats = asyncio.create_task(roster.run(), name=f"roster of {self.label}")
+        probing = asyncio.create_task(self.probe.run(context, self.shares.keys()), name=f"probe of {self.label}")
         try:
             while not self.is_idle():
-                self._take_shares(place, roster, count)
-                await self._watch(roster)
+                self._rebalance(context, roster, count)
+                await self._wait_for_change(roster)
                 if probing.done():
                     probing.result()
-                if beating.done():
-                    beating.result()
-                    raise ConnectionLost("the roster ended")
-                await self._disconnect_if_stalled(place, roster)
+                if heartbeats.done():
+                    heartbeats.result()
+                    raise ConnectionLost("group heartbeats stopped")
+                await self._disconnect_if_stalled(context, roster)
         finally:
-            await end_tasks({beating, probing})
+            await end_tasks({heartbeats, probing})
             await self._leave()
-            self.ladder = None
+            self.delay_queues = None
 
-    async def _disconnect_if_stalled(self, place: Place, roster: Roster) -> None:
-        """Close both connections and raise ConnectionLost if they are open, but have not worked for long."""
-        # A node on the minority side of a partition keeps sending heartbeats
+    async def _disconnect_if_stalled(self, context: ConsumerContext, roster: Roster) -> None:
+        """Close both connections and raise ConnectionLost if they are open but have been stalled for too long."""
+        # A node on the minority side of a network partition keeps sending AMQP heartbeats
         limit = self._settings.request_timeout_seconds + ELECTION_SECONDS
-        if max(roster.unheard_seconds, self.probe.failing_seconds) < limit:
+        if max(roster.silent_seconds, self.probe.failing_seconds) < limit:
             return
 
         self.joined = False
-        connections = (place.connection, place.writer.connection)
+        connections = (context.connection, context.writer.connection)
         for connection in connections:
             avoid_node(connection)
 
@@ -161,61 +176,68 @@ class Membership(Presence):
         await asyncio.gather(*map(close, connections))
         raise ConnectionLost(f"the broker's node has not served the group for {limit:g} s; trying another node")
 
-    def _take_shares(self, place: Place, roster: Roster, count: int) -> None:
-        """Begin to take this member's new shares and hand over former ones.  count: how many shares the group has."""
+    def _rebalance(self, context: ConsumerContext, roster: Roster, count: int) -> None:
+        """Start acquiring newly assigned shares and releasing revoked ones, out of the group's `count`."""
         roster.changed.clear()
         numbers = roster.shares(count)
         for number, share in self.shares.items():
             if number not in numbers:
                 share.retire()
-        for number in numbers - self.shares.keys():
-            self.shares[number] = share = Share(place, number, self._me.id, self)
-            self._tasks[number] = asyncio.create_task(self._hold(place, share, count), name=f"{share} of {self.label}")
 
-    async def _watch(self, roster: Roster) -> None:
-        """Wait for a moment, or until the shares of this member may have changed."""
-        began = time.monotonic()
-        await wait_for_event(roster.changed, WATCH_SECONDS)
-        if time.monotonic() - began > STOOD_STILL * self._settings.heartbeat_seconds:
-            self._me = new_identity()  # then the attempts that this member had begun count as crashes
+        for number in numbers - self.shares.keys():
+            share = Share(context, number, self._identity.id, self)
+            self.shares[number] = share
+            self._tasks[number] = asyncio.create_task(
+                self._run_share(context, share, count), name=f"{share} of {self.label}"
+            )
+
+    async def _wait_for_change(self, roster: Roster) -> None:
+        """Wait briefly, or until this consumer's assignment may have changed."""
+        started_at = time.monotonic()
+        await wait_for_event(roster.changed, ASSIGNMENT_POLL_SECONDS)
+        if time.monotonic() - started_at > FROZEN_HEARTBEATS * self._settings.heartbeat_seconds:
+            self._identity = new_identity()  # so that the attempts that it had begun count as crashes
 
     # --- one share -------------------------------------------------------------------------------------------------
 
-    async def _hold(self, place: Place, share: Share, count: int) -> None:
+    async def _run_share(self, context: ConsumerContext, share: Share, count: int) -> None:
         try:
-            await self._hold_or_restore(place, share, count)
-        except (*FAILURES, NotWritten) as error:
+            await self._run_share_or_restore(context, share, count)
+        except (*CLIENT_ERRORS, LedgerWriteError) as error:
             if not share.retiring:
-                self.outage_log.warning("%s: lost %s, consuming from it again: %s", self.label, share, describe(error))
+                self.outage_log.warning(
+                    "%s: lost %s, consuming from it again: %s", self.label, share, describe_error(error)
+                )
                 self.fail(f"{share} of {self.label}", error)
                 await asyncio.sleep(REJOIN_SECONDS)
         except Exception:
-            logger.exception("%s: %s failed, taking it again", self.label, share)
+            logger.exception("%s: %s failed; acquiring it again", self.label, share)
             await asyncio.sleep(REJOIN_SECONDS)
         finally:
             del self.shares[share.number], self._tasks[share.number]
             self.changed.set()
 
-    async def _hold_or_restore(self, place: Place, share: Share, count: int) -> None:
+    async def _run_share_or_restore(self, context: ConsumerContext, share: Share, count: int) -> None:
         try:
             await share.hold()
         except ChannelNotFoundEntity as error:
             if NO_QUEUE not in str(error):
-                raise  # the queue exists and does not answer, so nothing is known to be lost
+                raise  # the queue exists but does not respond, so nothing is known to be lost
             if self.foreign is not None and self.foreign.queue is not None and f"'{self.foreign.queue}'" in str(error):
-                raise  # only its owner may declare it again
+                raise  # only its owner may declare an external queue
+
             report_data_loss(logger, self.label, f"{share} or its ledger is gone; declaring it again ({error})")
-            async with open_topology(place.connection, self._settings) as topology:
+            async with open_topology(context.connection, self._settings) as topology:
                 if self.foreign is None:
-                    await topology.group(self._topic, self._group, count)
+                    await topology.declare_group(self._topic, self._group, count)
                 else:
-                    await topology.foreign_group(self._topic, self._group, self.foreign)
+                    await topology.declare_external_group(self._topic, self._group, self.foreign)
 
     async def _leave(self) -> None:
-        """Hand over all shares of this member."""
+        """Release all shares of this consumer."""
         for share in self.shares.values():
             share.retire()
         tasks = list(self._tasks.values())
-        if tasks:  # if this is cancelled or slow, the broker takes the shares when the connection closes
-            await asyncio.wait(tasks, timeout=LEAVE_SECONDS)
+        if tasks:  # if this is cancelled or times out, the broker releases the shares when the connection closes
+            await asyncio.wait(tasks, timeout=LEAVE_TIMEOUT_SECONDS)
             await end_tasks(tasks)

@@ -1,4 +1,4 @@
-"""Names what a member of a group works with: its topic, its group, its settings, and its two connections."""
+"""The topic, group, settings and connections that the parts of one consumer have in common."""
 
 from __future__ import annotations
 
@@ -11,14 +11,17 @@ from reliamq_rabbitmq.catalog.names import ledger_queue, source_queue
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel
 
-__all__ = ["Place"]
+__all__ = ["ConsumerContext"]
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
-    """What a member of a group works with.  connection: for receiving.  writer: publishes on another connection.
+class ConsumerContext:
+    """What one consumer works with until it reconnects.
 
-    foreign: how to read the topic, if another program made it.
+    Attributes:
+        connection: The connection for consuming.
+        writer: A channel on a second connection, for publishing.
+        foreign: The topic's format, if it is external.
     """
 
     settings: RabbitmqSettings

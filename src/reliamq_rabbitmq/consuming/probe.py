@@ -11,9 +11,9 @@ import logging
 import time
 from collections.abc import Collection
 
-from reliamq_rabbitmq.consuming.place import Place
-from reliamq_rabbitmq.wire.channel import Fate
-from reliamq_rabbitmq.wire.journal import empty_record
+from reliamq_rabbitmq.consuming.place import ConsumerContext
+from reliamq_rabbitmq.wire.channel import PublishResult
+from reliamq_rabbitmq.wire.journal import expired_marker
 
 __all__ = ["Probe"]
 
@@ -39,32 +39,32 @@ class Probe:
         """How long no write has been confirmed on the current connection; 0 if the latest write was."""
         return 0.0 if self._failing_since is None else time.monotonic() - self._failing_since
 
-    async def run(self, place: Place, shares: Collection[int]) -> None:
+    async def run(self, context: ConsumerContext, shares: Collection[int]) -> None:
         """Probe until cancelled.
 
         Args:
-            place: The group and its connections.
+            context: The group and its connections.
             shares: A live view of the numbers of this member's shares.
         """
         self._failing_since = None
         while True:
             await asyncio.sleep(INTERVAL_SECONDS if self.is_passing else INTERVAL_SECONDS / 5)
-            began = time.monotonic()
-            is_passing = await self._is_served(place, min(shares, default=0))
+            started_at = time.monotonic()
+            is_passing = await self._is_served(context, min(shares, default=0))
             if is_passing:
                 self._failing_since = None
             elif self._failing_since is None:
-                self._failing_since = began
+                self._failing_since = started_at
 
             if self.is_passing and not is_passing:
                 logger.warning("%s: the broker does not confirm writes to the group's queues; not ready", self._label)
             self.is_passing = is_passing
 
-    async def _is_served(self, place: Place, share: int) -> bool:
+    async def _is_served(self, context: ConsumerContext, share: int) -> bool:
         # During a memory or disk alarm the broker confirms nothing, but workers keep consuming
-        if await place.writer.is_blocked():
+        if await context.writer.is_blocked():
             return True
 
-        record = empty_record(place.ledger(share))
-        (fate,) = await place.writer.publish([record], deadline=time.monotonic() + TIMEOUT_SECONDS)
-        return fate is Fate.CONFIRMED or await place.writer.is_blocked()
+        record = expired_marker(context.ledger(share))
+        (result,) = await context.writer.publish([record], deadline=time.monotonic() + TIMEOUT_SECONDS)
+        return result is PublishResult.CONFIRMED or await context.writer.is_blocked()

@@ -1,9 +1,9 @@
-"""Lets the members of a group on a topic hear of one another, so that each member knows which shares it should have.
+"""Tracks the live consumers of a group through heartbeats on a fanout exchange, and assigns shares to them.
 
-If a member is wrong about its shares for a while, this only costs time, because the broker lets only one member at a
-time receive from a share (single active consumer).
+Each consumer computes the assignment itself. A temporary disagreement only costs time, because single active consumer
+ensures that the broker delivers a share to one consumer at a time.
 
-A process that asks for the status of the group sends its question the same way, and each member answers it.
+Status requests arrive on the same exchange, and each consumer replies with a report.
 """
 
 from __future__ import annotations
@@ -22,158 +22,184 @@ from typing import NamedTuple
 
 from reliamq.parts.pause import wait_for_event
 from reliamq_rabbitmq.catalog.names import members_exchange
-from reliamq_rabbitmq.consuming.holdings import ANSWER_TO, Answer, Holding
-from reliamq_rabbitmq.consuming.place import Place
+from reliamq_rabbitmq.consuming.holdings import REPLY_TO, ConsumerReport, ShareReport
+from reliamq_rabbitmq.consuming.place import ConsumerContext
 from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost, Received
-from reliamq_rabbitmq.wire.connection import FAILURES, answered, short_channel
+from reliamq_rabbitmq.wire.connection import CLIENT_ERRORS, await_reply, temporary_channel
 from reliamq_rabbitmq.wire.frames import Outgoing, header_table, media_type
 
 __all__ = ["Identity", "Roster", "new_identity", "open_roster"]
 
 logger = logging.getLogger("reliamq.rabbitmq")
-BEAT_SECONDS = 1.0
-"""How often a member announces itself.  In a group of more than ten it does so less often, to spare the broker."""
-MEMBERS_PER_BEAT = 10
-MISSED_BEATS = 4
-NO_HEADERS, JSON = header_table(()), media_type("application/json")
-Holdings = Callable[[], tuple[Sequence[Holding], bool]]
-"""Returns what a member has of each of its shares, and whether it has postponed a message for a late retry."""
+HEARTBEAT_SECONDS = 1.0
+"""The heartbeat interval. It grows with the group beyond ten consumers, to limit the load on the broker."""
+CONSUMERS_PER_INTERVAL = 10
+MAX_MISSED_HEARTBEATS = 4
+NO_HEADERS = header_table(())
+JSON = media_type("application/json")
+ReportSource = Callable[[], tuple[Sequence[ShareReport], bool]]
+"""Returns a report on each of a consumer's shares, and whether the consumer has used the delay queues."""
 
 
 class Identity(NamedTuple):
-    """Identifies a member until it leaves its group, even if it connects again.  since: Unix time when it joined."""
+    """Identifies a consumer across reconnects, until it leaves its group.
+
+    Attributes:
+        since: The Unix time at which it joined.
+        id: A random id.
+    """
 
     since: float
     id: str
 
 
 def new_identity() -> Identity:
-    """Return the identity of a member that joins its group now."""
+    """Return the identity of a consumer that joins its group now."""
     return Identity(time.time(), str(uuid.uuid4()))
 
 
 class Roster:
-    """Knows the members of a group, and tells which shares belong to this member.
+    """One consumer's view of the live consumers in its group.
 
-    me: the identity of this member.  channel: receives what the other members say.
-    changed: an event that is set whenever the shares of this member may have changed.
+    Args:
+        identity: This consumer's identity.
+        context: Its topic, group and connections.
+        channel: Receives heartbeats and status requests.
+        get_reports: Provides the content of status reports.
+
+    Attributes:
+        changed: Set whenever this consumer's assignment may have changed.
     """
 
-    def __init__(self, me: Identity, place: Place, channel: Channel, holdings: Holdings) -> None:
-        self._me, self._place, self._channel, self._holdings = me, place, channel, holdings
-        self._askers: set[str] = set()  # the queues of processes that wait for an answer
-        self._exchange = members_exchange(place.topic, place.group)
-        self._heard: dict[Identity, float] = {me: float("inf")}
-        self._answer = asyncio.Event()
-        self._unheard_beats = 0
-        self._unheard_since = 0.0
+    def __init__(
+        self, identity: Identity, context: ConsumerContext, channel: Channel, get_reports: ReportSource
+    ) -> None:
+        self._identity = identity
+        self._context = context
+        self._channel = channel
+        self._get_reports = get_reports
+        self._reply_queues: set[str] = set()  # the reply queues of pending status requests
+        self._exchange = members_exchange(context.topic, context.group)
+        self._last_seen: dict[Identity, float] = {identity: float("inf")}
+        self._wakeup = asyncio.Event()
+        self._missed_echoes = 0
+        self._echo_pending_since = 0.0
         self.changed = asyncio.Event()
 
     def shares(self, count: int) -> frozenset[int]:
-        """Return the numbers of the shares that belong to this member.  count: how many shares the group has."""
-        members = sorted(self._heard)  # the one that joined first has the first share
-        return frozenset(range(members.index(self._me), count, len(members)))
+        """Return the numbers of the shares that are assigned to this consumer, out of the group's `count`."""
+        members = sorted(self._last_seen)  # round-robin, in the order of joining
+        return frozenset(range(members.index(self._identity), count, len(members)))
 
-    def _hear(self, received: Received) -> None:
+    def _handle_message(self, received: Received) -> None:
         try:
-            word = json.loads(received.body)
-            member, left = Identity(float(word["since"]), str(word["id"])), bool(word["left"])
+            payload = json.loads(received.body)
+            member = Identity(float(payload["since"]), str(payload["id"]))
+            left = bool(payload["left"])
         except (ValueError, KeyError, TypeError) as error:
-            logger.warning("%s: a word that no member said: %r", self._exchange, error)
+            logger.warning("%s: ignoring a malformed heartbeat: %r", self._exchange, error)
             return
-        if ANSWER_TO in word:
-            self._askers.add(str(word[ANSWER_TO]))
-            self._answer.set()
+
+        if REPLY_TO in payload:
+            self._reply_queues.add(str(payload[REPLY_TO]))
+            self._wakeup.set()
             return
-        if member == self._me:
-            self._unheard_beats = 0
+
+        if member == self._identity:
+            self._missed_echoes = 0
             return
+
         if left:
-            if self._heard.pop(member, None) is not None:
+            if self._last_seen.pop(member, None) is not None:
                 self.changed.set()
             return
-        if member not in self._heard:
-            self._answer.set()  # so that the new member need not wait for the next beat
+
+        if member not in self._last_seen:
+            self._wakeup.set()  # so that the new consumer need not wait for the next heartbeat
             self.changed.set()
-        self._heard[member] = time.monotonic()
+        self._last_seen[member] = time.monotonic()
 
     @property
-    def unheard_seconds(self) -> float:
-        """How long this member's own announcements have not come back; 0 until it has missed several.
+    def silent_seconds(self) -> float:
+        """How long this consumer's own heartbeats have not come back, or 0 until several are missing.
 
         They go out on one connection and return on the other, which a load balancer may have put on another node.
         """
-        return time.monotonic() - self._unheard_since if self._unheard_beats > MISSED_BEATS else 0.0
+        return time.monotonic() - self._echo_pending_since if self._missed_echoes > MAX_MISSED_HEARTBEATS else 0.0
 
     @property
-    def _beat(self) -> float:
-        return BEAT_SECONDS * max(1.0, len(self._heard) / MEMBERS_PER_BEAT)
+    def _interval(self) -> float:
+        return HEARTBEAT_SECONDS * max(1.0, len(self._last_seen) / CONSUMERS_PER_INTERVAL)
 
     async def run(self) -> None:
-        """Announce this member to the others and forget silent ones.  Raises ConnectionLost when a connection ends."""
+        """Send heartbeats, and expire silent consumers. Raises ConnectionLost when a connection closes."""
         while True:
-            if not self._unheard_beats:
-                self._unheard_since = time.monotonic()
-            self._unheard_beats += 1
+            if not self._missed_echoes:
+                self._echo_pending_since = time.monotonic()
+            self._missed_echoes += 1
 
-            await self._say(left=False)
-            self._answer.clear()
-            await self._tell_holdings()
-            await wait_for_event(self._answer, self._beat)
-            if await self._place.writer.is_blocked():  # the broker reads no announcements
-                self._unheard_beats = 0
+            await self._announce(left=False)
+            self._wakeup.clear()
+            await self._send_reports()
+            await wait_for_event(self._wakeup, self._interval)
+
+            if await self._context.writer.is_blocked():  # during a resource alarm, no heartbeats get through
+                self._missed_echoes = 0
             else:
-                self._forget_silent()
-            if lost := self._channel.lost or self._place.writer.lost:
-                raise ConnectionLost(f"the roster: {lost}")
+                self._expire_silent()
+            if lost := self._channel.lost or self._context.writer.lost:
+                raise ConnectionLost(f"group heartbeats stopped: {lost}")
 
-    def _forget_silent(self) -> None:
-        oldest = time.monotonic() - MISSED_BEATS * self._beat
-        for member in [member for member, heard in self._heard.items() if heard < oldest]:
-            del self._heard[member]
+    def _expire_silent(self) -> None:
+        oldest = time.monotonic() - MAX_MISSED_HEARTBEATS * self._interval
+        for member in [member for member, seen_at in self._last_seen.items() if seen_at < oldest]:
+            del self._last_seen[member]
             self.changed.set()
 
-    async def _say(self, *, left: bool) -> None:
-        """Tell the other members that this one is there, or that it leaves."""
-        word = json.dumps({**self._me._asdict(), "left": left}).encode()
-        outgoing = Outgoing(self._exchange, "", JSON, NO_HEADERS, word)
-        # If they miss it, they only wait longer for shares
-        await self._place.writer.publish([outgoing], deadline=time.monotonic() + self._beat)
+    async def _announce(self, *, left: bool) -> None:
+        """Publish a heartbeat, or announce that this consumer is leaving."""
+        payload = json.dumps({**self._identity._asdict(), "left": left}).encode()
+        outgoing = Outgoing(self._exchange, "", JSON, NO_HEADERS, payload)
+        # The result is ignored, because a missed heartbeat only delays a rebalance
+        await self._context.writer.publish([outgoing], deadline=time.monotonic() + self._interval)
 
-    async def _tell_holdings(self) -> None:
-        """Answer the processes that have asked what this member holds."""
-        askers, self._askers = self._askers, set()
-        if askers:
-            name = f"{socket.gethostname()}-{os.getpid()}-{self._me.id[:8]}"
-            body = Answer(self._exchange, name, len(self._heard), *self._holdings()).encode()
-            outgoing = [Outgoing("", queue, JSON, NO_HEADERS, body) for queue in askers]
-            await self._place.writer.publish(outgoing, deadline=time.monotonic() + self._beat)
+    async def _send_reports(self) -> None:
+        """Reply to the pending status requests."""
+        reply_queues = self._reply_queues
+        self._reply_queues = set()
+        if reply_queues:
+            name = f"{socket.gethostname()}-{os.getpid()}-{self._identity.id[:8]}"
+            body = ConsumerReport(self._exchange, name, len(self._last_seen), *self._get_reports()).encode()
+            outgoing = [Outgoing("", queue, JSON, NO_HEADERS, body) for queue in reply_queues]
+            await self._context.writer.publish(outgoing, deadline=time.monotonic() + self._interval)
 
     async def join(self) -> None:
-        """Begin to receive what the other members say."""
-        seconds = self._place.settings.request_timeout_seconds
-        queue = f"reliamq.member-{uuid.uuid4()}"  # a former queue of this member may still be there
-        await answered(self._channel.queue_declare(queue, exclusive=True, auto_delete=True), seconds)
-        await answered(self._channel.queue_bind(queue, self._exchange), seconds)
-        hearing = self._channel.consume(queue, prefetch=None, deliver=self._hear, cancelled=self.changed.set)
-        await answered(hearing, seconds)
+        """Start receiving the group's heartbeats."""
+        seconds = self._context.settings.request_timeout_seconds
+        queue = f"reliamq.member-{uuid.uuid4()}"  # this consumer's previous queue may still exist
+        await await_reply(self._channel.queue_declare(queue, exclusive=True, auto_delete=True), seconds)
+        await await_reply(self._channel.queue_bind(queue, self._exchange), seconds)
+        consuming = self._channel.consume(
+            queue, prefetch=None, on_delivery=self._handle_message, cancelled=self.changed.set
+        )
+        await await_reply(consuming, seconds)
 
     async def leave(self) -> None:
-        with suppress(*FAILURES):
-            await self._say(left=True)
+        with suppress(*CLIENT_ERRORS):
+            await self._announce(left=True)
 
 
 @asynccontextmanager
-async def open_roster(me: Identity, place: Place, holdings: Holdings) -> AsyncIterator[Roster]:
-    """Let a member hear the others in its group for the `with` block, and tell them when it leaves the group.
+async def open_roster(identity: Identity, context: ConsumerContext, get_reports: ReportSource) -> AsyncIterator[Roster]:
+    """Receive a group's heartbeats for the `with` block, and announce at its end that this consumer is leaving.
 
-    Only `Roster.run` tells them that it is there.  me: the member.  place: its topic, group and connections.
+    The other consumers learn of this one only once `Roster.run` sends heartbeats.
     """
-    async with short_channel(place.connection, place.settings) as channel:
-        roster = Roster(me, place, channel, holdings)
+    async with temporary_channel(context.connection, context.settings) as channel:
+        roster = Roster(identity, context, channel, get_reports)
         await roster.join()
         try:
             yield roster
         finally:
-            if not isinstance(sys.exception(), FAILURES):  # else it soon connects again for its shares
+            if not isinstance(sys.exception(), CLIENT_ERRORS):  # after a failure it reconnects, and keeps its shares
                 await roster.leave()

@@ -1,4 +1,4 @@
-"""Receives from one share of a group's messages for a member, and hands the share over to the next member."""
+"""Acquires one share of a consumer group, consumes its queue, and releases it on a rebalance."""
 
 from __future__ import annotations
 
@@ -14,72 +14,88 @@ from reliamq.parts.presence import Presence
 from reliamq.parts.shares import foreign_message
 from reliamq.spi import Message
 from reliamq_rabbitmq.catalog.topology import NO_QUEUE
-from reliamq_rabbitmq.consuming.ledger import Ledger, NotWritten
-from reliamq_rabbitmq.consuming.place import Place
+from reliamq_rabbitmq.consuming.ledger import Ledger, LedgerWriteError
+from reliamq_rabbitmq.consuming.place import ConsumerContext
 from reliamq_rabbitmq.consuming.window import ShareWindow
-from reliamq_rabbitmq.wire.attempts import attempts_in
+from reliamq_rabbitmq.wire.attempts import decode_attempt_headers
 from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost, Received
-from reliamq_rabbitmq.wire.connection import FAILURES, answered, close_channel, new_channel, short_channel
-from reliamq_rabbitmq.wire.foreign import read_foreign
+from reliamq_rabbitmq.wire.connection import CLIENT_ERRORS, await_reply, close_channel, new_channel, temporary_channel
+from reliamq_rabbitmq.wire.foreign import decode_external
 from reliamq_rabbitmq.wire.journal import Journal, open_journal
-from reliamq_rabbitmq.wire.records import fingerprint, message_of, readable
+from reliamq_rabbitmq.wire.records import decode_message, display_headers, fingerprint
 
 __all__ = ["Share"]
 
 logger = logging.getLogger("reliamq.rabbitmq")
-SETTLE_SECONDS = 2.0
-"""After this time, a share that another member wants no longer waits for deliveries whose handlers have not started."""
-BLOCKED_SECONDS = 2.0
-"""How often a member that is still reading the ledger asks whether the broker's memory or disk runs short."""
-LOOK_SECONDS = 10.0
-"""How often the member checks that the share's queues exist."""
+RELEASE_GRACE_SECONDS = 2.0
+"""How long a rebalance waits for deliveries whose handlers have not started."""
+BLOCKED_CHECK_SECONDS = 2.0
+"""How often a consumer that cannot finish reading or writing the ledger checks whether its connection is blocked."""
+QUEUE_CHECK_SECONDS = 10.0
+"""How often the consumer checks that the share's queues exist."""
 
 
 class Share:
-    """Gets one share for a member, receives its messages, and hands it over when another member wants it.
+    """One consumer's ownership of one share. The owner is the single active consumer of the share's ledger.
 
-    number: the number of the share in its group, from 0.  settled: an event that is set whenever a delivery has ended.
-    window: the messages that this member has; None while it does not have the share.
-    retiring: whether this member must hand the share over, so that no more messages are delivered or started.
-    presence: the member in its group.  The share tells it of new messages, and asks it whether handlers still run.
+    Args:
+        context: The consumer's topic, group and connections.
+        number: The share's number in its group, from 0.
+        member: The consumer's id.
+        presence: The consumer's group membership, which is notified of new messages.
+
+    Attributes:
+        window: The unacknowledged messages, or None while this consumer does not own the share.
+        retiring: Whether the share is being released, so that no more messages are delivered or started.
+        settled: Set whenever a delivery is settled.
     """
 
-    def __init__(self, place: Place, number: int, member: str, presence: Presence) -> None:
-        self.number, self._place, self._presence = number, place, presence
-        self._ledger = Ledger(place.settings.request_timeout_seconds, member)
+    def __init__(self, context: ConsumerContext, number: int, member: str, presence: Presence) -> None:
+        self.number = number
+        self._context = context
+        self._presence = presence
+        self._ledger = Ledger(context.settings.request_timeout_seconds, member)
         self._channel: Channel | None = None
-        self._writing = asyncio.Lock()
-        self._writes = set[asyncio.Task[None]]()
-        self._ended, self._woken = asyncio.Event(), asyncio.Event()
+        self._write_lock = asyncio.Lock()
+        self._writes: set[asyncio.Task[None]] = set()
+        self._ended = asyncio.Event()
+        self._wakeup = asyncio.Event()
         self.window: ShareWindow | None = None
         self.retiring = False
         self.settled = asyncio.Event()
 
     def __str__(self) -> str:
-        return f"queue '{self._place.queue(self.number)}'"
+        return f"queue '{self._context.queue(self.number)}'"
 
-    # --- its life --------------------------------------------------------------------------------------------------
+    # --- lifecycle -------------------------------------------------------------------------------------------------
 
     async def hold(self) -> None:
-        """Wait for the share, receive from it until `retire` is called, and leave it to the next member.
+        """Acquire the share, consume from it until `retire` is called, and release it.
 
-        Raises NotWritten or one of `FAILURES` if the share is lost.
+        If the call is cancelled, the next owner treats the messages as it would after a crash of this process.
+
+        Raises:
+            LedgerWriteError: The ledger could not be written. As with `CLIENT_ERRORS`, the share is lost.
         """
-        place = self._place
-        queue, came = place.ledger(self.number), self._ledger.came
-        async with open_journal(place.connection, place.settings, queue, came, place.writer) as journal:
-            if not await self._has_turn(journal):
+        context = self._context
+        queue = context.ledger(self.number)
+        async with open_journal(
+            context.connection, context.settings, queue, self._ledger.handle_record, context.writer
+        ) as journal:
+            if not await self._acquire(journal):
                 return
+
             lost = asyncio.ensure_future(journal.lost.wait())
             lost.add_done_callback(lambda _: self.lose())
-            try:  # if this is cancelled, the next member treats the messages as after a crash of this process
+            try:
                 await self._serve(journal)
             finally:
                 lost.cancel()
 
-    async def _has_turn(self, journal: Journal) -> bool:
-        """Wait for the share, read its ledger, and return whether this member should still have the share."""
-        reading, ended = asyncio.ensure_future(self._read(journal)), asyncio.ensure_future(self._ended.wait())
+    async def _acquire(self, journal: Journal) -> bool:
+        """Wait for ownership and read the ledger. Return False if the share was reassigned in the meantime."""
+        reading = asyncio.ensure_future(self._read_ledger(journal))
+        ended = asyncio.ensure_future(self._ended.wait())
         try:
             await asyncio.wait({reading, ended}, return_when=asyncio.FIRST_COMPLETED)
             if reading.done():
@@ -89,36 +105,39 @@ class Share:
             reading.cancel()
             ended.cancel()
 
-    async def _read(self, journal: Journal) -> None:
-        """Read the ledger of the share, or only a part of it while the broker's memory or disk runs short."""
+    async def _read_ledger(self, journal: Journal) -> None:
+        """Read the share's ledger, or as much of it as is possible during a resource alarm."""
         reading = asyncio.ensure_future(journal.read_all())
         try:
-            while not (await asyncio.wait({reading}, timeout=BLOCKED_SECONDS))[0]:
-                # A blocked member cannot ask the broker whether it has read the whole ledger.  It delivers messages all
-                # the same, because handling them frees memory and disk.  It uses the attempts that it has read, removes
-                # none, and reads the whole ledger later.  Until then it does not know whether the former member has
-                # left, but the broker delivers the share's messages to only one member at a time.
-                if await self._place.writer.is_blocked():
-                    await journal.read_until_quiet(BLOCKED_SECONDS)
+            while not (await asyncio.wait({reading}, timeout=BLOCKED_CHECK_SECONDS))[0]:
+                # A blocked consumer cannot publish the marker that shows the end of the ledger. It consumes anyway,
+                # because that frees memory and disk. It uses the records that it has read, removes none, and reads the
+                # rest later. Until then it cannot know whether the previous owner has left, but the share's queue also
+                # has a single active consumer.
+                if await self._context.writer.is_blocked():
+                    await journal.read_until_quiet(BLOCKED_CHECK_SECONDS)
                     return
+
             reading.result()
             await self._ledger.open(journal)
         finally:
             reading.cancel()
 
     async def _serve(self, journal: Journal) -> None:
-        window = ShareWindow(self._ledger.restored, suspicious=self._ledger.crashed, wall_ahead=_wall_ahead)
+        window = ShareWindow(self._ledger.restored, after_crash=self._ledger.crashed, clock_offset=_clock_offset)
         try:
-            self.window = window  # from now on messages may come
+            self.window = window  # deliveries may arrive before `_consume` returns
             await self._consume()
             self._presence.had_share = True
             self._presence.changed.set()
-            await self._tend(journal, window)
+
+            await self._maintain(journal, window)
             if journal.lost.is_set():
                 raise journal.failure()
-            if not self.retiring or self._lost is not None:
-                raise ConnectionLost(f"{self}: {self._lost or 'the broker ended its consumer'}")
-            await self._hand_over(journal, window)
+            if not self.retiring or self._close_reason is not None:
+                raise ConnectionLost(f"{self}: {self._close_reason or 'the broker cancelled the consumer'}")
+
+            await self._release(journal, window)
         finally:
             self.window = None
             self._presence.changed.set()
@@ -126,195 +145,220 @@ class Share:
                 await close_channel(self._channel)
 
     @property
-    def _lost(self) -> str | None:
+    def _close_reason(self) -> str | None:
         return self._channel.lost if self._channel is not None else "closed"
 
     async def _consume(self) -> None:
-        place = self._place
-        self._channel = channel = await new_channel(place.connection, place.settings)
-        queue, prefetch = place.queue(self.number), place.settings.prefetch
-        consuming = channel.consume(queue, prefetch=prefetch, deliver=self._take_in, cancelled=self.lose)
-        await answered(consuming, place.settings.request_timeout_seconds)
+        context = self._context
+        channel = await new_channel(context.connection, context.settings)
+        self._channel = channel
+
+        queue = context.queue(self.number)
+        prefetch = context.settings.prefetch
+        consuming = channel.consume(queue, prefetch=prefetch, on_delivery=self._handle_delivery, cancelled=self.lose)
+        await await_reply(consuming, context.settings.request_timeout_seconds)
 
     def retire(self) -> None:
-        """Begin to hand the share over to the next member."""
+        """Start releasing the share to its next owner."""
         if not self.retiring:
             self.retiring = True
             self.lose()
             self.settled.set()
 
     def lose(self) -> None:
-        """Stop receiving from the share, which counts as lost unless `retire` was called."""
+        """Stop consuming. The share counts as lost unless `retire` was called."""
         self._ended.set()
-        self._woken.set()
+        self._wakeup.set()
 
-    # --- while it belongs to this member ---------------------------------------------------------------------------
+    # --- maintenance -----------------------------------------------------------------------------------------------
 
-    async def _tend(self, journal: Journal, window: ShareWindow) -> None:
-        """Look after the share until this member loses it or must hand it over.
+    async def _maintain(self, journal: Journal, window: ShareWindow) -> None:
+        """Maintain the share until it is lost or must be released.
 
-        Repeat failed ledger writes, look for deleted queues, and renew deliveries before their acknowledgement timeout.
+        Retries failed ledger writes, detects deleted queues, and renews deliveries before the acknowledgement timeout.
         """
-        often = min(self._place.settings.ack_timeout_seconds / 4, LOOK_SECONDS)
-        looked_at = time.monotonic()
+        interval = min(self._context.settings.ack_timeout_seconds / 4, QUEUE_CHECK_SECONDS)
+        checked_at = time.monotonic()
         while not self._ended.is_set():
-            is_written = self._ledger.is_open and not window.owes_ledger
-            await wait_for_event(self._woken, often if is_written else BLOCKED_SECONDS)
-            self._woken.clear()
+            is_written = self._ledger.is_open and not window.has_ledger_changes
+            await wait_for_event(self._wakeup, interval if is_written else BLOCKED_CHECK_SECONDS)
+            self._wakeup.clear()
             if self._ended.is_set():
                 return
-            with suppress(NotWritten):  # it is written later
+
+            with suppress(LedgerWriteError):  # retried in the next round
                 await self._catch_up(journal, window)
                 await self._renew(window)
-            if time.monotonic() - looked_at >= LOOK_SECONDS:
-                await self._look_for_queues()
-                looked_at = time.monotonic()
 
-    async def _look_for_queues(self) -> None:
-        """Raise ChannelNotFoundEntity if the queue of the share or its ledger was deleted."""
-        # The broker does not always tell the consumer of that.  It first lets the consumer try again (in its module
+            if time.monotonic() - checked_at >= QUEUE_CHECK_SECONDS:
+                await self._check_queues_exist()
+                checked_at = time.monotonic()
+
+    async def _check_queues_exist(self) -> None:
+        """Raise ChannelNotFoundEntity if the share's queue or its ledger was deleted."""
+        # The broker does not always send `basic.cancel`. It first tries to resubscribe the consumer (in its module
         # `rabbit_channel`), which may succeed while the queue is being deleted.
-        place = self._place
+        context = self._context
         try:
-            async with short_channel(place.connection, place.settings) as channel:
-                for queue in (place.queue(self.number), place.ledger(self.number)):
-                    await answered(channel.queue_declare(queue, passive=True), place.settings.request_timeout_seconds)
-        except FAILURES as error:
+            async with temporary_channel(context.connection, context.settings) as channel:
+                for queue in (context.queue(self.number), context.ledger(self.number)):
+                    await await_reply(
+                        channel.queue_declare(queue, passive=True), context.settings.request_timeout_seconds
+                    )
+        except CLIENT_ERRORS as error:
             if isinstance(error, ChannelNotFoundEntity) and NO_QUEUE in str(error):
                 raise
-            logger.debug("%s: cannot look whether it is there: %r", self, error)
+            logger.debug("%s: cannot check whether it exists: %r", self, error)
 
     async def _catch_up(self, journal: Journal, window: ShareWindow) -> None:
-        if not self._ledger.is_open and not await self._place.writer.is_blocked():
-            await answered(journal.read_all(), self._place.settings.request_timeout_seconds)
+        if not self._ledger.is_open and not await self._context.writer.is_blocked():
+            await await_reply(journal.read_all(), self._context.settings.request_timeout_seconds)
             await self._ledger.open(journal)
-            window.suspicious = window.suspicious or self._ledger.crashed
+            window.after_crash = window.after_crash or self._ledger.crashed
         await self.write()
 
     async def _renew(self, window: ShareWindow) -> None:
-        """Have old messages and ledger records delivered again, before the broker's acknowledgement timeout ends."""
-        before = time.monotonic() - self._place.settings.ack_timeout_seconds / 2
+        """Have old messages and ledger records redelivered before the broker's acknowledgement timeout expires."""
+        before = time.monotonic() - self._context.settings.ack_timeout_seconds / 2
         if self._channel is not None and window.is_old(before):
             await self._renew_messages(self._channel, window)
-        await self._ledger.renew(before, rewrite=not await self._place.writer.is_blocked())
+        await self._ledger.renew(before, rewrite=not await self._context.writer.is_blocked())
 
     async def _renew_messages(self, channel: Channel, window: ShareWindow) -> None:
-        async with self._writing:
+        async with self._write_lock:
             await self._acknowledge(window)
-            channel.hand_on_no_more()
-            # Messages that ended meanwhile too: on the next channel their numbers belong to other messages
-            while (left := window.acks()) != (None, []):
-                await channel.ack(left[1], up_to=left[0])
+            channel.ignore_deliveries()
+
+            # Also acknowledge messages that finished meanwhile, because delivery tags are only valid on this channel
+            while (pending := window.acks()) != (None, []):
+                up_to, tags = pending
+                await channel.ack(tags, up_to=up_to)
+
             window.renew()
             await close_channel(channel)
-            # Nobody else consumes the queue, so that the broker gives all of it back to this member, in order
+            # The queue has no other consumer, so the broker redelivers everything to this one, in order
             await self._consume()
 
-    # --- when another member wants it ------------------------------------------------------------------------------
+    # --- rebalancing -----------------------------------------------------------------------------------------------
 
-    async def _hand_over(self, journal: Journal, window: ShareWindow) -> None:
+    async def _release(self, journal: Journal, window: ShareWindow) -> None:
         await self._wait_for_handlers(journal, window)
         await self._wait_for_renewed(window)
         window.release_all()  # no handler of these messages has started, and none will
-        with suppress(NotWritten):  # then the next member suspects more messages than it need
+        with suppress(LedgerWriteError):  # the next owner then treats more messages as possible poison messages
             await self.write()
-            await self._ledger.close(window.suspects(), clean=not window.owes)
+            await self._ledger.close(window.unsettled_attempts(), clean=not window.expects_redeliveries)
 
     async def _wait_for_handlers(self, journal: Journal, window: ShareWindow) -> None:
-        """Wait until each started handler is done or its lease ends, and up to 2 seconds for all other deliveries."""
-        # If another member got the message earlier, it would handle it again, and count the first start as a crash
-        began = time.monotonic()
+        """Wait until each running handler finishes or its lease expires, and up to 2 seconds for other deliveries."""
+        # If the next owner got such a message earlier, it would handle it again and count this attempt as a crash
+        started_at = time.monotonic()
         while window.handed and not self._presence.stopping:
-            left = began + SETTLE_SECONDS - time.monotonic()
+            left = started_at + RELEASE_GRACE_SECONDS - time.monotonic()
             if left <= 0 and not window.started:
                 return
-            if self._lost is not None:
-                raise ConnectionLost(f"{self}: {self._lost}")
+            if self._close_reason is not None:
+                raise ConnectionLost(f"{self}: {self._close_reason}")
+
             self.settled.clear()
-            # Without its ledger the share has another consumer already, which would get what is given back here
-            if not journal.lost.is_set() and not await self._place.writer.is_blocked():
-                with suppress(NotWritten):
+            # If the ledger is lost, the share already has another consumer, which would receive the requeued messages
+            if not journal.lost.is_set() and not await self._context.writer.is_blocked():
+                with suppress(LedgerWriteError):
                     await self._renew(window)
             await wait_for_event(self.settled, max(left, 0.1))
 
     async def _wait_for_renewed(self, window: ShareWindow) -> None:
-        """Wait briefly until the messages that were given back have come again."""
-        # Only then can those that are finished be acknowledged
+        """Wait briefly for the redelivery of requeued messages, because finished ones need it to be acknowledged."""
         with suppress(TimeoutError):
-            async with asyncio.timeout(SETTLE_SECONDS):
+            async with asyncio.timeout(RELEASE_GRACE_SECONDS):
                 while window.is_renewing:
-                    self._woken.clear()
-                    await self._woken.wait()
+                    self._wakeup.clear()
+                    await self._wakeup.wait()
 
-    # --- from the broker -------------------------------------------------------------------------------------------
+    # --- deliveries ------------------------------------------------------------------------------------------------
 
-    def _take_in(self, received: Received) -> None:
+    def _handle_delivery(self, received: Received) -> None:
         if self.window is None:
             return
-        topic, foreign = self._place.topic, self._place.foreign
-        message, name = (self._message(received), None) if foreign is None else read_foreign(topic, received, foreign)
-        carried = attempts_in(received.headers)
-        if self.window.take_in(received, message, carried, now=time.monotonic(), name=name) or self.retiring:
-            self._woken.set()
+
+        foreign = self._context.foreign
+        if foreign is None:
+            message = self._decode(received)
+            tracking_id = None
+        else:
+            message, tracking_id = decode_external(self._context.topic, received, foreign)
+
+        carried = decode_attempt_headers(received.headers)
+        if (
+            self.window.add_delivery(received, message, carried, now=time.monotonic(), tracking_id=tracking_id)
+            or self.retiring
+        ):
+            self._wakeup.set()
         self._presence.changed.set()
 
-    def _message(self, received: Received) -> Message:
-        """Make a message of what the broker delivered, even if it is no CloudEvent."""
-        topic = self._place.topic
+    def _decode(self, received: Received) -> Message:
+        """Decode a delivery. One that is not a CloudEvent becomes a message without a type."""
+        topic = self._context.topic
         try:
-            return message_of(topic, received.content_type, received.body, received.headers)
+            return decode_message(topic, received.content_type, received.body, received.headers)
         except (KeyError, ValueError):
-            place = f"{self.number}/{fingerprint(received)}"
-            return foreign_message(topic, place, "rabbitmq", received.body, readable(received.headers))
+            position = f"{self.number}/{fingerprint(received)}"
+            return foreign_message(topic, position, "rabbitmq", received.body, display_headers(received.headers))
 
-    # --- to the broker ---------------------------------------------------------------------------------------------
+    # --- acknowledgements and ledger updates -----------------------------------------------------------------------
 
     async def write(self) -> None:
         """Acknowledge finished messages, and write changed attempts to the ledger.
 
-        Raises NotWritten if the broker does not confirm the attempts, and other errors if the share is lost.
-        While the broker's memory or disk runs short, the attempts are written later, without an error.
+        If the call is cancelled, the write continues. During a resource alarm, the attempts are written later, and no
+        error is raised.
+
+        Raises:
+            LedgerWriteError: The broker did not confirm the attempts. Any other error means that the share is lost.
         """
         writing = asyncio.ensure_future(self._write())
-        self._writes.add(writing)  # the event loop itself would forget it
-        writing.add_done_callback(self._written)
-        await asyncio.shield(writing)  # if this is cancelled, everything is written all the same
+        self._writes.add(writing)  # the event loop keeps only a weak reference
+        writing.add_done_callback(self._finish_write)
+        await asyncio.shield(writing)
 
-    def _written(self, writing: asyncio.Task[None]) -> None:
+    def _finish_write(self, writing: asyncio.Task[None]) -> None:
         self._writes.discard(writing)
         if not writing.cancelled():
-            writing.exception()  # where nobody waits for it any more, the share's end is known otherwise
+            writing.exception()  # if the caller was cancelled, `hold` still notices that the share is lost
 
     async def _write(self) -> None:
-        async with self._writing:
+        async with self._write_lock:
             window = self.window
             if window is None:
-                raise ConnectionLost(f"{self} belongs to another member")
+                raise ConnectionLost(f"{self} belongs to another consumer")
+
             await self._acknowledge(window)
             changed, ended = window.changes()
             if not changed and not ended:
                 return
+
             written = False
             try:
-                # While the broker's memory or disk runs short, only this process has them, and a crash loses them
-                if self._ledger.is_open and not (changed and await self._place.writer.is_blocked()):
+                # During a resource alarm, the changes exist only in this process, and a crash loses them
+                if self._ledger.is_open and not (changed and await self._context.writer.is_blocked()):
                     await self._ledger.write(changed, ended)
                     written = True
             finally:
                 if not written:
-                    window.not_written(changed, ended)
+                    window.restore_changes(changed, ended)
 
     async def _acknowledge(self, window: ShareWindow) -> None:
-        """Acknowledge finished messages, and wait until the broker has read that."""
-        channel, settings = self._channel, self._place.settings
+        """Acknowledge finished messages, and wait until the broker has read that. The queue may apply it later."""
+        channel = self._channel
         if channel is None:
-            raise ConnectionLost(f"{self} belongs to another member")
+            raise ConnectionLost(f"{self} belongs to another consumer")
+
         up_to, tags = window.acks()
         if up_to is not None or tags:
             await channel.ack(tags, up_to=up_to)
-            # The queue itself may learn it a moment later
-            await answered(channel.flush(settings.prefetch), settings.request_timeout_seconds)
+            settings = self._context.settings
+            await await_reply(channel.flush(settings.prefetch), settings.request_timeout_seconds)
 
 
-def _wall_ahead() -> float:
+def _clock_offset() -> float:
     return time.time() - time.monotonic()

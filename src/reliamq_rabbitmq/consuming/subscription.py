@@ -1,7 +1,7 @@
-"""Receives messages from RabbitMQ as one member of one group on one topic.
+"""The subscription of one consumer of a group to one topic.
 
-The base class does what is the same on every backend with shares.  This module adds how RabbitMQ is told that a
-delivery has ended, and moves messages that wait long for their retry to other queues.
+The base class holds the logic that all backends with shares have in common. This module adds RabbitMQ's
+acknowledgements, and moves retries with long delays to the delay queues.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from reliamq.parts.window import Entry
 from reliamq.spi import NO_FOREIGN, Delivery, Foreign, Message, return_topic
 from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.catalog.names import share_queue, source_queue
-from reliamq_rabbitmq.consuming.ledger import NotWritten
+from reliamq_rabbitmq.consuming.ledger import LedgerWriteError
 from reliamq_rabbitmq.consuming.membership import Membership
 from reliamq_rabbitmq.consuming.share import Share
-from reliamq_rabbitmq.consuming.window import Held
-from reliamq_rabbitmq.delays import Postponement
+from reliamq_rabbitmq.consuming.window import QueueEntry
+from reliamq_rabbitmq.delays import DelayedRetry
 from reliamq_rabbitmq.settings import RabbitmqSettings
-from reliamq_rabbitmq.wire.connection import FAILURES, describe
+from reliamq_rabbitmq.wire.connection import CLIENT_ERRORS, describe_error
 
 __all__ = ["RabbitmqSubscription", "open_subscription"]
 
@@ -34,17 +34,18 @@ MEMORY_CHECK_SECONDS = 5.0
 MEMORY_TOLERANCE = 2
 
 
-class RabbitmqSubscription(PostponingSubscription[Share, Held]):
-    """Receives and settles the messages of a topic for one member of a group; see `reliamq.spi.Subscription`."""
+class RabbitmqSubscription(PostponingSubscription[Share, QueueEntry]):
+    """Receives and settles a topic's messages for one consumer of a group; see `reliamq.spi.Subscription`."""
 
     def __init__(self, membership: Membership, topic: str, group: str, lease: timedelta) -> None:
         super().__init__(membership, membership.shares, group, lease, logger)
-        self._membership, self._topic = membership, topic
+        self._membership = membership
+        self._topic = topic
         self._prefetch_bytes = 0
 
     @property
     def joined(self) -> bool:
-        """True while this member is in its group and the broker serves it; see `reliamq.spi.TellsJoined`."""
+        """Whether this consumer is in its group and the broker serves it; see `reliamq.spi.TellsJoined`."""
         return self._membership.joined and self._membership.probe.is_passing
 
     async def receive(self, limit: int, *, max_bytes: int, wait: timedelta) -> Sequence[Delivery]:
@@ -55,7 +56,7 @@ class RabbitmqSubscription(PostponingSubscription[Share, Held]):
 
     async def warn_about_memory(self) -> None:
         """Wait until the prefetched messages exceed the worker's `prefetch_bytes` by far, and then warn once."""
-        # Lowering the prefetch count automatically is not safe.  A quorum queue appends returned messages to those that
+        # Lowering the prefetch count automatically is not safe. A quorum queue appends returned messages to those that
         # were returned earlier, so a consumer that takes only some of them and then ends changes their order.
         sizes: list[int] = []
         while sum(sizes) <= MEMORY_TOLERANCE * self._prefetch_bytes:
@@ -74,49 +75,64 @@ class RabbitmqSubscription(PostponingSubscription[Share, Held]):
             max(1, fitting),
         )
 
-    def message(self, share: Share, entry: Entry[Held]) -> tuple[Message, str]:
+    def message(self, share: Share, entry: Entry[QueueEntry]) -> tuple[Message, str]:
         """Return the message of an entry, and the name of the queue that has it."""
         return entry.content.message, source_queue(self._topic, self._group, share.number, self._membership.foreign)
 
-    def _way_back(self, share: Share) -> str:
-        """Return the name of the queue to which a message of a share comes back after a long wait."""
+    def _return_queue(self, share: Share) -> str:
+        """Return the name of the queue to which a share's delayed retries return."""
         if self._membership.foreign is None:
             return share_queue(self._topic, self._group, share.number)
-        return share_queue(return_topic(self._topic), self._group, 0)  # it gave way, so any share will do
+        return share_queue(return_topic(self._topic), self._group, 0)  # non-blocking retries have no order to keep
 
-    async def postpone(self, leaving: Mapping[Hashable, tuple[Share, Held, Attempts, timedelta]]) -> Collection[object]:
-        """Move messages that give way for over 30 seconds to other queues.  Return the receipts of those moved (C6)."""
-        # There they do not count among the messages that this worker has
-        ladder, group = self._membership.ladder, self._group
-        ours = {
-            receipt: Postponement(held.message, group, self._way_back(share), attempts, delay)
-            for receipt, (share, held, attempts, delay) in leaving.items()
-            if held.message.type  # a message of another program cannot be written again
+    async def postpone(
+        self, leaving: Mapping[Hashable, tuple[Share, QueueEntry, Attempts, timedelta]]
+    ) -> Collection[object]:
+        """Move non-blocking retries of over 30 seconds to the delay queues, where they do not use up the prefetch (C6).
+
+        Returns:
+            The receipts of the messages that were moved.
+        """
+        delay_queues = self._membership.delay_queues
+        retries = {
+            receipt: DelayedRetry(content.message, self._group, self._return_queue(share), attempts, delay)
+            for receipt, (share, content, attempts, delay) in leaving.items()
+            if content.message.type  # an external message without a type cannot be republished
         }
-        if ladder is None or not ours:
+        if delay_queues is None or not retries:
             return ()
+
         try:
-            gone = await ladder.postpone(list(ours.values()))
-        except FAILURES as error:
-            logger.warning("group '%s': long retries wait in their queues: %s", group, describe(error))
+            confirmed = await delay_queues.postpone(list(retries.values()))
+        except CLIENT_ERRORS as error:
+            logger.warning(
+                "group '%s': cannot use the delay queues; retries wait in their own queues: %s",
+                self._group,
+                describe_error(error),
+            )
             return ()
-        return {receipt for receipt, is_certain in zip(ours, gone, strict=True) if is_certain}
+        return {receipt for receipt, is_confirmed in zip(retries, confirmed, strict=True) if is_confirmed}
 
     async def write(self, shares: Collection[Share]) -> Collection[Share]:
-        """Acknowledge finished messages, store the attempts at others, and return the shares that were lost."""
+        """Acknowledge finished messages, store changed attempt counts, and return the shares that were lost."""
         results = await asyncio.gather(*[share.write() for share in shares], return_exceptions=True)
-        lost, refused = list[Share](), list[NotWritten]()
+
+        lost: list[Share] = []
+        write_errors: list[LedgerWriteError] = []
         for share, result in zip(shares, results, strict=True):
-            if isinstance(result, NotWritten):
-                refused.append(result)  # the member keeps the share all the same
-            elif isinstance(result, FAILURES):
-                self._membership.outage_log.warning("group '%s': lost %s: %s", self._group, share, describe(result))
+            if isinstance(result, LedgerWriteError):
+                write_errors.append(result)  # the consumer keeps the share
+            elif isinstance(result, CLIENT_ERRORS):
+                self._membership.outage_log.warning(
+                    "group '%s': lost %s: %s", self._group, share, describe_error(result)
+                )
                 share.lose()
                 lost.append(share)
             elif isinstance(result, BaseException):
                 raise result
-        if refused:
-            raise self._membership.unavailable(f"writing attempts of group '{self._group}'", refused[0])
+
+        if write_errors:
+            raise self._membership.unavailable(f"writing attempts of group '{self._group}'", write_errors[0])
         return lost
 
 
@@ -130,7 +146,7 @@ async def open_subscription(
     foreign: Mapping[str, Foreign] = NO_FOREIGN,
     declarations: Declarations | None = None,
 ) -> AsyncIterator[RabbitmqSubscription]:
-    """Open a subscription for the `with` block, whose end releases the deliveries that are not settled."""
+    """Open a subscription for the `with` block. Unsettled deliveries are requeued when it ends."""
     membership = Membership(settings, topic, group, foreign.get(topic), declarations)
     subscription = RabbitmqSubscription(membership, topic, group, lease)
     async with present(membership, subscription.watch(), subscription.warn_about_memory(), name=f"{group}@{topic}"):

@@ -1,7 +1,7 @@
-"""Remembers the messages of one share that a member has, and what the broker and the share's ledger must still be told.
+"""Tracks a share's unacknowledged messages, and the acknowledgements and ledger updates that are still to be sent.
 
-Nothing here awaits.  The base class, which all backends use, decides which message is delivered next.  This module adds
-RabbitMQ's delivery tags, and the attempts for the ledger.
+Nothing here awaits. The base class, which all backends use, decides which message is handled next. This module adds
+RabbitMQ's delivery tags, and the attempt counts for the ledger.
 """
 
 from __future__ import annotations
@@ -16,204 +16,247 @@ from reliamq.parts.window import Entry, Window
 from reliamq.spi import Message
 from reliamq_rabbitmq.wire.channel import Received
 
-__all__ = ["Held", "ShareWindow"]
+__all__ = ["QueueEntry", "ShareWindow"]
 
-ON_ITS_WAY = 0
-"""The tag of a message that was given back and has not come again."""
+AWAITING_REDELIVERY = 0
+"""The delivery tag of a message that was requeued and has not been redelivered yet."""
 
 
 @dataclass(slots=True)
-class Held:
-    """A message that this member has received and not finished.
+class QueueEntry:
+    """A message that this consumer has received and not finished.
 
-    tag: the broker's number for the delivery.  since: when the delivery came, in monotonic seconds.
-    name: stands for the message's id here and in the ledger, and is the same in all its deliveries.
+    Attributes:
+        message: The decoded message.
+        tag: Its delivery tag.
+        since: When it was delivered, in seconds on the monotonic clock.
+        tracking_id: Identifies it here and in the ledger, and is stable across redeliveries. This is the message id,
+            except on external topics.
     """
 
     message: Message
     tag: int
     since: float
-    name: str
+    tracking_id: str
 
 
-class ShareWindow(Window[Held]):
-    """Remembers the messages of one share that a member has, and what the broker must still be told about them.
+class ShareWindow(Window[QueueEntry]):
+    """The unacknowledged messages of one share.
 
-    restored: the attempts that the ledger had, by message id.
-    suspicious: whether an earlier member died or lost its connection while it had the share.
-    wall_ahead: returns by how many seconds the wall clock, which ledgers use, is ahead of the monotonic clock.
+    Args:
+        restored: The attempts from the ledger, by tracking id. The ledger adds to this while it is still being read.
+        after_crash: Whether a previous owner of the share crashed or lost its connection.
+        clock_offset: Returns how many seconds the wall clock, which ledgers use, is ahead of the monotonic clock.
+
+    Attributes:
+        caught_up: True after the first new message. Redeliveries arrive first, so none is still in flight.
     """
 
-    def __init__(self, restored: dict[str, Attempts], *, suspicious: bool, wall_ahead: Callable[[], float]) -> None:
+    def __init__(self, restored: dict[str, Attempts], *, after_crash: bool, clock_offset: Callable[[], float]) -> None:
         super().__init__()
-        # The ledger adds to `restored` while it is still being read
-        self._restored, self.suspicious, self._wall_ahead = restored, suspicious, wall_ahead
+        self._restored = restored
+        self.after_crash = after_crash
+        self._clock_offset = clock_offset
         self._positions = itertools.count(1)
         self._watermark = Watermark()
-        self._by_name: dict[str, list[Entry[Held]]] = {}  # several where a message was published twice
-        self._renewing: dict[str, list[Entry[Held]]] = {}
-        self._gone: set[int] = set()  # positions of messages that were finished on their way
-        self._finished: list[int] = []
-        self._changed: dict[str, Entry[Held]] = {}
+        self._by_tracking_id: dict[
+            str, list[Entry[QueueEntry]]
+        ] = {}  # a message that was published twice has two entries
+        self._renewing: dict[str, list[Entry[QueueEntry]]] = {}
+        self._finished_early: set[int] = set()  # positions of messages that finished while they awaited redelivery
+        self._pending_acks: list[int] = []
+        self._changed: dict[str, Entry[QueueEntry]] = {}
         self._ended: list[str] = []
         self.caught_up = False
-        """A message came that nobody had before, so that all messages that a former member had have come."""
 
-    # --- what comes ------------------------------------------------------------------------------------------------
+    # --- deliveries ------------------------------------------------------------------------------------------------
 
-    def take_in(
-        self, received: Received, message: Message, carried: Attempts, *, now: float, name: str | None = None
+    def add_delivery(
+        self, received: Received, message: Message, carried: Attempts, *, now: float, tracking_id: str | None = None
     ) -> bool:
-        """Add a message that the broker delivered, and return whether something must now be written to the broker.
+        """Add a delivery.
 
-        carried: the attempts in the headers of the message.  now: monotonic seconds.
-        name: tells the message from others in all its deliveries; None: its id does.
+        Args:
+            received: The delivery.
+            message: The decoded message.
+            carried: The attempts in the message's headers.
+            now: The time on the monotonic clock.
+            tracking_id: The message's tracking id, by default its id.
+
+        Returns:
+            Whether an acknowledgement or a ledger update must now be sent.
         """
-        held = Held(message, received.tag, now, name or message.id)
+        content = QueueEntry(message, received.tag, now, tracking_id or message.id)
         self._watermark.deliver(received.tag)
-        if received.redelivered and (known := self._known(held)) is not None:
-            return self._renewed(known, received.tag, now)
+        if received.redelivered and (existing := self._find_existing(content)) is not None:
+            return self._update_delivery(existing, received.tag, now)
+
         if not received.redelivered and not self.caught_up:
             self.caught_up = True
-            self._ended += self._restored  # their messages are gone
+            self._ended += self._restored  # the messages of the remaining records no longer exist
             self._restored.clear()
-        return self._add(received, held, self._restored.pop(held.name, carried), now)
+        return self._add(received, content, self._restored.pop(content.tracking_id, carried), now)
 
-    def _known(self, held: Held) -> Entry[Held] | None:
-        """Return the entry of a message that the broker delivers again; None if it was not here."""
-        renewing = self._renewing.get(held.name)
-        if renewing:  # this member asked for it
+    def _find_existing(self, content: QueueEntry) -> Entry[QueueEntry] | None:
+        """Return the existing entry of a redelivered message, or None if it has none."""
+        renewing = self._renewing.get(content.tracking_id)
+        if renewing:  # this consumer requeued it
             return renewing.pop(0)
-        # The broker may also take a message back without telling anybody
-        known = self._by_name.get(held.name) if self.caught_up else None
-        # With another id it may be a twin that another program's consumer gave back, which must be handled too
-        return known[0] if known and known[0].content.message.id == held.message.id else None
 
-    def _renewed(self, entry: Entry[Held], tag: int, now: float) -> bool:
-        before, entry.content.tag, entry.content.since = entry.content.tag, tag, now
-        if before != ON_ITS_WAY:  # the queue has forgotten that delivery, and the channel has not
-            self._finish(before)
-        if entry.position in self._gone:  # it was finished on its way
-            self._gone.discard(entry.position)
+        # The broker may also requeue a message without notifying the consumer
+        existing = self._by_tracking_id.get(content.tracking_id) if self.caught_up else None
+        # With another message id, it may be an identical message that an external consumer requeued. It must be
+        # handled too.
+        return existing[0] if existing and existing[0].content.message.id == content.message.id else None
+
+    def _update_delivery(self, entry: Entry[QueueEntry], tag: int, now: float) -> bool:
+        old_tag = entry.content.tag
+        entry.content.tag = tag
+        entry.content.since = now
+
+        if old_tag != AWAITING_REDELIVERY:  # the queue has forgotten that delivery, but the channel has not
+            self._finish(old_tag)
+        if entry.position in self._finished_early:
+            self._finished_early.discard(entry.position)
             self._finish(tag)
-        return bool(self._finished)
+        return bool(self._pending_acks)
 
-    def _add(self, received: Received, held: Held, known: Attempts, now: float) -> bool:
-        entry = Entry(next(self._positions), held.message.key, held.message.size, held)
-        entry.failures, entry.crashes, entry.apart = known.failures, known.crashes, known.gave_way
-        due = known.due - self._wall_ahead()
-        waits = due > now  # then nobody has had the message since it was put off
+    def _add(self, received: Received, content: QueueEntry, attempts: Attempts, now: float) -> bool:
+        entry = Entry(next(self._positions), content.message.key, content.message.size, content)
+        entry.failures = attempts.failures
+        entry.crashes = attempts.crashes
+        entry.apart = attempts.gave_way
+
+        due = attempts.due - self._clock_offset()
+        waits = due > now  # then no handler has run since the retry was scheduled
         entry.due = due if waits else 0.0
-        # A member that died may have had the messages that come again
-        entry.redelivered = not waits and ((self.suspicious and received.redelivered) or known.redelivered)
-        self._by_name.setdefault(held.name, []).append(entry)
+        # A previous owner may have been handling a redelivered message when it crashed
+        entry.redelivered = not waits and ((self.after_crash and received.redelivered) or attempts.redelivered)
+
+        self._by_tracking_id.setdefault(content.tracking_id, []).append(entry)
         self.add(entry, waits=entry.apart or (waits and entry.key is None))
-        if known.begun:
-            self.note(entry)  # this start has ended: should this member die now, it did not die over it
-        return known.begun
+        if attempts.begun:
+            self.note(entry)  # record that the attempt is over, so that a later crash is not blamed on this message
+        return attempts.begun
 
-    # --- what goes to the broker -----------------------------------------------------------------------------------
+    # --- acknowledgements and ledger updates -----------------------------------------------------------------------
 
-    def note(self, entry: Entry[Held]) -> None:
-        """Remember that the ledger must be told of the attempts at a message."""
-        first = self._by_name[entry.content.name][0]
-        if entry is first:  # of two copies the first has the record
-            self._changed[entry.content.name] = entry
+    def note(self, entry: Entry[QueueEntry]) -> None:
+        """Schedule a ledger update for a message's attempts."""
+        first = self._by_tracking_id[entry.content.tracking_id][0]
+        if entry is first:  # the record belongs to the first of several duplicates
+            self._changed[entry.content.tracking_id] = entry
 
-    def forget(self, entry: Entry[Held]) -> None:
-        """Remember to acknowledge a finished message, and to remove its record from the ledger."""
+    def forget(self, entry: Entry[QueueEntry]) -> None:
+        """Schedule a finished message's acknowledgement, and the removal of its ledger record."""
         self._acknowledge(entry)
-        name = entry.content.name
-        copies = self._by_name[name]
-        copies.remove(entry)
-        self._changed.pop(name, None)
-        if copies:
-            self._changed[name] = copies[0]  # the record was about the finished copy
+        tracking_id = entry.content.tracking_id
+        duplicates = self._by_tracking_id[tracking_id]
+        duplicates.remove(entry)
+        self._changed.pop(tracking_id, None)
+        if duplicates:
+            self._changed[tracking_id] = duplicates[0]  # the record described the finished duplicate
         else:
-            del self._by_name[name]
-            self._ended.append(name)
+            del self._by_tracking_id[tracking_id]
+            self._ended.append(tracking_id)
 
-    def _acknowledge(self, entry: Entry[Held]) -> None:
-        if entry.content.tag == ON_ITS_WAY:
-            self._gone.add(entry.position)
+    def _acknowledge(self, entry: Entry[QueueEntry]) -> None:
+        if entry.content.tag == AWAITING_REDELIVERY:
+            self._finished_early.add(entry.position)
         else:
             self._finish(entry.content.tag)
 
     def _finish(self, tag: int) -> None:
-        self._finished.append(tag)
+        self._pending_acks.append(tag)
         self._watermark.finish(tag)
 
     def acks(self) -> tuple[int | None, Sequence[int]]:
-        """Return the tags to acknowledge: all up to the first value, if it is not None, and those in the second.
+        """Take the pending acknowledgements. Each delivery tag is returned only once.
 
-        Each tag is returned only once.
+        Returns:
+            The tag to acknowledge with `multiple` set, or None, and the tags to acknowledge individually.
         """
         mark = self._watermark.advance() or 0
-        finished, self._finished = self._finished, []
+        finished = self._pending_acks
+        self._pending_acks = []
+
+        # Not `mark` itself: the broker closes the channel if a tag is acknowledged twice (AMQP 0-9-1, basic.ack)
         below = [tag for tag in finished if tag <= mark]
-        # The broker closes the channel for a tag that is acknowledged already (AMQP 0-9-1, basic.ack)
         return (max(below) if below else None), [tag for tag in finished if tag > mark]
 
     def changes(self) -> tuple[Mapping[str, Attempts], Sequence[str]]:
-        """Return what the ledger must be told: new attempts by message id, and ids whose records can be removed."""
-        changed, self._changed = self._changed, {}
-        ended, self._ended = self._ended, []
-        attempts = {name: self._attempts(entry) for name, entry in changed.items()}
-        kept = {name: one for name, one in attempts.items() if one != NONE}  # a message without any needs no record
-        ended += [name for name in attempts if name not in kept]
-        return kept, [name for name in ended if name not in kept]
+        """Take the pending ledger updates: new attempts by tracking id, and the ids whose records can be removed."""
+        changed = self._changed
+        ended = self._ended
+        self._changed = {}
+        self._ended = []
 
-    def not_written(self, changed: Iterable[str], ended: Sequence[str]) -> None:
-        """Let `changes` return again what could not be written to the ledger.  Both arguments: message ids."""
-        for name in changed:
-            if name in self._by_name:
-                self._changed.setdefault(name, self._by_name[name][0])
+        current = {tracking_id: self._attempts(entry) for tracking_id, entry in changed.items()}
+        kept = {tracking_id: attempts for tracking_id, attempts in current.items() if attempts != NONE}
+        ended += [
+            tracking_id for tracking_id in current if tracking_id not in kept
+        ]  # a message without attempts needs no record
+        return kept, [tracking_id for tracking_id in ended if tracking_id not in kept]
+
+    def restore_changes(self, changed: Iterable[str], ended: Sequence[str]) -> None:
+        """Put back the updates from `changes` that could not be written to the ledger."""
+        for tracking_id in changed:
+            if tracking_id in self._by_tracking_id:
+                self._changed.setdefault(tracking_id, self._by_tracking_id[tracking_id][0])
         self._ended += ended
 
     @property
-    def owes_ledger(self) -> bool:
-        """Whether the ledger must still be told of some changes."""
+    def has_ledger_changes(self) -> bool:
+        """Whether ledger updates are pending."""
         return bool(self._changed or self._ended)
 
     @property
-    def owes(self) -> bool:
-        """Whether an earlier member died or lost its connection, and some of its messages may still come."""
-        return self.suspicious and not self.caught_up
+    def expects_redeliveries(self) -> bool:
+        """Whether a previous owner crashed or lost its connection, and some of its messages may still arrive."""
+        return self.after_crash and not self.caught_up
 
-    def suspects(self) -> Mapping[str, Attempts]:
-        """Return the attempts, by message id, at messages that an earlier delivery may have left unsettled."""
-        # Also those that the ledger had, and whose messages the broker has not delivered to this member yet
-        return {
-            entry.content.name: self._attempts(entry) for entry in self.entries() if entry.redelivered
-        } | self._restored
+    def unsettled_attempts(self) -> Mapping[str, Attempts]:
+        """Return the attempts, by tracking id, of messages that an earlier delivery may have left unsettled.
 
-    # --- renewing --------------------------------------------------------------------------------------------------
+        This includes ledger records whose messages have not been delivered to this consumer yet.
+        """
+        delivered = {entry.content.tracking_id: self._attempts(entry) for entry in self.entries() if entry.redelivered}
+        return delivered | self._restored
+
+    # --- renewing deliveries before the acknowledgement timeout ----------------------------------------------------
 
     def is_old(self, before: float) -> bool:
-        """Return whether an unfinished message here was delivered before a moment.  before: monotonic seconds."""
-        return any(entry.content.tag != ON_ITS_WAY and entry.content.since < before for entry in self.entries())
+        """Return whether an unfinished message was delivered before this time on the monotonic clock."""
+        return any(
+            entry.content.tag != AWAITING_REDELIVERY and entry.content.since < before for entry in self.entries()
+        )
 
     @property
     def is_renewing(self) -> bool:
-        """Whether messages that were given back, to be delivered again, are still on their way."""
-        return any(entry.content.tag == ON_ITS_WAY for entries in self._renewing.values() for entry in entries)
+        """Whether requeued messages are still awaiting redelivery."""
+        return any(entry.content.tag == AWAITING_REDELIVERY for entries in self._renewing.values() for entry in entries)
 
     def renew(self) -> None:
-        """Prepare for a new channel, where the broker delivers all unfinished messages again, in order."""
-        # Handlers go on.  A message that was finished before it came again is acknowledged when it comes.  All others
-        # that are finished are acknowledged already.
-        late = [entry for entries in self._renewing.values() for entry in entries if entry.position in self._gone]
-        self._watermark, self._renewing = Watermark(), {}
-        for entry in sorted([*self.entries(), *late]):
-            entry.content.tag = ON_ITS_WAY
-            self._renewing.setdefault(entry.content.name, []).append(entry)
+        """Prepare for a new channel, on which the broker redelivers all unacknowledged messages in order.
 
-    def _attempts(self, entry: Entry[Held]) -> Attempts:
+        Handlers keep running. A message that finishes before its redelivery is acknowledged when that arrives. All
+        other finished messages must have been acknowledged before this call.
+        """
+        late = [
+            entry for entries in self._renewing.values() for entry in entries if entry.position in self._finished_early
+        ]
+        self._watermark = Watermark()
+        self._renewing = {}
+        for entry in sorted([*self.entries(), *late]):
+            entry.content.tag = AWAITING_REDELIVERY
+            self._renewing.setdefault(entry.content.tracking_id, []).append(entry)
+
+    def _attempts(self, entry: Entry[QueueEntry]) -> Attempts:
         return Attempts(
             failures=entry.failures,
             crashes=entry.crashes,
             begun=entry.begun,
             gave_way=entry.apart,
-            due=entry.due + self._wall_ahead() if entry.due else 0.0,
+            due=entry.due + self._clock_offset() if entry.due else 0.0,
             redelivered=entry.redelivered,
         )

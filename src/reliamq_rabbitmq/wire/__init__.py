@@ -1,1 +1,1 @@
-"""Talks to a RabbitMQ cluster: connects, publishes and consumes, and turns messages into AMQP and back."""
+"""The AMQP layer: connections, channels, and the encoding of messages."""

@@ -1,4 +1,4 @@
-"""Stores the attempts at a message in a ledger, or in its headers while it waits in another queue for its retry."""
+"""Encodes a message's attempt counts, as a ledger record or as headers for its time in the delay queues."""
 
 from __future__ import annotations
 
@@ -10,18 +10,25 @@ from dataclasses import replace
 from pydantic import TypeAdapter
 
 from reliamq.parts.attempts import NONE, Attempts
-from reliamq_rabbitmq.wire.records import OURS, number_in
+from reliamq_rabbitmq.wire.records import INTERNAL_PREFIX, parse_number
 
-__all__ = ["attempts_in", "headers_of_attempts", "read_record", "record_of_attempts"]
+__all__ = ["decode_attempt_headers", "decode_attempts_record", "encode_attempt_headers", "encode_attempts_record"]
 
-FAILURES, CRASHES, DUE, AT = "failures", "crashes", "due", "at"
-STORED = TypeAdapter(Attempts)
+FAILURES_HEADER = INTERNAL_PREFIX + "failures"
+CRASHES_HEADER = INTERNAL_PREFIX + "crashes"
+DUE_HEADER = INTERNAL_PREFIX + "due"
+AT_HEADER = INTERNAL_PREFIX + "at"
+ATTEMPTS_ADAPTER = TypeAdapter(Attempts)
 
 
-def record_of_attempts(message_id: str, attempts: Attempts, *, member: str, writer: str = "") -> bytes:
-    """Return the record that stores the attempts at a message in the ledger of its share.
+def encode_attempts_record(message_id: str, attempts: Attempts, *, member: str, writer: str = "") -> bytes:
+    """Encode a message's attempts as a ledger record.
 
-    member: the id of the member that has the share.  writer: an id by which this member knows its own records.
+    Args:
+        message_id: Identifies the message in the ledger.
+        attempts: The state to store.
+        member: The id of the consumer that owns the share.
+        writer: An id by which that consumer recognizes its own records.
     """
     stored = {
         "id": message_id,
@@ -38,46 +45,65 @@ def record_of_attempts(message_id: str, attempts: Attempts, *, member: str, writ
     return json.dumps(stored).encode()
 
 
-def read_record(record: bytes, *, member: str) -> tuple[str, Attempts, str]:
-    """Return what `record_of_attempts` stored in a record: a message's id, its attempts, and `writer`.
+def decode_attempts_record(record: bytes, *, member: str) -> tuple[str, Attempts, str]:
+    """Decode a ledger record. An attempt that another consumer began and did not end counts as a crash.
 
-    member: the id of the member that reads.  An attempt that another member began and did not end counts as a crash.
-    Raises ValueError if the record holds something else.
+    Args:
+        record: The result of `encode_attempts_record`.
+        member: The id of the consumer that reads the record.
+
+    Returns:
+        The message id, its attempts, and the id of the writer.
+
+    Raises:
+        ValueError: The record is malformed.
     """
     stored = json.loads(record)
     if not isinstance(stored, dict) or not isinstance(stored.get("id"), str):
-        raise ValueError(f"no attempts: {record[:100]!r}")
+        raise ValueError(f"not an attempts record: {record[:100]!r}")
+
     stored["gave_way"] = stored.get("apart", False)
-    attempts = STORED.validate_python(stored)  # a later version may know more
-    due = _corrected(attempts.due, number_in(str(stored.get("at"))))
-    if attempts.begun and stored.get("by") != member:  # another member began it and did not end it
+    attempts = ATTEMPTS_ADAPTER.validate_python(stored)  # ignores fields that later versions add
+    due = _limit_clock_skew(attempts.due, parse_number(str(stored.get("at"))))
+    if attempts.begun and stored.get("by") != member:
         attempts = replace(attempts, begun=False, crashes=attempts.crashes + 1)
+
     return stored["id"], replace(attempts, due=due), str(stored.get("writer", ""))  # early versions wrote no writer
 
 
-def headers_of_attempts(attempts: Attempts, *, at: float) -> dict[str, str]:
-    """Return headers that store the attempts at a message while it waits in another queue.
+def encode_attempt_headers(attempts: Attempts, *, at: float) -> dict[str, str]:
+    """Encode a message's attempts as headers, which travel with it through the delay queues.
 
-    at: when the message comes back to its own queue, in Unix time.  There it waits for the rest of the time.
+    Args:
+        attempts: The state to store.
+        at: The Unix time at which the message returns to its own queue, where it waits out the rest of the delay.
     """
-    facts = {FAILURES: attempts.failures, CRASHES: attempts.crashes, DUE: attempts.due, AT: at}
-    return {OURS + name: str(value) for name, value in facts.items()}
+    return {
+        FAILURES_HEADER: str(attempts.failures),
+        CRASHES_HEADER: str(attempts.crashes),
+        DUE_HEADER: str(attempts.due),
+        AT_HEADER: str(at),
+    }
 
 
-def attempts_in(headers: Mapping[str, object]) -> Attempts:
-    """Return the attempts that `headers_of_attempts` wrote into headers, or `NONE`."""
-    if OURS + DUE not in headers:
+def decode_attempt_headers(headers: Mapping[str, object]) -> Attempts:
+    """Decode the headers that `encode_attempt_headers` wrote, or return `NONE` if there are none."""
+    if DUE_HEADER not in headers:
         return NONE
-    failures, crashes, due, at = (number_in(headers.get(OURS + name)) for name in (FAILURES, CRASHES, DUE, AT))
-    return Attempts(int(failures), int(crashes), gave_way=True, due=_corrected(due, at))
+
+    failures = parse_number(headers.get(FAILURES_HEADER))
+    crashes = parse_number(headers.get(CRASHES_HEADER))
+    due = _limit_clock_skew(parse_number(headers.get(DUE_HEADER)), parse_number(headers.get(AT_HEADER)))
+    return Attempts(int(failures), int(crashes), gave_way=True, due=due)
 
 
-def _corrected(due: float, at: float) -> float:
-    """Return when a message is due, in Unix time by the clock of this process.
+def _limit_clock_skew(due: float, at: float) -> float:
+    """Convert a due time from the writer's clock to this process's clock.
 
-    due: the same by the clock of another process, which may be wrong.
-    at: the time, by that clock, from which the message waits in its own queue until `due`.
+    The writer's clock may be ahead, but the remaining delay is never longer than `due - at`.
+
+    Args:
+        due: When the message is due, in the writer's Unix time.
+        at: When the message started to wait in its own queue, in the writer's Unix time.
     """
-    # The other clock may be wrong.  But from `at` on the message had to wait `due - at` seconds.  So it waits no
-    # longer than that from now.
     return min(due, time.time() + max(0.0, due - at))

@@ -1,6 +1,6 @@
-"""Connects to any node of the cluster that answers, and limits how long requests to the broker may take.
+"""Connects to any available node of the cluster, applies request timeouts, and translates the client's errors.
 
-It does not connect again by itself, because the caller must first decide about the messages that were under way.
+Nothing here reconnects automatically, because the caller must first decide what to do about in-flight messages.
 """
 
 from __future__ import annotations
@@ -22,22 +22,22 @@ from reliamq.runtime.tasks import end_tasks, keep_until_it_ends, run_shielded
 from reliamq.spi import BrokerUnavailable, NotPermitted
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost, open_channel
-from reliamq_rabbitmq.wire.errors import why_not_connected
+from reliamq_rabbitmq.wire.errors import explain_connect_error
 from reliamq_rabbitmq.wire.lenient import LenientTransport
 from reliamq_rabbitmq.wire.servers import address_of, order_servers
 
 __all__ = [
-    "FAILURES",
-    "answered",
+    "CLIENT_ERRORS",
+    "await_reply",
     "close",
     "close_channel",
     "connect",
-    "describe",
-    "lacking_right",
+    "describe_error",
     "new_channel",
     "open_connection",
-    "reaching",
-    "short_channel",
+    "permission_error",
+    "temporary_channel",
+    "translate_errors",
     "unavailable",
     "version_in",
     "version_of",
@@ -45,47 +45,53 @@ __all__ = [
 
 CLOSE_SECONDS = 5.0
 CLIENT_LOGGERS = ("aiormq.connection", "aiormq.channel")
-"""During an outage they log a line for each connection attempt and for each channel."""
+"""These loggers write a line for each connection attempt and each channel during an outage."""
 STAGGER_SECONDS = 1.0
 """How long a connection attempt runs alone before the next server is tried as well."""
-FAILURES = (AMQPError, OSError, RuntimeError, TimeoutError)
-"""What any request may raise if the broker or the way to it fails; RuntimeError stands for a closed connection."""
-LACKING = re.compile(r"(?:\w+ )?access to .+ refused for user|it refuses user .+|there is no virtual host .+")
-"""How an error says that a right is missing, in the broker's words and in ours."""
-REMEDY = "permit it with rabbitmqctl set_permissions; what each user needs is in reliamq's page on RabbitMQ"
-SIGN_IN = "correct the user name, the password or the virtual host in the URL, or in the settings"
+CLIENT_ERRORS = (AMQPError, OSError, RuntimeError, TimeoutError)
+"""What any request may raise if the broker or the network fails. A closed connection raises RuntimeError."""
+PERMISSION_DENIED = re.compile(
+    r"(?:\w+ )?access to .+ refused for user|authentication failed for user .+|there is no virtual host .+"
+)
+"""Matches authorization and authentication failures, in the broker's errors and in those of `wire.errors`."""
+PERMISSION_FIX = "grant it with rabbitmqctl set_permissions; reliamq's RabbitMQ page lists what each user needs"
+CREDENTIALS_FIX = "correct the user name, the password or the virtual host in the URL, or in the settings"
 T = TypeVar("T")
 
 
-async def answered(awaitable: Awaitable[T], seconds: float) -> T:
-    """Return the broker's answer to a request of the client aiormq.
+async def await_reply(awaitable: Awaitable[T], seconds: float) -> T:
+    """Await a client request with a timeout, and return the broker's reply. The client's errors pass through.
 
-    Raises TimeoutError after `seconds`, ConnectionLost if the connection ends, and the errors of aiormq.
+    Raises:
+        TimeoutError: There was no reply within `seconds`.
+        ConnectionLost: The connection closed first.
     """
-    # In a task of its own, because aiormq could otherwise hide a cancellation behind an error of the broker
-    asking = asyncio.ensure_future(awaitable)
-    asking.add_done_callback(_hear)
+    # The request runs in its own task, because aiormq could otherwise replace a cancellation with a broker error
+    request = asyncio.ensure_future(awaitable)
+    request.add_done_callback(_retrieve_exception)
     try:
         async with asyncio.timeout(seconds):
-            await asyncio.wait({asking})
+            await asyncio.wait({request})
     finally:
-        if not asking.done():  # it is late, or the caller was cancelled: the request ends first
-            await close_in_time(end_tasks({asking}), "a question to the broker")
+        if not request.done():  # after a timeout or a cancellation, the request must not outlive this call
+            await close_in_time(end_tasks({request}), "a request to the broker")
+
     try:
-        return asking.result()
-    except asyncio.CancelledError as error:  # aiormq raises it when a connection dies, though nobody cancelled anything
-        raise ConnectionLost("the connection to the broker ended") from error
+        return request.result()
+    except asyncio.CancelledError as error:  # aiormq raises it for a dead connection, although no task was cancelled
+        raise ConnectionLost("the connection to the broker was lost") from error
 
 
-def _hear(asking: asyncio.Task[Any]) -> None:
-    if not asking.cancelled():
-        asking.exception()  # else the event loop complains of an error that came too late for anybody
+def _retrieve_exception(request: asyncio.Task[Any]) -> None:
+    """Keep asyncio from logging an exception that arrives after the caller has stopped waiting."""
+    if not request.cancelled():
+        request.exception()
 
 
 async def connect(settings: RabbitmqSettings, purpose: str, near: Connection | None = None) -> Connection:
-    """Connect to the first server that answers.
+    """Connect to the first server that responds.
 
-    A silent server delays the attempt at the next one by `STAGGER_SECONDS`, and not by the whole request timeout.
+    A silent server delays the attempt on the next one by `STAGGER_SECONDS`, and not by the whole request timeout.
 
     Args:
         settings: The cluster.
@@ -93,14 +99,14 @@ async def connect(settings: RabbitmqSettings, purpose: str, near: Connection | N
         near: A connection whose node is tried first.
 
     Raises:
-        BrokerUnavailable: No server accepted the connection.  The error has the reason for each server.
+        BrokerUnavailable: No server accepted the connection. The error has the reason for each server.
     """
     limit_repeats(CLIENT_LOGGERS)
 
     untried = order_servers(settings.servers, near)
     context = settings.ssl_context()
     attempts: dict[asyncio.Task[Connection | str], str] = {}
-    faults: dict[str, list[str]] = {}
+    failures: dict[str, list[str]] = {}
     connection: Connection | None = None
 
     try:
@@ -116,7 +122,7 @@ async def connect(settings: RabbitmqSettings, purpose: str, near: Connection | N
                 server = attempts.pop(attempt)
                 result = attempt.result()
                 if isinstance(result, str):
-                    faults.setdefault(result, []).append(server)
+                    failures.setdefault(result, []).append(server)
                 else:
                     connection = result
     except BaseException:
@@ -124,8 +130,8 @@ async def connect(settings: RabbitmqSettings, purpose: str, near: Connection | N
         raise
 
     if connection is None:
-        said = "; ".join(f"{', '.join(sorted(at))}: {fault}" for fault, at in faults.items())
-        raise BrokerUnavailable(settings.url, said)
+        reasons = "; ".join(f"{', '.join(sorted(servers))}: {failure}" for failure, servers in failures.items())
+        raise BrokerUnavailable(settings.url, reasons)
 
     if attempts:
         keep_until_it_ends(asyncio.create_task(_abandon(attempts)))
@@ -135,7 +141,7 @@ async def connect(settings: RabbitmqSettings, purpose: str, near: Connection | N
 async def _connect_to(
     settings: RabbitmqSettings, server: str, purpose: str, context: ssl.SSLContext | None
 ) -> Connection | str:
-    """Return a connection to one server, or the reason why there is none."""
+    """Return a connection to one server, or the reason why connecting failed."""
     transport = LenientTransport(TLSTransportFactory() if settings.tls else TCPTransportFactory())
     connection = Connection(
         _url(settings, server),
@@ -145,10 +151,10 @@ async def _connect_to(
     )
 
     try:
-        await answered(connection.connect(), settings.request_timeout_seconds)
-    except FAILURES as error:
-        reason = why_not_connected(settings, error, transport.reason)
-        await close(connection)  # it may have opened in the moment in which the time was over
+        await await_reply(connection.connect(), settings.request_timeout_seconds)
+    except CLIENT_ERRORS as error:
+        reason = explain_connect_error(settings, error, transport.reason)
+        await close(connection)  # it may have opened just as the timeout expired
         return reason
     except BaseException:
         await close(connection)
@@ -185,19 +191,19 @@ async def close(connection: Connection) -> None:
 
 async def _close_quietly(closing: Awaitable[None]) -> None:
     # Not `close_in_time`, which would log a warning for each channel of a silent connection
-    task = asyncio.create_task(_quietly(closing))
+    task = asyncio.create_task(_suppress_errors(closing))
     keep_until_it_ends(task)
     await run_shielded(asyncio.wait({task}, timeout=CLOSE_SECONDS))
 
 
-async def _quietly(closing: Awaitable[None]) -> None:
-    with suppress(*FAILURES):
-        await answered(closing, CLOSE_SECONDS)
+async def _suppress_errors(closing: Awaitable[None]) -> None:
+    with suppress(*CLIENT_ERRORS):
+        await await_reply(closing, CLOSE_SECONDS)
 
 
 @asynccontextmanager
 async def open_connection(settings: RabbitmqSettings, purpose: str) -> AsyncIterator[Connection]:
-    """Keep a connection open for the `with` block.  purpose: its name on the broker.  Raises BrokerUnavailable."""
+    """Keep a connection open for the `with` block; see `connect`."""
     connection = await connect(settings, purpose)
     try:
         yield connection
@@ -206,10 +212,10 @@ async def open_connection(settings: RabbitmqSettings, purpose: str) -> AsyncIter
 
 
 async def new_channel(connection: Connection, settings: RabbitmqSettings, *, confirms: bool = False) -> Channel:
-    """Open a channel within the request timeout.  confirms: whether the broker confirms what is published on it."""
+    """Open a channel within the request timeout, with publisher confirms if `confirms` is set."""
     opening = asyncio.ensure_future(open_channel(connection, confirms=confirms))
     try:
-        return await answered(opening, settings.request_timeout_seconds)
+        return await await_reply(opening, settings.request_timeout_seconds)
     except BaseException:
         if opening.done() and not opening.cancelled() and opening.exception() is None:
             await close_channel(opening.result())
@@ -217,11 +223,10 @@ async def new_channel(connection: Connection, settings: RabbitmqSettings, *, con
 
 
 @asynccontextmanager
-async def short_channel(
+async def temporary_channel(
     connection: Connection, settings: RabbitmqSettings, *, confirms: bool = False
 ) -> AsyncIterator[Channel]:
-    """Open a channel for the `with` block, for requests that the broker may refuse."""
-    # With its refusal the broker closes the channel, and only this one
+    """Open a channel for the `with` block, for requests that the broker may refuse by closing the channel."""
     channel = await new_channel(connection, settings, confirms=confirms)
     try:
         yield channel
@@ -234,42 +239,47 @@ async def close_channel(channel: Channel) -> None:
     await _close_quietly(channel.finish())
 
 
-def describe(error: BaseException) -> str:
-    """Return a text for an error of the broker or the network.  A timeout has none of its own."""
-    return str(error) or ("the broker did not answer in time" if isinstance(error, TimeoutError) else repr(error))
+def describe_error(error: BaseException) -> str:
+    """Return the text of a broker or network error, including timeouts, which have no text of their own."""
+    return str(error) or ("the broker did not respond in time" if isinstance(error, TimeoutError) else repr(error))
 
 
-def unavailable(settings: RabbitmqSettings, what: str, error: BaseException) -> BrokerUnavailable:
-    """Return the error that callers get when the broker or the network failed.  what: the task that failed."""
+def unavailable(settings: RabbitmqSettings, operation: str, error: BaseException) -> BrokerUnavailable:
+    """Wrap a broker or network error in BrokerUnavailable, naming the operation that failed."""
     if isinstance(error, BrokerUnavailable):
         return error
-    return BrokerUnavailable(settings.url, f"{what}: {describe(error)}")
+    return BrokerUnavailable(settings.url, f"{operation}: {describe_error(error)}")
 
 
-def lacking_right(settings: RabbitmqSettings, text: str) -> NotPermitted | None:
-    """Return NotPermitted if an error's text says that this user may not sign in, or lacks a right; otherwise None."""
-    lacking = LACKING.search(text)
-    if lacking is None:
+def permission_error(settings: RabbitmqSettings, text: str) -> NotPermitted | None:
+    """Return NotPermitted if an error's text reports failed authentication or a missing permission, or else None."""
+    denial = PERMISSION_DENIED.search(text)
+    if denial is None:
         return None
-    return NotPermitted(settings.url, lacking[0], REMEDY if "access to" in lacking[0] else SIGN_IN)
+    return NotPermitted(settings.url, denial[0], PERMISSION_FIX if "access to" in denial[0] else CREDENTIALS_FIX)
 
 
 @contextmanager
-def reaching(settings: RabbitmqSettings, what: str, *, starts: bool = False) -> Iterator[None]:
-    """Turn errors of the broker in the `with` block into BrokerUnavailable.
+def translate_errors(settings: RabbitmqSettings, operation: str, *, at_startup: bool = False) -> Iterator[None]:
+    """Translate the client's errors in the `with` block into those of the SPI.
 
-    what: the task that the block does, for the text of the error.
-    starts: whether the application is just starting.  Then a refused user or a missing right raises NotPermitted.
+    Args:
+        settings: The cluster.
+        operation: Describes the block's work in the error message.
+        at_startup: Whether to raise NotPermitted, which callers do not retry, if access is denied.
+
+    Raises:
+        BrokerUnavailable: The broker or the network failed.
+        NotPermitted: Access was denied, and `at_startup` is set.
     """
     try:
         yield
-    except (BrokerUnavailable, *FAILURES) as error:
-        # Waiting would not give the user the right
-        if starts and (lacking := lacking_right(settings, str(error))):
-            raise lacking from error
+    except (BrokerUnavailable, *CLIENT_ERRORS) as error:
+        if at_startup and (denied := permission_error(settings, str(error))):
+            raise denied from error
         if isinstance(error, BrokerUnavailable):
             raise
-        raise unavailable(settings, what, error) from error
+        raise unavailable(settings, operation, error) from error
 
 
 def version_of(connection: Connection) -> tuple[int, ...]:

@@ -1,4 +1,4 @@
-"""Explains why a RabbitMQ server cannot be reached, and what to do about it."""
+"""Explains why a connection to a RabbitMQ node failed, and how to fix it."""
 
 from __future__ import annotations
 
@@ -9,27 +9,35 @@ from aiormq.exceptions import AuthenticationError, InvalidFrameError, ProbableAu
 from reliamq.parts.connecting import causes_of, why_no_connection
 from reliamq_rabbitmq.settings import RabbitmqSettings
 
-__all__ = ["why_not_connected"]
+__all__ = ["explain_connect_error"]
 
 
-def why_not_connected(settings: RabbitmqSettings, error: BaseException, reason: str = "") -> str:
-    """Return one sentence about a server that could not be reached: what happened, why, and what to do.
+def explain_connect_error(settings: RabbitmqSettings, error: BaseException, reason: str = "") -> str:
+    """Return one sentence about a failed connection attempt.
 
-    reason: why the server closed the connection, in its own words, if it did.
+    Args:
+        settings: The settings that were used to connect.
+        error: The client's exception.
+        reason: The reply text with which the server closed the connection, if it did.
     """
     user = settings.credentials[0]
     if isinstance(error, AuthenticationError | ProbableAuthenticationError):
-        return f"it refuses user '{user}': wrong user name or password, or guest from another machine"
+        return f"authentication failed for user '{user}': wrong user name or password, or guest from a remote host"
+
     if "is reached" in reason:
-        return f"it takes no more connections: {reason.rpartition(': ')[2]}"  # the rest reads like a missing right
+        # The start of the broker's text would be mistaken for a missing permission
+        return f"the server accepts no more connections: {reason.rpartition(': ')[2]}"
+
     if isinstance(error, InvalidFrameError) and "OpenOk" in str(error):
         host = settings.virtual_host
-        return f"there is no virtual host '{host}' for user '{user}'; rabbitmqctl add_vhost, set_permissions"
+        return f"there is no virtual host '{host}' for user '{user}'; see rabbitmqctl add_vhost and set_permissions"
+
     for cause in causes_of(error)[1:]:
         if why := why_no_connection(settings, cause, "rabbitmq"):
             return why
         if isinstance(cause, ConnectionResetError | asyncio.IncompleteReadError):
-            return "it closes the connection; if that is its TLS port, write rabbitmqs://"
+            return "the server closed the connection; if that is its TLS port, use rabbitmqs://"
+
     if isinstance(error, TimeoutError):
-        return f"it does not answer within {settings.request_timeout_seconds:g} s"
+        return f"no response within {settings.request_timeout_seconds:g} s"
     return str(error) or repr(error)

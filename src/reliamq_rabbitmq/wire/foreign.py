@@ -1,6 +1,6 @@
-"""Turns the AMQP messages on an exchange or a queue of another program into messages, and back (C13).
+"""Converts between messages and the AMQP messages of an external topic (C13).
 
-A message has only headers, so the routing key and AMQP's properties are headers with names such as `message-id`.
+`Message` has only headers, so the routing key and the AMQP properties appear as headers such as `message-id`.
 """
 
 from __future__ import annotations
@@ -13,101 +13,127 @@ from hashlib import blake2b
 from reliamq.parts.shares import foreign_message
 from reliamq.spi import Foreign, Message
 from reliamq_rabbitmq.wire.channel import Received
-from reliamq_rabbitmq.wire.frames import LONGEST_SHORT, TEXT_PROPERTIES, Outgoing, Properties, header_table, media_type
-from reliamq_rabbitmq.wire.records import ACTED_ON, ATTRIBUTE, headers_of, message_of, text_of
+from reliamq_rabbitmq.wire.frames import (
+    MAX_SHORT_STRING_BYTES,
+    TEXT_PROPERTIES,
+    Outgoing,
+    Properties,
+    header_table,
+    media_type,
+)
+from reliamq_rabbitmq.wire.records import (
+    ATTRIBUTE_PREFIX,
+    ROUTING_HEADERS,
+    decode_message,
+    encode_headers,
+    header_to_string,
+)
 
-__all__ = ["read_foreign", "write_foreign"]
+__all__ = ["decode_external", "encode_external"]
 
 ROUTING_KEY = "routing-key"
-"""The header that stands for the routing key."""
+"""The header that represents the routing key."""
 JMS_ATTRIBUTE = "cloudEvents_"
-"""The other prefix that CloudEvents allow for an attribute, because JMS has no colon in names."""
-COUNTERS = frozenset({"x-delivery-count", "x-acquired-count"})
+"""The alternative CloudEvents attribute prefix, which exists because JMS allows no colon in names."""
+DELIVERY_COUNTERS = frozenset({"x-delivery-count", "x-acquired-count"})
 """Headers that the broker changes with each delivery."""
 PROPERTIES = {
     name: "message_type" if name == "type" else name.replace("-", "_")
     for name in (*TEXT_PROPERTIES, "content-type", "content-encoding", "expiration", "priority", "timestamp", "user-id")
 }
-"""The properties that are read: the name of each as a header, and in the client."""
+"""The AMQP properties that are read, as a mapping from header name to pamqp attribute."""
 
 
 # --- reading ----------------------------------------------------------------------------------------------------------
 
 
-def read_foreign(topic: str, received: Received, foreign: Foreign) -> tuple[Message, str]:
-    """Return the message in a delivery, and a name for it that is the same in all its deliveries.
+def decode_external(topic: str, received: Received, foreign: Foreign) -> tuple[Message, str]:
+    """Decode a delivery, and return the message and a tracking id that is stable across redeliveries.
 
-    Its id is no such name: messages of different types may share an id, and a user's function may make a new one.
+    The message id cannot serve as the tracking id: messages of different types may share an id, and a user's id
+    function may generate a new one for each delivery.
     """
-    raw = _raw(topic, received)
+    raw = _raw_message(topic, received)
     event = None if foreign.plain else _binary_event(raw, received)
     return foreign.read(event or raw), raw.id
 
 
-def _raw(topic: str, received: Received) -> Message:
-    """Return a delivery as a message without a type, whose id is a hash of all that it has."""
+def _raw_message(topic: str, received: Received) -> Message:
+    """Return a delivery as a message without a type, whose id is a hash of its headers and body."""
     headers = _headers(received)
     digest = blake2b(repr(sorted(headers.items())).encode() + received.body, digest_size=16).hexdigest()
     message = foreign_message(topic, digest, "rabbitmq", received.body, headers)
-    key, content_type = received.routing_key.encode() or None, received.content_type or message.content_type
+    key = received.routing_key.encode() or None
+    content_type = received.content_type or message.content_type
     return replace(message, key=key, content_type=content_type)
 
 
 def _headers(received: Received) -> Mapping[str, str]:
-    """Return the routing key, the properties and the headers as text.  A header hides a property of its name."""
+    """Return the routing key, properties and headers as strings. A header overrides a property of the same name."""
     properties = {name: getattr(received.properties, field, None) for name, field in PROPERTIES.items()}
     values = {ROUTING_KEY: received.routing_key or None, **properties, **received.headers}
-    return {name: _text(value) for name, value in values.items() if value is not None and name not in COUNTERS}
+    return {
+        name: _to_string(value) for name, value in values.items() if value is not None and name not in DELIVERY_COUNTERS
+    }
 
 
-def _text(value: object) -> str:
-    """Return a value as text, and a table or a list as JSON."""
-    if isinstance(value, bytes | bytearray):  # they may be an id, so different bytes must stay different
+def _to_string(value: object) -> str:
+    """Return a value as a string, and a table or an array as JSON."""
+    if isinstance(value, bytes | bytearray):  # may be an id, so different bytes must give different strings
         return value.decode(errors="backslashreplace")
-    text = value if isinstance(value, str) else text_of(value)
-    return json.dumps(value, default=_text) if text is None else text
+    text = value if isinstance(value, str) else header_to_string(value)
+    return json.dumps(value, default=_to_string) if text is None else text
 
 
 def _binary_event(raw: Message, received: Received) -> Message | None:
-    """Return the CloudEvent whose attributes are in the headers of a delivery; None if there is none."""
-    headers = {_with_colon(name): value for name, value in received.headers.items()}
+    """Return the binary-mode CloudEvent in a delivery, or None if it is not one."""
+    headers = {_normalize_prefix(name): value for name, value in received.headers.items()}
     try:
-        event = message_of(raw.topic, received.content_type, received.body, headers)
-    except (KeyError, ValueError):  # it may be a structured event; if not, its dead letter says what is wrong
+        event = decode_message(raw.topic, received.content_type, received.body, headers)
+    except (KeyError, ValueError):  # it may be a structured event; if not, its dead letter reports the problem
         return None
     return event if event.key is not None else replace(event, key=raw.key)
 
 
-def _with_colon(name: str) -> str:
-    return ATTRIBUTE + name.removeprefix(JMS_ATTRIBUTE) if name.startswith(JMS_ATTRIBUTE) else name
+def _normalize_prefix(name: str) -> str:
+    return ATTRIBUTE_PREFIX + name.removeprefix(JMS_ATTRIBUTE) if name.startswith(JMS_ATTRIBUTE) else name
 
 
 # --- writing ----------------------------------------------------------------------------------------------------------
 
 
-def write_foreign(message: Message, foreign: Foreign) -> Outgoing:
-    """Encode a message for another program's exchange or queue.  Raises ValueError if AMQP cannot carry it."""
-    exchange, routing_key = (message.topic, _routing_key(message)) if foreign.queue is None else ("", foreign.queue)
-    # A queue's name takes the place of the routing key, so there readers need the header
+def encode_external(message: Message, foreign: Foreign) -> Outgoing:
+    """Encode a message for an external exchange or queue. Raises ValueError if AMQP cannot represent it."""
+    if foreign.queue is None:
+        exchange = message.topic
+        routing_key = _routing_key(message)
+    else:
+        exchange = ""
+        routing_key = foreign.queue
+
+    # When publishing directly to a queue, its name is the routing key, so the header is kept for consumers
     headers = {name: text for name, text in message.headers.items() if name != ROUTING_KEY or foreign.queue}
     properties = {"message-id": message.id}
     if foreign.plain:
         properties |= {name: headers.pop(name) for name in TEXT_PROPERTIES if headers.get(name)}
-    table = _plain_table(headers) if foreign.plain else headers_of(replace(message, headers=headers))
+
+    table = _plain_table(headers) if foreign.plain else encode_headers(replace(message, headers=headers))
     content_type = media_type(message.content_type)
     return Outgoing(exchange, routing_key, content_type, table, message.body, Properties.of(properties))
 
 
 def _routing_key(message: Message) -> str:
-    given = message.headers.get(ROUTING_KEY)
-    key = (message.key or b"") if given is None else given.encode()
+    explicit = message.headers.get(ROUTING_KEY)
+    key = (message.key or b"") if explicit is None else explicit.encode()
     text = key.decode(errors="ignore")
-    if len(key) > LONGEST_SHORT or text.encode() != key:
-        raise ValueError(f"a routing key is text of up to {LONGEST_SHORT} bytes; give one in header '{ROUTING_KEY}'")
+    if len(key) > MAX_SHORT_STRING_BYTES or text.encode() != key:
+        raise ValueError(
+            f"a routing key must be text of up to {MAX_SHORT_STRING_BYTES} bytes; set the header '{ROUTING_KEY}'"
+        )
     return text
 
 
 def _plain_table(headers: Mapping[str, str]) -> bytes:
-    if addresses := sorted(ACTED_ON & headers.keys()):
-        raise ValueError(f"RabbitMQ takes header '{addresses[0]}' for a list of routing keys; give it another name")
+    if routing_headers := sorted(ROUTING_HEADERS & headers.keys()):
+        raise ValueError(f"RabbitMQ interprets the header '{routing_headers[0]}' as a list of routing keys; rename it")
     return header_table(headers.items())

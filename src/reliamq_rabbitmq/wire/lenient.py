@@ -1,9 +1,9 @@
-"""Keeps the connection open when a message comes that the client aiormq cannot decode.
+"""A transport that keeps the connection open when a message arrives that aiormq cannot decode.
 
-In AMQP the properties of a message, the names of its headers and its routing key are text, and times are in seconds.
-No broker checks this, and clients in C or Java write any bytes there.  When such a message comes, aiormq closes its
-connection.  The broker then delivers the same message first again, and so on for ever.  So this module replaces the
-message's frame by a frame that aiormq can decode.
+AMQP requires properties, header names and routing keys to be text, and timestamps to be in seconds. The broker does not
+check this, and C or Java clients can write any bytes there. aiormq closes its connection when it receives such a
+message, and the broker then redelivers it first, forever. This module replaces the offending frame with one that aiormq
+can decode.
 """
 
 from __future__ import annotations
@@ -18,121 +18,148 @@ from aiormq.connection import TransportFactory
 from pamqp.header import ContentHeader
 from yarl import URL
 
-from reliamq_rabbitmq.wire.frames import END, HEADER, HEADERS, METHOD, OUR_FLAGS, header_table
+from reliamq_rabbitmq.wire.frames import DEFAULT_FLAGS, END, HEADER, HEADERS, METHOD, header_table
 
 __all__ = ["UNREADABLE", "LenientTransport"]
 
 logger = logging.getLogger("reliamq.rabbitmq")
 UNREADABLE = "unreadable-properties"
-"""The header that holds the bytes of properties that cannot be decoded."""
+"""The header that holds the raw bytes of properties that cannot be decoded."""
+
+# The class and method ids of `basic.on_delivery` and `connection.close`
 DELIVER = struct.pack(">HH", 60, 60)
-CLOSE, CODE = struct.pack(">HH", 10, 50), 2
-"""How the broker's method `connection.close` begins, and the bytes of its reply code, which its reason follows."""
-CONSUMER_TAG, TAG_AND_BITS = 4, 9
-FLAGS, PROPERTIES = 12, 14
-"""Where the flags and the properties begin in a content header (AMQP 0-9-1, section 4.2.6)."""
+CLOSE = struct.pack(">HH", 10, 50)
+
+REPLY_CODE_BYTES = 2
+CONSUMER_TAG_OFFSET = 4
+DELIVERY_TAG_AND_FLAGS_BYTES = 9
+
+# Offsets in a content header (AMQP 0-9-1, section 4.2.6)
+FLAGS_OFFSET = 12
+PROPERTIES_OFFSET = 14
+
 TEXT_OR_BYTES = b"Sx"
-_frame_head, _value_head, _long, _flags = (struct.Struct(">" + form) for form in ("BHI", "BI", "I", "H"))
+_frame_head = struct.Struct(">BHI")
+_value_head = struct.Struct(">BI")
+_long = struct.Struct(">I")
+_flags = struct.Struct(">H")
 
 
 class LenientTransport(TransportFactory):
-    """Connects aiormq to a broker, and replaces each incoming frame that aiormq could not decode.
+    """Wraps an aiormq transport, and replaces each incoming frame that aiormq could not decode.
 
-    reason: why the broker closed the connection, in its words; empty if it did not.  aiormq does not always tell.
+    Attributes:
+        reason: The reply text with which the broker closed the connection, or empty. aiormq does not always report it.
     """
 
     def __init__(self, transport: TransportFactory) -> None:
-        self._transport, self.reason = transport, ""
+        self._transport = transport
+        self.reason = ""
 
     async def create(self, url: URL, **options: Any) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Connect as the wrapped transport does."""
         reader, writer = await self._transport.create(url, **options)
-        # Frames are changed before the client reads: it reads nine times for a message, and each would cost a call more
-        frames = _Frames(reader, self._note_reason)
-        reader.feed_data, reader.feed_eof = frames.feed_data, frames.feed_eof  # type: ignore[method-assign, assignment]
+
+        # Filtering on arrival is cheaper than wrapping the reads, of which aiormq makes nine for each message
+        frames = _FrameFilter(reader, self._set_reason)
+        reader.feed_data = frames.feed_data  # type: ignore[method-assign, assignment]
+        reader.feed_eof = frames.feed_eof  # type: ignore[method-assign]
         return reader, writer
 
-    def _note_reason(self, reason: str) -> None:
+    def _set_reason(self, reason: str) -> None:
         self.reason = reason
 
 
-class _Frames:
-    """Divides incoming bytes into frames, and passes on to aiormq only frames that it can decode.
+class _FrameFilter:
+    """Splits incoming bytes into frames, and forwards only frames that aiormq can decode.
 
-    closed: called with the broker's reason when it closes the connection.
+    Args:
+        reader: The stream from which aiormq reads.
+        on_close: Called with the broker's reply text when it closes the connection.
     """
 
-    def __init__(self, reader: asyncio.StreamReader, closed: Callable[[str], None]) -> None:
-        self._closed = closed
-        self._feed_data, self._feed_eof = reader.feed_data, reader.feed_eof
-        self._kept = bytearray()
+    def __init__(self, reader: asyncio.StreamReader, on_close: Callable[[str], None]) -> None:
+        self._report_close = on_close
+        self._feed_data = reader.feed_data
+        self._feed_eof = reader.feed_eof
+        self._buffer = bytearray()
 
     def feed_data(self, data: bytes) -> None:
-        """Pass on complete frames, replacing those that aiormq cannot decode.  Keep the rest until more bytes come."""
-        kept, place, given = self._kept, 0, 0
-        kept += data
-        while place + _frame_head.size <= len(kept):
-            kind, channel, size = _frame_head.unpack_from(kept, place)
-            start = place + _frame_head.size
+        """Forward complete frames, replacing those that aiormq cannot decode, and buffer the rest."""
+        buffer = self._buffer
+        buffer += data
+        offset = 0
+        forwarded = 0
+
+        while offset + _frame_head.size <= len(buffer):
+            kind, channel, size = _frame_head.unpack_from(buffer, offset)
+            start = offset + _frame_head.size
             end = start + size + len(END)
-            if end > len(kept):
+            if end > len(buffer):
                 break
-            if kind == HEADER or (kind == METHOD and kept.startswith(DELIVER, start)):
-                payload = bytes(kept[start : end - 1])
-                readable = _readable_header(payload) if kind == HEADER else _readable_delivery(payload)
-                if readable is not payload:
-                    self._feed_data(kept[given:place] + _frame_head.pack(kind, channel, len(readable)) + readable + END)
-                    given = end
-            elif kind == METHOD and kept.startswith(CLOSE, start):
-                text = start + len(CLOSE) + CODE + 1
-                self._closed(kept[text : text + kept[text - 1]].decode(errors="replace"))
-            place = end
-        self._feed_data(kept[given:place])
-        del kept[:place]
+
+            if kind == HEADER or (kind == METHOD and buffer.startswith(DELIVER, start)):
+                payload = bytes(buffer[start : end - 1])
+                sanitized = _sanitize_header(payload) if kind == HEADER else _sanitize_delivery(payload)
+                if sanitized is not payload:
+                    self._feed_data(
+                        buffer[forwarded:offset] + _frame_head.pack(kind, channel, len(sanitized)) + sanitized + END
+                    )
+                    forwarded = end
+            elif kind == METHOD and buffer.startswith(CLOSE, start):
+                text = start + len(CLOSE) + REPLY_CODE_BYTES + 1
+                self._report_close(buffer[text : text + buffer[text - 1]].decode(errors="replace"))
+            offset = end
+
+        self._feed_data(buffer[forwarded:offset])
+        del buffer[:offset]
 
     def feed_eof(self) -> None:
-        """Pass on the end of the connection, and before it the bytes of an incomplete frame."""
-        if self._kept:  # aiormq reports it; over TLS this method is called twice
-            self._feed_data(self._kept)
-            self._kept.clear()
+        """Forward any incomplete frame, so that aiormq reports it, and then the end of the stream."""
+        if self._buffer:  # with TLS, this method is called twice
+            self._feed_data(self._buffer)
+            self._buffer.clear()
         self._feed_eof()
 
 
-def _readable_delivery(payload: bytes) -> bytes:
-    """Return the frame that announces a delivery, changed if aiormq could not decode it."""
-    names = CONSUMER_TAG + 1 + payload[CONSUMER_TAG] + TAG_AND_BITS
+def _sanitize_delivery(payload: bytes) -> bytes:
+    """Return the payload of a `basic.on_delivery` frame, rewritten if aiormq could not decode it."""
+    names = CONSUMER_TAG_OFFSET + 1 + payload[CONSUMER_TAG_OFFSET] + DELIVERY_TAG_AND_FLAGS_BYTES
     if payload[names:].isascii():
         return payload
-    # The exchange is left out, because reliamq does not need it.  The routing key loses the bytes that are no UTF-8.
+
+    # Drop the exchange, which reliamq does not need, and the bytes of the routing key that are not valid UTF-8
     routing_key = payload[names + payload[names] + 2 :].decode(errors="ignore").encode()
     return payload[:names] + bytes((0, len(routing_key))) + routing_key
 
 
-def _readable_header(payload: bytes) -> bytes:
-    """Return the frame with a message's properties.  If aiormq could not decode them, one header holds their bytes."""
+def _sanitize_header(payload: bytes) -> bytes:
+    """Return the payload of a content header. Properties that aiormq cannot decode move into one raw header."""
     try:
-        if not _is_plain(payload):  # most are plain, and trying takes ten times as long
+        if not _is_plain(payload):  # most are plain, and a trial decode takes ten times as long
             ContentHeader().unmarshal(payload)
-    except Exception as error:  # whatever it is, the client would close the connection
-        logger.warning("a message has properties that cannot be decoded, and comes with their bytes: %r", error)
-        headers = header_table([(UNREADABLE, payload[FLAGS:])])
-        return payload[:FLAGS] + _flags.pack(HEADERS) + _long.pack(len(headers)) + headers
+    except Exception as error:  # any exception would make aiormq close the connection
+        logger.warning("cannot decode the properties of a message; delivering them as raw bytes: %r", error)
+        headers = header_table([(UNREADABLE, payload[FLAGS_OFFSET:])])
+        return payload[:FLAGS_OFFSET] + _flags.pack(HEADERS) + _long.pack(len(headers)) + headers
     return payload
 
 
 def _is_plain(payload: bytes) -> bool:
-    """Return whether the properties of a message are so simple that aiormq can surely decode them."""
-    if _flags.unpack_from(payload, FLAGS)[0] != OUR_FLAGS:
+    """Return whether a message's properties are simple enough that aiormq can certainly decode them."""
+    if _flags.unpack_from(payload, FLAGS_OFFSET)[0] != DEFAULT_FLAGS:
         return False
-    table = PROPERTIES + 1 + payload[PROPERTIES]  # behind the media type
-    place = table + 4  # behind the length of the headers, whose bytes are no text
-    end: int = place + _long.unpack_from(payload, table)[0]
-    if not payload[PROPERTIES:table].isascii() or not payload[place:].isascii():
+
+    table = PROPERTIES_OFFSET + 1 + payload[PROPERTIES_OFFSET]  # after the media type
+    offset = table + 4  # after the length of the header table, which is not text
+    end: int = offset + _long.unpack_from(payload, table)[0]
+    if not payload[PROPERTIES_OFFSET:table].isascii() or not payload[offset:].isascii():
         return False
-    while place < end:
-        place += 1 + payload[place]  # behind the name
-        kind, size = _value_head.unpack_from(payload, place)
+
+    while offset < end:
+        offset += 1 + payload[offset]  # skip the name
+        kind, size = _value_head.unpack_from(payload, offset)
         if kind not in TEXT_OR_BYTES:
             return False
-        place += 5 + size
-    return place == end < len(payload)
+        offset += 5 + size
+    return offset == end < len(payload)

@@ -1,7 +1,7 @@
-"""Keeps a connection for publishing, and opens the connection and its channels again when they have ended.
+"""A publishing connection with a fixed number of channels, which are reopened on demand.
 
-Publishing and receiving have separate connections.  If the broker runs short of memory or disk, it reads nothing from
-connections that publish, so acknowledgements would not reach it there.
+Publishing and consuming use separate connections. During a memory or disk alarm, the broker stops reading from
+connections that publish, so acknowledgements sent on them would not arrive.
 """
 
 from __future__ import annotations
@@ -17,109 +17,136 @@ from reliamq.runtime.tasks import keep_until_it_ends
 from reliamq.spi import BrokerUnavailable
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel
-from reliamq_rabbitmq.wire.connection import close, close_channel, connect, new_channel, reaching, unavailable
+from reliamq_rabbitmq.wire.connection import close, close_channel, connect, new_channel, translate_errors, unavailable
 from reliamq_rabbitmq.wire.servers import avoid_node
 
-__all__ = ["Link", "open_link"]
+__all__ = ["ChannelPool", "open_channel_pool"]
 
-RENEWED_SECONDS = 60.0
-"""How long a channel that was replaced may still get confirms."""
+DRAIN_SECONDS = 60.0
+"""How long a replaced channel stays open for its outstanding publisher confirms."""
 
 
-class Link:
-    """Gives out open channels for publishing.  channels: how many there are."""
+class ChannelPool:
+    """Provides open channels in confirm mode, on one connection.
+
+    Args:
+        settings: The cluster.
+        purpose: Names the connection in the broker's management interface.
+        channels: The number of channels.
+    """
 
     def __init__(self, settings: RabbitmqSettings, purpose: str, *, channels: int = 1) -> None:
-        self._settings, self._purpose, self._channels = settings, purpose, channels
+        self._settings = settings
+        self._purpose = purpose
+        self._size = channels
         self._connection: Connection | None = None
-        self._open: dict[int, Channel] = {}
-        self._linking = asyncio.Lock()
+        self._channels: dict[int, Channel] = {}
+        self._reopen_lock = asyncio.Lock()
 
     async def get(self, deadline: float, number: int = 0) -> Channel:
-        """Return the channel with this number, for one batch of messages.
+        """Return a channel for one batch of messages, reconnecting if necessary.
 
-        deadline: monotonic seconds.  Raises BrokerUnavailable if it cannot be opened by then.
+        Args:
+            deadline: When to give up, in seconds on the monotonic clock.
+            number: The index of the channel in the pool.
+
+        Raises:
+            BrokerUnavailable: The channel could not be opened by the deadline.
         """
-        channel = self._open.get(number)
+        channel = self._channels.get(number)
         if channel is not None and channel.is_alive:
             return channel
+
         try:
-            async with asyncio.timeout(max(0.0, deadline - time.monotonic())), self._linking:
+            async with asyncio.timeout(max(0.0, deadline - time.monotonic())), self._reopen_lock:
                 if not await self._is_usable(number):
-                    await self._link(number)
+                    await self._reopen(number)
         except TimeoutError as error:
             raise unavailable(self._settings, "connecting by the deadline", error) from error
-        return self._open[number]  # opened a moment ago, in the same turn of the loop
+
+        return self._channels[number]  # still there, because nothing was awaited since it was opened
 
     async def _is_usable(self, number: int) -> bool:
-        """Return whether the channel with this number can still be used."""
-        channel = self._open.get(number)
+        channel = self._channels.get(number)
         if channel is None or channel.lost is not None or not channel.connection.is_opened:
             return False
-        # It may be silent only because the broker's memory or disk runs short.  Messages on a new channel could then
-        # overtake those on this one.
+
+        # A channel that is silent because of a resource alarm must be kept. Messages on a new channel could overtake
+        # those on this one.
         return channel.is_alive or await channel.is_blocked()
 
-    async def _link(self, number: int) -> None:
-        """Open a channel again, or the connection with all its channels."""
-        silent = number in self._open and self._open[number].lost is None
+    async def _reopen(self, number: int) -> None:
+        """Reopen a channel, or the whole connection if it is closed or silent."""
+        silent = number in self._channels and self._channels[number].lost is None
         if silent:
-            avoid_node(self._open[number].connection)
+            avoid_node(self._channels[number].connection)
+
         if silent or self._connection is None or not self._connection.is_opened:
             await self.close()
             await self.open()
             return
+
         connection = self._connection
         try:
             await self._open_channel(connection, number)
         except BrokerUnavailable:
             avoid_node(connection)
-            await self.close()  # it answers nothing
+            await self.close()
             raise
 
     async def open(self, near: Connection | None = None) -> None:
-        """Open the connection and all its channels, if possible on the node of `near`.  Raises BrokerUnavailable."""
+        """Open the connection and all its channels, if possible on the node of `near`.
+
+        Raises:
+            BrokerUnavailable: No node accepted the connection, or a channel could not be opened.
+        """
         connection = await connect(self._settings, self._purpose, near)
-        try:  # all of them now, because a broker that is short of memory or disk opens none
-            await asyncio.gather(*[self._open_channel(connection, number) for number in range(self._channels)])
+        try:
+            # All channels are opened now, because a blocked connection cannot open any later
+            await asyncio.gather(*[self._open_channel(connection, number) for number in range(self._size)])
         except BaseException:
             await close(connection)
             raise
         self._connection = connection
 
     async def _open_channel(self, connection: Connection, number: int) -> None:
-        with reaching(self._settings, "opening a channel"):
-            self._open[number] = await new_channel(connection, self._settings, confirms=True)
+        with translate_errors(self._settings, "opening a channel"):
+            self._channels[number] = await new_channel(connection, self._settings, confirms=True)
 
     def renew(self, number: int, channel: Channel) -> None:
-        """Let the next call of `get` replace a channel that refuses messages.  number: as it was given to get."""
-        # A channel always sends to the node that first led a queue.  While this node is frozen, the channel refuses
-        # everything, even if the queue has a new leader (RabbitMQ 3.10).
-        if self._open.get(number) is channel:
-            del self._open[number]
+        """Discard a channel on which the broker nacks messages, so that the next `get` opens a new one."""
+        # On RabbitMQ 3.10, a channel keeps sending to the node that first led a queue. While that node is frozen, every
+        # publish on the channel is nacked, even after the queue has elected a new leader.
+        if self._channels.get(number) is channel:
+            del self._channels[number]
             keep_until_it_ends(asyncio.ensure_future(_close_when_idle(channel)))
 
     async def close(self) -> None:
-        """Close the connection within seconds, even if the broker does not answer."""
-        connection, self._connection = self._connection, None
-        self._open.clear()
+        """Close the connection within seconds, even if the broker does not respond."""
+        connection = self._connection
+        self._connection = None
+        self._channels.clear()
         if connection is not None:
             await close(connection)
 
 
 async def _close_when_idle(channel: Channel) -> None:
-    await channel.idle(RENEWED_SECONDS)
+    await channel.idle(DRAIN_SECONDS)
     await close_channel(channel)
 
 
 @asynccontextmanager
-async def open_link(
+async def open_channel_pool(
     settings: RabbitmqSettings, purpose: str, *, channels: int = 1, near: Connection | None = None
-) -> AsyncIterator[Link]:
-    """Open a `Link` for the `with` block.  purpose: names the connection.  Raises BrokerUnavailable."""
-    link = Link(settings, purpose, channels=channels)
-    await link.open(near)
+) -> AsyncIterator[ChannelPool]:
+    """Open a `ChannelPool` for the `with` block.
+
+    Raises:
+        BrokerUnavailable: No node accepted the connection.
+    """
+    pool = ChannelPool(settings, purpose, channels=channels)
+    await pool.open(near)
     try:
-        yield link
+        yield pool
     finally:
-        await link.close()
+        await pool.close()

@@ -1,37 +1,42 @@
-"""Finds out which attempt to publish the broker has returned, if the AMQP message id is not the attempt's number.
+"""Matches a `basic.return` to its publish on external topics.
 
-Other programs may take that property for the id of the message, so on their topics it is the real one.
+On reliamq's own topics, the AMQP message id is the publish sequence number. External consumers may treat that property
+as the message's id, so on external topics it holds the real id, and a return is matched by its label instead.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection
 
-__all__ = ["Label", "LabelledAttempts"]
+__all__ = ["Label", "PublishIndex"]
 
 Label = tuple[str | None, str | None, str | None]
-"""What the broker tells of a message that it returns: the exchange, the routing key and the AMQP message id."""
+"""The fields that identify a returned message: exchange, routing key and AMQP message id."""
 
 
-class LabelledAttempts:
-    """Remembers the attempts of one channel that wait for their confirms.  labels: of each attempt, by its number."""
+class PublishIndex:
+    """An index of one channel's unconfirmed publishes to external topics.
+
+    Attributes:
+        labels: The label of each publish, by sequence number.
+    """
 
     def __init__(self) -> None:
         self.labels: dict[int, Label] = {}
         self._numbers: dict[Label, set[int]] = {}
 
     def add(self, number: int, label: Label) -> None:
-        """Remember an attempt that was sent."""
+        """Record a publish."""
         self.labels[number] = label
         self._numbers.setdefault(label, set()).add(number)
 
     def remove(self, number: int) -> None:
-        """Forget an attempt that the broker has answered."""
+        """Forget a publish that the broker has confirmed or nacked."""
         label = self.labels.pop(number)
         self._numbers[label].remove(number)
         if not self._numbers[label]:
             del self._numbers[label]
 
-    def having(self, label: Label) -> Collection[int]:
-        """Return the numbers of the attempts with a label; there are several if a message was sent again."""
+    def find(self, label: Label) -> Collection[int]:
+        """Return the sequence numbers of the publishes with this label. A resent message has several."""
         return self._numbers.get(label, ())

@@ -1,7 +1,7 @@
 """Decides in which order this process tries the nodes of a cluster.
 
-A node on the minority side of a partition accepts connections and serves no quorum queue, so a client that leaves it
-must not choose it again at random.
+A node on the minority side of a network partition accepts connections but serves no quorum queue, so a client that
+leaves it must not choose it again at random.
 """
 
 from __future__ import annotations

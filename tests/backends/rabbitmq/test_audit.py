@@ -27,15 +27,15 @@ from pydantic import BaseModel
 from reliamq import DurabilityError, Reliamq
 from reliamq.settings import Settings
 from reliamq.spi import Confirmation, Durability, Finding, GroupSpec, Severity, TopicSpec
-from reliamq_rabbitmq.audit.judging import Judge
-from reliamq_rabbitmq.audit.management import Declared, OperatorPolicy
-from reliamq_rabbitmq.audit.values import View
-from reliamq_rabbitmq.catalog.names import DELAYS_OVER, WAITS_FOR, own_queues, quorum_arguments, routing_key
+from reliamq_rabbitmq.audit.judging import Checker
+from reliamq_rabbitmq.audit.management import OperatorPolicy, Resource
+from reliamq_rabbitmq.audit.values import TopologySnapshot
+from reliamq_rabbitmq.catalog.names import DELAYS_OVER, DESTINATION_HEADER, quorum_arguments, routing_key, shared_queues
 from reliamq_rabbitmq.publisher import open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings, read_settings
 from reliamq_rabbitmq.storage import open_storage
 from reliamq_rabbitmq.wire.channel import Channel
-from reliamq_rabbitmq.wire.connection import open_connection, short_channel
+from reliamq_rabbitmq.wire.connection import open_connection, temporary_channel
 from tests.backends.rabbitmq.conftest import declare, drain, message
 from tests.support.servers.rabbitmq import PASSWORD, USER, RabbitmqCluster
 
@@ -60,7 +60,7 @@ async def declared(settings: RabbitmqSettings, count: int = 1) -> list[TopicSpec
 @asynccontextmanager
 async def amqp(settings: RabbitmqSettings) -> AsyncIterator[Channel]:
     """For what nobody but an operator would do."""
-    async with open_connection(settings, "operator") as connection, short_channel(connection, settings) as channel:
+    async with open_connection(settings, "operator") as connection, temporary_channel(connection, settings) as channel:
         yield channel
 
 
@@ -96,8 +96,8 @@ async def test_a_healthy_cluster_and_topic_give_nothing_that_loses(
     expected = {
         (RISKS, "disk_free_limit", "50000000"),  # as it is by default
         (NOTE, "tls", "off"),
-        (UNSEEN, "consumer_timeout", "not told"),
-        (UNSEEN, "cluster_partition_handling", "not told"),
+        (UNSEEN, "consumer_timeout", "not reported"),
+        (UNSEEN, "cluster_partition_handling", "not reported"),
         *({(RISKS, "version", "4.0.5")} if rabbitmq.version == (4, 0) else ()),
     }
     with anyio.fail_after(60):  # a node that has just started tells nothing of its limits for some seconds
@@ -118,7 +118,7 @@ async def damage(channel: Channel, topic: str) -> None:
     await channel.exchange_bind("amq.fanout", topic)
     await channel.queue_unbind(f"{group}/3", group, "1.1.#")
     await channel.queue_bind(lane, group, "1.0.#")
-    await channel.queue_unbind(lane, DELAYS_OVER, arguments={"x-match": "all", WAITS_FOR: lane})
+    await channel.queue_unbind(lane, DELAYS_OVER, arguments={"x-match": "all", DESTINATION_HEADER: lane})
     await channel.exchange_declare(f"half@{topic}", exchange_type="topic", durable=True)
 
 
@@ -147,12 +147,12 @@ async def test_whatever_is_missing_or_bound_otherwise_is_named(settings: Rabbitm
         (RISKS, "binding for other routing keys", "none"),
         (RISKS, "other bindings", f"{lane}/0 by 1.0.#"),
         (RISKS, "queues without late retries", f"{lane}/0"),
-        (RISKS, "binding", "none, and nobody asks for the group here"),
+        (RISKS, "binding", "none, and this application does not use the group"),
         (NOTE, "other bindings", "amq.fanout"),
     }
     assert found[without_group] == {(LOSES, "declaration", "missing"), (RISKS, "groups", "none bound")}
     assert found[unbound] == {(LOSES, "binding", "none"), (RISKS, "groups", "none bound")}
-    strangers = "none bound, and other queues or exchanges are"
+    strangers = "none bound, but other queues or exchanges are"
     assert found[hidden] == {(LOSES, "binding", "none"), (LOSES, "groups", strangers)}
     assert found[other] == {
         (LOSES, "type", "direct"),
@@ -181,7 +181,7 @@ async def replaced(settings: RabbitmqSettings, topic: str, **declaration: Any) -
         await channel.queue_delete(queue)
         await channel.queue_declare(queue, **declaration)
         await channel.queue_bind(queue, f"g@{topic}", "1.#")
-        await channel.queue_bind(queue, DELAYS_OVER, arguments={"x-match": "all", WAITS_FOR: queue})
+        await channel.queue_bind(queue, DELAYS_OVER, arguments={"x-match": "all", DESTINATION_HEADER: queue})
 
 
 LIMITED = {"x-queue-type": "quorum", "x-delivery-limit": 5, "x-max-length": 10}
@@ -214,7 +214,7 @@ async def test_a_queue_that_was_declared_otherwise_loses_messages(settings: Rabb
     findings, probed = await audited(settings, *specs), await audited(asking(settings, f"http://{closed}"), *specs)
     for spec, (_, expected, difference) in zip(specs, DECLARATIONS, strict=True):
         assert said([finding for finding in findings if spec.name in finding.subject]) == expected
-        by_amqp = {(LOSES, "declaration", f"otherwise: {difference}")} if difference else expected
+        by_amqp = {(LOSES, "declaration", f"different: {difference}")} if difference else expected
         assert said([finding for finding in probed if spec.name in finding.subject]) == by_amqp
 
 
@@ -397,7 +397,7 @@ PLANTED: list[tuple[Callable[[str, Any], Any], Severity, str, str]] = [
     (planted("nodes", **version("3.9.29")), RISKS, "version", "3.9.29"),
     (planted("nodes", **version("4.3.2")), RISKS, "version", "4.3.2"),
     (planted("queues", online=["rq1@localhost", "rq2@localhost"]), RISKS, "members online", "2 of 3"),
-    (planted("queues", online=[N3]), LOSES, "members online", "1 of 3, which is no majority"),
+    (planted("queues", online=[N3]), LOSES, "members online", "1 of 3, which is not a majority"),
     (planted("queues", members=None), UNSEEN, "settings", "not told: members, members online"),
     (under("quorum_queues", **{"delayed-retry-type": "all"}), LOSES, "delayed-retry-type", "all"),
     (under("queues", **{"consumer-timeout": 60_000}), RISKS, "consumer-timeout", "60000"),
@@ -436,11 +436,11 @@ def test_late_retries_must_be_handed_on_in_time_and_with_a_confirm(
 ) -> None:
     name, nodes = "reliamq.delays/3", frozenset("abc")
     told = {"name": name, "type": "quorum", "durable": True, "auto_delete": False, "members": nodes, "online": nodes}
-    queue = Declared(**told, arguments={**own_queues(3)[name], **arguments})
+    queue = Resource(**told, arguments={**shared_queues(3)[name], **arguments})
     policies = [OperatorPolicy(name="p", definition=policy, pattern=re.compile(""), **{"apply-to": "queues"})]
-    judge = Judge(read_settings("rabbitmq://nowhere", {}), (4, 2), None, policies)
-    audit = judge.audit(Durability.REPLICATED, "")
-    judge.own_queues(audit, View({}, {name: queue}, {}))
+    checker = Checker(read_settings("rabbitmq://nowhere", {}), (4, 2), None, policies)
+    audit = checker.start_audit(Durability.REPLICATED, "")
+    checker.check_shared_queues(audit, TopologySnapshot({}, {name: queue}, {}))
     assert said(audit.findings) == found
 
 
@@ -477,7 +477,7 @@ async def test_without_management_each_thing_is_unseen_and_amqp_tells_what_is_mi
     found = await audited(settings, spec)
     assert THINGS <= unseen(found).keys() <= THINGS | FLAG
     for finding in unseen(found).values():
-        assert f"nobody answers at http://{closed}" in finding.found
+        assert f"no response from http://{closed}" in finding.found
         assert "'management_url'" in finding.fix
     assert {(finding.subject, finding.found) for finding in found if topic in finding.subject} == {
         (f"queue g@{topic}/1/ledger", "missing"),
@@ -520,8 +520,8 @@ async def test_an_answer_that_is_none_is_said(
     rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, topic: str
 ) -> None:
     answers = {
-        "<html>welcome</html>": "answers no JSON",
-        HTTPStatus.INTERNAL_SERVER_ERROR: "answers 500 Internal Server Error",
+        "<html>welcome</html>": "did not return JSON",
+        HTTPStatus.INTERNAL_SERVER_ERROR: "returned 500 Internal Server Error",
     }
     for answer, text in answers.items():
         with management(rabbitmq, lambda path, told, answer=answer: answer if path != "overview" else told) as address:
@@ -530,12 +530,12 @@ async def test_an_answer_that_is_none_is_said(
         assert all(text in finding.found for finding in found.values())
     with management(rabbitmq, planted("queues", durable="perhaps")) as address:
         found = unseen(await audited(asking(settings, address), TopicSpec(topic, GROUPS)))
-    assert "otherwise than reliamq knows it" in found["queues and their members"].found
+    assert "unexpected response from the management API" in found["queues and their members"].found
 
 
 async def test_all_topics_and_all_pages_are_read(settings: RabbitmqSettings, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("reliamq_rabbitmq.audit.management.PAGE", 2)
-    monkeypatch.setattr("reliamq_rabbitmq.audit.management.NAMES_AT_ONCE", 1)
+    monkeypatch.setattr("reliamq_rabbitmq.audit.management.PAGE_SIZE", 2)
+    monkeypatch.setattr("reliamq_rabbitmq.audit.management.NAMES_PER_REQUEST", 1)
     specs = await declared(settings, 2)
     found = await audited(settings, *specs)
     assert not [finding for finding in found if any(spec.name in finding.subject for spec in specs)]

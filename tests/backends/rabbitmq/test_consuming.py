@@ -26,14 +26,14 @@ from reliamq_rabbitmq.consuming.ledger import OPEN
 from reliamq_rabbitmq.consuming.share import Share
 from reliamq_rabbitmq.consuming.subscription import open_subscription
 from reliamq_rabbitmq.consuming.window import ShareWindow
-from reliamq_rabbitmq.delays import Ladder, Postponement
+from reliamq_rabbitmq.delays import DelayedRetry, DelayQueues
 from reliamq_rabbitmq.publisher import open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel
 from reliamq_rabbitmq.wire.connection import close_channel, open_connection
 from reliamq_rabbitmq.wire.frames import header_table
 from reliamq_rabbitmq.wire.journal import open_journal
-from reliamq_rabbitmq.wire.link import open_link
+from reliamq_rabbitmq.wire.link import open_channel_pool
 from tests.backends.all.test_consuming import count_runs
 from tests.backends.rabbitmq.conftest import amqp_url, declare, delete_queue, drain, message, on_rabbitmq
 from tests.support.broker_app import Broker, Order, eventually, make_app, publish, working
@@ -202,9 +202,9 @@ async def test_late_retries_of_a_group_that_was_deleted_hold_up_no_other_and_bec
     """C6 C5: the broker has no more than 32 in hand that it cannot hand on."""
     monkeypatch.setattr("reliamq.parts.shares.LONG", timedelta(seconds=0.5))
     second, gone = timedelta(seconds=1), f"gone-{time.time_ns()}"
-    async with open_link(settings, "test") as link:
-        ladder = Ladder(await link.get(time.monotonic() + 10), settings)
-        lost = [Postponement(message(gone, f"{n}"), "g", f"g@{gone}/0", Attempts(2), second) for n in range(40)]
+    async with open_channel_pool(settings, "test") as link:
+        ladder = DelayQueues(await link.get(time.monotonic() + 10), settings)
+        lost = [DelayedRetry(message(gone, f"{n}"), "g", f"g@{gone}/0", Attempts(2), second) for n in range(40)]
         assert all(await ladder.postpone(lost))
         await anyio.sleep(3)  # they are all in its hands
     async with open_publisher(settings) as publisher:

@@ -54,7 +54,7 @@ async def test_more_dead_letters_than_a_reader_can_hold_are_listed_and_dropped_i
     settings: RabbitmqSettings, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """C5: none could be read, and so none be removed."""
-    monkeypatch.setattr("reliamq_rabbitmq.wire.journal.MOST_RECORDS", 20)
+    monkeypatch.setattr("reliamq_rabbitmq.wire.journal.MAX_RECORDS", 20)
     records = [record_of(topic, str(number)) for number in range(50)]
     async with open_dead_letters(settings) as dead_letters:
         async with asyncio.timeout(100):

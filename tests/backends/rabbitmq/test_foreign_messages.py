@@ -23,7 +23,7 @@ from reliamq_rabbitmq.catalog.names import group_exchange, others_exchange, sort
 from reliamq_rabbitmq.publisher import open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.storage import open_storage
-from reliamq_rabbitmq.wire.connection import open_connection, short_channel
+from reliamq_rabbitmq.wire.connection import open_connection, temporary_channel
 from reliamq_rabbitmq.wire.lenient import UNREADABLE, LenientTransport
 from tests.backends.rabbitmq.conftest import amqp_url, declare, delete_exchange, drain, message
 from tests.support.servers.rabbitmq import RabbitmqCluster
@@ -53,7 +53,7 @@ async def publish_raw(
     settings: RabbitmqSettings, exchange: str, body: bytes, flags: int, properties: bytes, key: bytes = KEY
 ) -> None:
     """With properties and a routing key of any bytes."""
-    async with open_connection(settings, "foreign") as connection, short_channel(connection, settings) as channel:
+    async with open_connection(settings, "foreign") as connection, temporary_channel(connection, settings) as channel:
         publish = frame.marshal(commands.Basic.Publish(exchange=exchange, routing_key="x" * len(key)), channel.number)
         publish = publish.replace(short(b"x" * len(key)), short(key))
         payload = publish + content(channel.number, flags, properties, body)

@@ -130,13 +130,13 @@ def reasons(outcomes: Sequence[Outcome]) -> list[object]:
 @pytest.mark.parametrize(
     ("foreign", "groups", "words"),
     [
-        (PLAIN, "g", "has no exchange test-.*start the program"),
+        (PLAIN, "g", "has no exchange test-.*start the application"),
         (PLAIN, "", "has no exchange test-"),
-        (replace(PLAIN, queue="nobody's"), "g", "knows names of"),
+        (replace(PLAIN, queue="nobody's"), "g", "the AMQP client allows"),
         (replace(PLAIN, queue="nobodys"), "g", "has no queue nobodys"),
-        (replace(PLAIN, queue="nobodys"), "gh", "would receive from one queue"),
-        (replace(PLAIN, routes=("x" * 256,)), "g", "no routes of more than 255 bytes"),
-        (replace(PLAIN, by_place=True), "g", r'InHeader\("message-id"\).*InBody.*makes a new id'),
+        (replace(PLAIN, queue="nobodys"), "gh", "would compete for the messages of one queue"),
+        (replace(PLAIN, routes=("x" * 256,)), "g", "routes of at most 255 bytes"),
+        (replace(PLAIN, by_place=True), "g", r'InHeader\("message-id"\).*InBody.*generates an id'),
     ],
 )
 async def test_what_cannot_work_is_refused_with_what_to_do_and_nothing_is_declared(
@@ -455,8 +455,8 @@ async def test_a_message_that_cannot_reach_the_other_program_is_rejected_alone(
 
     assert reasons(await send(settings, PLAIN, *wrong, good)) == [*[RejectionReason.INVALID] * 4, Confirmation]
     for foreign, words in (
-        (PLAIN, "exchange missing is not"),
-        (replace(PLAIN, queue="missing"), "queue missing is not"),
+        (PLAIN, "exchange missing does not exist"),
+        (replace(PLAIN, queue="missing"), "queue missing does not exist"),
     ):
         (outcome,) = await send(settings, foreign, message("missing", ""))
         assert isinstance(outcome, Rejection)

@@ -20,8 +20,8 @@ from reliamq_rabbitmq.consuming.subscription import open_subscription
 from reliamq_rabbitmq.publisher import open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.storage import open_storage
-from reliamq_rabbitmq.wire.attempts import read_record, record_of_attempts
-from reliamq_rabbitmq.wire.channel import Fate, Received
+from reliamq_rabbitmq.wire.attempts import decode_attempts_record, encode_attempts_record
+from reliamq_rabbitmq.wire.channel import PublishResult, Received
 from reliamq_rabbitmq.wire.connection import close, open_connection
 from reliamq_rabbitmq.wire.frames import header_table
 from reliamq_rabbitmq.wire.journal import open_journal
@@ -51,15 +51,17 @@ async def test_who_waited_for_a_ledger_reads_also_what_was_written_while_it_wait
             await asyncio.sleep(0.5)
             assert not reading.done()
             records = [
-                (header_table(()), record_of_attempts("m", Attempts(failures=number), member=""))
+                (header_table(()), encode_attempts_record("m", Attempts(failures=number), member=""))
                 for number in range(count)
             ]
-            assert set(await before.write(records, deadline=time.monotonic() + 10)) == {Fate.CONFIRMED}
+            assert set(await before.write(records, deadline=time.monotonic() + 10)) == {PublishResult.CONFIRMED}
             while len(first) < count:
                 await asyncio.sleep(0.01)
             await close(one)
             await reading
-            assert [read_record(record.body, member="")[1].failures for record in second] == list(range(count))
+            assert [decode_attempts_record(record.body, member="")[1].failures for record in second] == list(
+                range(count)
+            )
 
 
 async def test_what_others_write_into_ledger_and_roster_harms_nobody(
@@ -117,7 +119,7 @@ async def test_what_a_former_member_wrote_and_comes_late_replaces_nothing(
             assert not await member.settle([Retry(taken, timedelta())])
         (taken,) = await member.receive(1, max_bytes=1 << 20, wait=FOREVER)
         async with await aio_pika.connect(amqp_url(rabbitmq)) as connection:
-            late = aio_pika.Message(record_of_attempts(ours.id, Attempts(failures=1), member="", writer="former"))
+            late = aio_pika.Message(encode_attempts_record(ours.id, Attempts(failures=1), member="", writer="former"))
             await (await connection.channel()).default_exchange.publish(late, ledger_queue(topic, "g", 0))
         await asyncio.sleep(0.5)  # for it to come
         assert not await member.settle([Release(taken)])
@@ -144,7 +146,7 @@ async def test_a_lane_that_is_had_for_long_does_not_keep_its_whole_ledger_on_the
         tasks.start_soon(partial(member.receive, 1, max_bytes=1 << 20, wait=FOREVER))  # it has its lane all the time
         async with await aio_pika.connect(amqp_url(rabbitmq)) as connection:
             exchange = (await connection.channel()).default_exchange
-            record = aio_pika.Message(record_of_attempts("nobody's", Attempts(failures=1), member=""))
+            record = aio_pika.Message(encode_attempts_record("nobody's", Attempts(failures=1), member=""))
             with anyio.fail_after(90):
                 while await asyncio.to_thread(forgotten) < 1_000:
                     await asyncio.gather(*[exchange.publish(record, queue) for _ in range(3_000)])

@@ -15,8 +15,8 @@ from reliamq.parts.window import Room
 from reliamq.spi import Message
 from reliamq_rabbitmq.consuming.ledger import Ledger
 from reliamq_rabbitmq.consuming.window import ShareWindow
-from reliamq_rabbitmq.wire.attempts import record_of_attempts
-from reliamq_rabbitmq.wire.channel import Fate, Received
+from reliamq_rabbitmq.wire.attempts import encode_attempts_record
+from reliamq_rabbitmq.wire.channel import PublishResult, Received
 from reliamq_rabbitmq.wire.journal import Journal
 
 pytestmark = pytest.mark.anyio
@@ -28,9 +28,9 @@ class Records:
     def __init__(self) -> None:
         self.written, self.removed, self.renewed = list[bytes](), list[int](), list[int]()
 
-    async def write(self, records: Sequence[tuple[bytes, bytes]], *, deadline: float) -> Sequence[Fate]:
+    async def write(self, records: Sequence[tuple[bytes, bytes]], *, deadline: float) -> Sequence[PublishResult]:
         self.written += [body for _, body in records]
-        return [Fate.CONFIRMED for _ in records]
+        return [PublishResult.CONFIRMED for _ in records]
 
     async def remove(self, tags: Sequence[int]) -> None:
         self.removed += tags
@@ -38,7 +38,7 @@ class Records:
     async def renew(self, tags: Sequence[int]) -> None:
         self.renewed += tags
 
-    async def tidy(self) -> None: ...
+    async def remove_markers(self) -> None: ...
 
 
 async def test_a_record_that_was_renewed_does_not_replace_the_newer_one_that_came_before_it() -> None:
@@ -47,13 +47,13 @@ async def test_a_record_that_was_renewed_does_not_replace_the_newer_one_that_cam
     await ledger.open(cast(Journal, records))
     await ledger.write({"m": Attempts(failures=1)}, ())
     first = records.written[-1]
-    ledger.came(Received(1, False, None, {}, first))
+    ledger.handle_record(Received(1, False, None, {}, first))
     await ledger.renew(time.monotonic() + 1)
     assert records.renewed == [1]
 
     await ledger.write({"m": Attempts(failures=2)}, ())
-    ledger.came(Received(2, False, None, {}, records.written[-1]))
-    ledger.came(Received(3, True, None, {}, first))
+    ledger.handle_record(Received(2, False, None, {}, records.written[-1]))
+    ledger.handle_record(Received(3, True, None, {}, first))
     await ledger.write({}, ())
     assert records.removed == [3]
 
@@ -62,20 +62,20 @@ async def test_a_record_that_was_renewed_and_is_the_newest_stays_however_often_i
     records, ledger = Records(), Ledger(5, "me")
     await ledger.open(cast(Journal, records))
     await ledger.write({"m": Attempts(failures=1)}, ())
-    ledger.came(Received(1, False, None, {}, records.written[-1]))
+    ledger.handle_record(Received(1, False, None, {}, records.written[-1]))
     await ledger.renew(time.monotonic() + 1)
     for tag in (2, 3):  # the second time the broker has taken it back by itself
-        ledger.came(Received(tag, True, None, {}, records.written[-1]))
+        ledger.handle_record(Received(tag, True, None, {}, records.written[-1]))
     await ledger.write({}, ())
     assert records.removed == [2]
 
 
 def test_the_start_of_a_finished_message_is_not_counted_against_its_copy() -> None:
     """A message that was published twice has one record in the ledger.  C4"""
-    window = ShareWindow({}, suspicious=False, wall_ahead=lambda: 0.0)
+    window = ShareWindow({}, after_crash=False, clock_offset=lambda: 0.0)
     for tag in (1, 2):
         message = Message("orders", b"{}", "7", "Order", "tests", datetime.now(UTC))
-        window.take_in(Received(tag, False, None, {}, b""), message, Attempts(), now=0.0)
+        window.add_delivery(Received(tag, False, None, {}, b""), message, Attempts(), now=0.0)
     first, _ = window.take(Room(2, 1000, 30.0, itertools.count(1)), now=0.0)
     window.begin(first)
     assert window.changes() == ({"7": Attempts(begun=True)}, [])
@@ -90,7 +90,9 @@ async def test_a_record_of_a_former_member_that_comes_late_does_not_replace_a_ne
     records, ledger = Records(), Ledger(5, "me")
     await ledger.open(cast(Journal, records))
     await ledger.write({"m": Attempts(failures=3)}, ())
-    ledger.came(Received(1, False, None, {}, records.written[-1]))
-    ledger.came(Received(2, False, None, {}, record_of_attempts("m", Attempts(failures=1), member="former")))
+    ledger.handle_record(Received(1, False, None, {}, records.written[-1]))
+    ledger.handle_record(
+        Received(2, False, None, {}, encode_attempts_record("m", Attempts(failures=1), member="former"))
+    )
     await ledger.write({}, ())
     assert records.removed == [2]

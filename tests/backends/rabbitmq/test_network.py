@@ -27,7 +27,7 @@ from reliamq.spi import Ack, BrokerUnavailable, Delivery, InDoubt, Subscription
 from reliamq_rabbitmq.consuming.subscription import open_subscription
 from reliamq_rabbitmq.publisher import open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings, read_settings
-from reliamq_rabbitmq.wire.connection import answered, open_connection, short_channel
+from reliamq_rabbitmq.wire.connection import await_reply, open_connection, temporary_channel
 from reliamq_rabbitmq.wire.servers import order_servers
 from tests.backends.rabbitmq.conftest import LANES, bodies, drain, message, on_rabbitmq
 from tests.backends.rabbitmq.test_publishing import outcome_of, outcomes_of
@@ -477,8 +477,8 @@ async def test_who_is_cancelled_just_when_the_broker_refuses_hears_of_the_cancel
     """The client raises the refusal then: a member that was stopped while it joined went on, and its end never came."""
     turns, is_late = 0, False
     while not is_late:
-        async with open_connection(settings, "test") as connection, short_channel(connection, settings) as channel:
-            asking = asyncio.ensure_future(answered(channel.exchange_declare("not there", passive=True), 10))
+        async with open_connection(settings, "test") as connection, temporary_channel(connection, settings) as channel:
+            asking = asyncio.ensure_future(await_reply(channel.exchange_declare("not there", passive=True), 10))
             while channel.lost is None:
                 await asyncio.sleep(0)
             for _ in range(turns):  # of the event loop, since the refusal came

@@ -31,8 +31,8 @@ from reliamq.spi import (
 from reliamq_rabbitmq.publisher import open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings, read_settings
 from reliamq_rabbitmq.storage import open_storage
-from reliamq_rabbitmq.wire.channel import Fate
-from reliamq_rabbitmq.wire.connection import open_connection, short_channel
+from reliamq_rabbitmq.wire.channel import PublishResult
+from reliamq_rabbitmq.wire.connection import open_connection, temporary_channel
 from reliamq_rabbitmq.wire.frames import Outgoing
 from tests.backends.rabbitmq.conftest import bodies, declare, delete_exchange, drain, message
 from tests.support.servers.rabbitmq import PASSWORD, RabbitmqCluster
@@ -60,10 +60,10 @@ async def test_a_batch_that_its_deadline_cut_short_keeps_no_channel_open(setting
     batch = [Outgoing("", "no-such-queue", b"text/plain", b"", bytes(300_000)) for _ in range(9)]
     async with (
         open_connection(settings, "test") as connection,
-        short_channel(connection, settings, confirms=True) as channel,
+        temporary_channel(connection, settings, confirms=True) as channel,
     ):
         fates = await channel.publish(batch, deadline=time.monotonic())
-        assert set(fates) == {Fate.UNKNOWN, Fate.UNSENT}
+        assert set(fates) == {PublishResult.UNKNOWN, PublishResult.UNSENT}
         async with asyncio.timeout(20):
             await channel.idle(60)
 
@@ -369,7 +369,7 @@ async def test_names_that_amqp_cannot_hold_are_refused_when_they_are_declared_an
     """P3"""
     topic = "t" * 120
     async with open_storage(settings) as storage:
-        with pytest.raises(ConfigurationError, match="has room for 117"):
+        with pytest.raises(ConfigurationError, match="allows at most 117"):
             await storage.declare([TopicSpec(topic, (GroupSpec("g"),))])
     async with open_publisher(settings) as publisher:
         (outcome,) = await publisher.send([message(topic, "one")], deadline=time.monotonic() + 10)

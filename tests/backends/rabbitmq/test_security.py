@@ -79,7 +79,7 @@ async def test_over_tls_all_works_and_no_log_shows_the_password(
 
 async def test_a_wrong_password_is_said_and_not_shown(rabbitmq: RabbitmqCluster, log: pytest.LogCaptureFixture) -> None:
     error = await refusal(read_settings(plain(rabbitmq, password=WRONG), {}), NotPermitted)
-    assert f"refuses user '{USER}': wrong user name or password" in str(error)
+    assert f"authentication failed for user '{USER}': wrong user name or password" in str(error)
     assert WRONG not in all_texts(error) + log.text
 
 
@@ -100,7 +100,7 @@ async def test_the_wrong_port_is_said(rabbitmq: RabbitmqCluster) -> None:
     assert "no TLS could be agreed" in str(await refusal(tls_on_plain))
 
     plain_on_tls = read_settings(rabbitmq.secure_url.replace("rabbitmqs://", "rabbitmq://"), {})
-    assert "write rabbitmqs://" in str(await refusal(plain_on_tls))
+    assert "use rabbitmqs://" in str(await refusal(plain_on_tls))
 
 
 async def test_a_virtual_host_that_is_not_there_is_said(rabbitmq: RabbitmqCluster) -> None:
@@ -121,7 +121,7 @@ async def test_a_limit_of_connections_is_waited_for_and_not_taken_for_a_missing_
     ):
         await anyio.to_thread.run_sync(rabbitmq.control, node, *command)
     error = await refusal(read_settings(plain(rabbitmq, rest=f"/{host}"), {}))
-    assert "it takes no more connections: connection limit (0) is reached" in str(error)
+    assert "the server accepts no more connections: connection limit (0) is reached" in str(error)
 
 
 async def test_nobody_there_and_no_such_host_are_said_and_another_server_is_taken(
@@ -155,7 +155,7 @@ async def test_a_server_that_never_answers_is_given_up_by_the_time_that_is_set(r
     port = server.sockets[0].getsockname()[1]
     async with server:
         settings = read_settings(f"rabbitmq://127.0.0.1:{port}?request_timeout_seconds=1", {})
-        assert "it does not answer within 1 s" in str(await refusal(settings))
+        assert "no response within 1 s" in str(await refusal(settings))
 
 
 # --- before anything is connected -------------------------------------------------------------------------------------

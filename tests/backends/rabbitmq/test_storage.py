@@ -115,9 +115,9 @@ async def test_a_declaration_that_broke_off_halfway_is_finished_by_the_next(
     """S1: until then the group gets nothing, so nobody takes it for whole."""
     topic = f"test-{uuid.uuid4()}"
     async with open_connection(settings, "half") as connection, open_topology(connection, settings) as topology:
-        await topology.topic(topic)
-        await topology.mark(topic, "g", LANES)
-        await topology.queue(share_queue(topic, "g", 1))
+        await topology.declare_topic(topic)
+        await topology.declare_share_count(topic, "g", LANES)
+        await topology.declare_queue(share_queue(topic, "g", 1))
     async with open_publisher(settings) as publisher:
         (outcome,) = await publisher.send([message(topic, "early")], deadline=time.monotonic() + 10)
         assert isinstance(outcome, Rejection)
@@ -209,7 +209,7 @@ async def test_the_first_declaration_of_a_group_waits_until_all_nodes_know_its_b
     settings: RabbitmqSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """C9: from RabbitMQ 4.2 on a node may hear of a binding after it was answered."""
-    monkeypatch.setattr("reliamq_rabbitmq.storage.SLOW_BINDINGS", (3,))
+    monkeypatch.setattr("reliamq_rabbitmq.storage.ASYNC_BINDINGS_SINCE", (3,))
     began = time.monotonic()
     await declare(settings, "g")
     assert time.monotonic() - began >= 2.0

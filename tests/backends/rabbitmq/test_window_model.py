@@ -16,8 +16,8 @@ from hypothesis import given, settings, strategies as st
 from reliamq.parts.attempts import NONE, Attempts
 from reliamq.parts.window import Entry
 from reliamq.spi import Message
-from reliamq_rabbitmq.consuming.window import Held, ShareWindow
-from reliamq_rabbitmq.wire.attempts import read_record, record_of_attempts
+from reliamq_rabbitmq.consuming.window import QueueEntry, ShareWindow
+from reliamq_rabbitmq.wire.attempts import decode_attempts_record, encode_attempts_record
 from reliamq_rabbitmq.wire.channel import Received
 from tests.support.effort import examples
 from tests.support.partition_model import Share
@@ -25,7 +25,7 @@ from tests.support.partition_model import Share
 PREFETCH = 8
 
 
-class Queue(Share[Held]):
+class Queue(Share[QueueEntry]):
     """A quorum queue, its ledger, and the member that has them.
 
     ready, returned: the ids of messages that wait.  Those that were delivered before are in ``returned``, and go first.
@@ -54,7 +54,7 @@ class Queue(Share[Held]):
         while (self.returned or self.ready) and len(self.unacknowledged) < PREFETCH:
             received = Received(next(self.tags), bool(self.returned), None, {}, b"")
             name = self.unacknowledged[received.tag] = (self.returned or self.ready).popleft()
-            if self.window.take_in(received, self.model[name].message, NONE, now=self.now):
+            if self.window.add_delivery(received, self.model[name].message, NONE, now=self.now):
                 self.acknowledge()
 
     def acknowledge(self) -> None:
@@ -85,7 +85,7 @@ class Queue(Share[Held]):
 
     # --- its member ------------------------------------------------------------------------------------------------
 
-    def name(self, entry: Entry[Held]) -> str:
+    def name(self, entry: Entry[QueueEntry]) -> str:
         return entry.content.message.id
 
     def begin(self, process: str) -> None:
@@ -93,8 +93,8 @@ class Queue(Share[Held]):
         self.process = process
         self.now += 100
         self.open_channel()
-        restored = {name: read_record(record, member=process)[1] for name, record in self.ledger.items()}
-        self.window = ShareWindow(restored, suspicious=self.opened, wall_ahead=lambda: 1e9)
+        restored = {name: decode_attempts_record(record, member=process)[1] for name, record in self.ledger.items()}
+        self.window = ShareWindow(restored, after_crash=self.opened, clock_offset=lambda: 1e9)
         self.opened = True
         self.exchange()
 
@@ -112,7 +112,7 @@ class Queue(Share[Held]):
 
     def keep(self, attempts: Mapping[str, Attempts]) -> None:
         for name, one in attempts.items():
-            self.ledger[name] = record_of_attempts(name, one, member=self.process)
+            self.ledger[name] = encode_attempts_record(name, one, member=self.process)
 
     def renew(self, lots: random.Random) -> None:
         """Get all messages again on a new channel.  A handler finishes one of them before it comes."""
@@ -126,8 +126,8 @@ class Queue(Share[Held]):
         self.window.release_all()
         self.model.release_all()
         self.write()
-        self.keep(self.window.suspects())
-        self.opened = self.window.owes
+        self.keep(self.window.unsettled_attempts())
+        self.opened = self.window.expects_redeliveries
 
 
 @settings(max_examples=examples(300), deadline=None)
