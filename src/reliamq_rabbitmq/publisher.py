@@ -28,15 +28,15 @@ from reliamq.spi import (
     return_topic,
 )
 from reliamq_rabbitmq.catalog.declarations import Declarations
-from reliamq_rabbitmq.catalog.facts import SizeLimitCache
-from reliamq_rabbitmq.catalog.foreign import describe_source
+from reliamq_rabbitmq.catalog.external import describe_source
 from reliamq_rabbitmq.catalog.names import group_exchange, routing_key
+from reliamq_rabbitmq.catalog.size_limits import SizeLimitCache
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel, PublishResult
+from reliamq_rabbitmq.wire.channel_pool import ChannelPool, open_channel_pool
 from reliamq_rabbitmq.wire.connection import CLIENT_ERRORS, permission_error, temporary_channel
-from reliamq_rabbitmq.wire.foreign import encode_external
+from reliamq_rabbitmq.wire.external import encode_external
 from reliamq_rabbitmq.wire.frames import Outgoing, media_type
-from reliamq_rabbitmq.wire.link import ChannelPool, open_channel_pool
 from reliamq_rabbitmq.wire.records import encode_headers
 
 __all__ = ["RabbitmqPublisher", "open_publisher"]

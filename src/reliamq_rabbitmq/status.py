@@ -23,13 +23,13 @@ from reliamq.spi import GroupStatus, MemberStatus, TopicSpec
 from reliamq_rabbitmq.catalog import names
 from reliamq_rabbitmq.catalog.dead_letters import count_by_group
 from reliamq_rabbitmq.catalog.topology import NO_QUEUE, count_shares
-from reliamq_rabbitmq.consuming.holdings import ConsumerReport, ShareReport, status_request
+from reliamq_rabbitmq.consuming.reports import ConsumerReport, ShareReport, status_request
 from reliamq_rabbitmq.consuming.roster import JSON, NO_HEADERS
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Received
+from reliamq_rabbitmq.wire.channel_pool import ChannelPool, open_channel_pool
 from reliamq_rabbitmq.wire.connection import await_reply, open_connection, temporary_channel, translate_errors
 from reliamq_rabbitmq.wire.frames import Outgoing
-from reliamq_rabbitmq.wire.link import ChannelPool, open_channel_pool
 
 __all__ = ["open_status"]
 

@@ -14,11 +14,11 @@ from aiormq.exceptions import AMQPError, ChannelAccessRefused, ChannelLockedReso
 
 from reliamq.spi import Finding, Foreign, GroupSpec, Severity, TopicSpec
 from reliamq_rabbitmq.audit.audit import audit
-from reliamq_rabbitmq.audit.foreign import check_type
+from reliamq_rabbitmq.audit.external import check_type
 from reliamq_rabbitmq.catalog.declarations import Declarations
-from reliamq_rabbitmq.catalog.facts import lock_topic, read_limit, write_limit
-from reliamq_rabbitmq.catalog.foreign import check_external_options, check_external_topic
+from reliamq_rabbitmq.catalog.external import check_external_options, check_external_topic
 from reliamq_rabbitmq.catalog.names import check_specs, others_exchange, share_queue
+from reliamq_rabbitmq.catalog.size_limits import lock_topic, read_limit, write_limit
 from reliamq_rabbitmq.catalog.topology import count_shares, exchange_exists, open_topology
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.connection import (

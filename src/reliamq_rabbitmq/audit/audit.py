@@ -19,13 +19,13 @@ from aiormq.connection import Connection
 from reliamq.parts.rules import Audit
 from reliamq.spi import Durability, Finding, Foreign, Severity, TopicSpec
 from reliamq_rabbitmq.audit import rules
-from reliamq_rabbitmq.audit.foreign import check_source
-from reliamq_rabbitmq.audit.judging import SHARED_QUEUE_PREFIX, Checker
+from reliamq_rabbitmq.audit.checker import SHARED_QUEUE_PREFIX, Checker
+from reliamq_rabbitmq.audit.external import check_source
 from reliamq_rabbitmq.audit.management import ManagementClient, ManagementError, open_management
-from reliamq_rabbitmq.audit.probing import MISSING, probe
+from reliamq_rabbitmq.audit.probe import MISSING, probe
 from reliamq_rabbitmq.audit.values import TopologySnapshot
 from reliamq_rabbitmq.catalog import names
-from reliamq_rabbitmq.catalog.foreign import source_exists
+from reliamq_rabbitmq.catalog.external import source_exists
 from reliamq_rabbitmq.catalog.topology import count_shares, exchange_exists
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.connection import version_of

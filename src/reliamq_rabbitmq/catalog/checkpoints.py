@@ -20,10 +20,10 @@ from reliamq_rabbitmq.catalog.names import checkpoint_queue
 from reliamq_rabbitmq.catalog.topology import NO_QUEUE, open_topology
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost, PublishResult, Received
+from reliamq_rabbitmq.wire.channel_pool import ChannelPool
 from reliamq_rabbitmq.wire.connection import await_reply, translate_errors
 from reliamq_rabbitmq.wire.frames import Outgoing, header_table, media_type
 from reliamq_rabbitmq.wire.journal import DEFAULT_EXCHANGE, open_journal
-from reliamq_rabbitmq.wire.link import ChannelPool
 
 __all__ = ["RabbitmqCheckpoints", "open_checkpoints"]
 

@@ -23,11 +23,11 @@ from reliamq_rabbitmq.catalog.names import DEAD_LETTERS
 from reliamq_rabbitmq.catalog.topology import open_topology
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import PublishResult, Received
+from reliamq_rabbitmq.wire.channel_pool import ChannelPool, open_channel_pool
 from reliamq_rabbitmq.wire.connection import await_reply, temporary_channel, translate_errors
 from reliamq_rabbitmq.wire.frames import Outgoing, media_type
-from reliamq_rabbitmq.wire.link import ChannelPool, open_channel_pool
-from reliamq_rabbitmq.wire.long_journal import SegmentedJournal, open_segmented_journal
 from reliamq_rabbitmq.wire.records import INTERNAL_PREFIX, decode_message, encode_headers, internal_headers
+from reliamq_rabbitmq.wire.segmented_journal import SegmentedJournal, open_segmented_journal
 
 __all__ = ["RabbitmqDeadLetters", "count_by_group", "encode_dead_letter_headers", "open_dead_letters"]
 
@@ -227,8 +227,8 @@ def encode_dead_letter_headers(
 
     Args:
         record: The dead letter.
-        max_header_bytes: The header space in bytes. The reason and the traceback are each truncated to a tenth of it, but the
-            result may still be longer.
+        max_header_bytes: The header space in bytes. The reason and the traceback are each truncated to a tenth of
+            it, but the result may still be longer.
         extra: Headers to add.
     """
     fields = {

@@ -18,15 +18,16 @@ from reliamq.spi import BrokerUnavailable, Foreign
 from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.catalog.names import others_exchange
 from reliamq_rabbitmq.catalog.topology import NO_QUEUE, count_shares, exchange_exists, open_topology
-from reliamq_rabbitmq.consuming.holdings import ShareReport
+from reliamq_rabbitmq.consuming.context import ConsumerContext
 from reliamq_rabbitmq.consuming.ledger import LedgerWriteError
-from reliamq_rabbitmq.consuming.place import ConsumerContext
 from reliamq_rabbitmq.consuming.probe import Probe
+from reliamq_rabbitmq.consuming.reports import ShareReport
 from reliamq_rabbitmq.consuming.roster import Roster, new_identity, open_roster
 from reliamq_rabbitmq.consuming.share import Share
 from reliamq_rabbitmq.delays import DelayQueues
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import ConnectionLost
+from reliamq_rabbitmq.wire.channel_pool import open_channel_pool
 from reliamq_rabbitmq.wire.connection import (
     CLIENT_ERRORS,
     close,
@@ -35,7 +36,6 @@ from reliamq_rabbitmq.wire.connection import (
     permission_error,
     unavailable,
 )
-from reliamq_rabbitmq.wire.link import open_channel_pool
 from reliamq_rabbitmq.wire.servers import avoid_node
 
 __all__ = ["Membership"]

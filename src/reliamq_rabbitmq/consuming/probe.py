@@ -11,7 +11,7 @@ import logging
 import time
 from collections.abc import Collection
 
-from reliamq_rabbitmq.consuming.place import ConsumerContext
+from reliamq_rabbitmq.consuming.context import ConsumerContext
 from reliamq_rabbitmq.wire.channel import PublishResult
 from reliamq_rabbitmq.wire.journal import expired_marker
 

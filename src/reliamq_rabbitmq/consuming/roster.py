@@ -22,8 +22,8 @@ from typing import NamedTuple
 
 from reliamq.parts.pause import wait_for_event
 from reliamq_rabbitmq.catalog.names import members_exchange
-from reliamq_rabbitmq.consuming.holdings import REPLY_TO, ConsumerReport, ShareReport
-from reliamq_rabbitmq.consuming.place import ConsumerContext
+from reliamq_rabbitmq.consuming.context import ConsumerContext
+from reliamq_rabbitmq.consuming.reports import REPLY_TO, ConsumerReport, ShareReport
 from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost, Received
 from reliamq_rabbitmq.wire.connection import CLIENT_ERRORS, await_reply, temporary_channel
 from reliamq_rabbitmq.wire.frames import Outgoing, header_table, media_type

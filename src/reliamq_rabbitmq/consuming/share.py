@@ -14,13 +14,13 @@ from reliamq.parts.presence import Presence
 from reliamq.parts.shares import foreign_message
 from reliamq.spi import Message
 from reliamq_rabbitmq.catalog.topology import NO_QUEUE
+from reliamq_rabbitmq.consuming.context import ConsumerContext
 from reliamq_rabbitmq.consuming.ledger import Ledger, LedgerWriteError
-from reliamq_rabbitmq.consuming.place import ConsumerContext
 from reliamq_rabbitmq.consuming.window import ShareWindow
 from reliamq_rabbitmq.wire.attempts import decode_attempt_headers
 from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost, Received
 from reliamq_rabbitmq.wire.connection import CLIENT_ERRORS, await_reply, close_channel, new_channel, temporary_channel
-from reliamq_rabbitmq.wire.foreign import decode_external
+from reliamq_rabbitmq.wire.external import decode_external
 from reliamq_rabbitmq.wire.journal import Journal, open_journal
 from reliamq_rabbitmq.wire.records import decode_message, display_headers, fingerprint
 

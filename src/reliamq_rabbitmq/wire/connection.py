@@ -23,8 +23,8 @@ from reliamq.spi import BrokerUnavailable, NotPermitted
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost, open_channel
 from reliamq_rabbitmq.wire.errors import explain_connect_error
-from reliamq_rabbitmq.wire.lenient import LenientTransport
 from reliamq_rabbitmq.wire.servers import address_of, order_servers
+from reliamq_rabbitmq.wire.transport import LenientTransport
 
 __all__ = [
     "CLIENT_ERRORS",

@@ -27,7 +27,7 @@ from pydantic import BaseModel
 from reliamq import DurabilityError, Reliamq
 from reliamq.settings import Settings
 from reliamq.spi import Confirmation, Durability, Finding, GroupSpec, Severity, TopicSpec
-from reliamq_rabbitmq.audit.judging import Checker
+from reliamq_rabbitmq.audit.checker import Checker
 from reliamq_rabbitmq.audit.management import OperatorPolicy, Resource
 from reliamq_rabbitmq.audit.values import TopologySnapshot
 from reliamq_rabbitmq.catalog.names import DELAYS_OVER, DESTINATION_HEADER, quorum_arguments, routing_key, shared_queues

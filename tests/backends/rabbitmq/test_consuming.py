@@ -30,10 +30,10 @@ from reliamq_rabbitmq.delays import DelayedRetry, DelayQueues
 from reliamq_rabbitmq.publisher import open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel
+from reliamq_rabbitmq.wire.channel_pool import open_channel_pool
 from reliamq_rabbitmq.wire.connection import close_channel, open_connection
 from reliamq_rabbitmq.wire.frames import header_table
 from reliamq_rabbitmq.wire.journal import open_journal
-from reliamq_rabbitmq.wire.link import open_channel_pool
 from tests.backends.all.test_consuming import count_runs
 from tests.backends.rabbitmq.conftest import amqp_url, declare, delete_queue, drain, message, on_rabbitmq
 from tests.support.broker_app import Broker, Order, eventually, make_app, publish, working

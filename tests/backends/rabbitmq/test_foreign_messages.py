@@ -24,7 +24,7 @@ from reliamq_rabbitmq.publisher import open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.storage import open_storage
 from reliamq_rabbitmq.wire.connection import open_connection, temporary_channel
-from reliamq_rabbitmq.wire.lenient import UNREADABLE, LenientTransport
+from reliamq_rabbitmq.wire.transport import UNREADABLE, LenientTransport
 from tests.backends.rabbitmq.conftest import amqp_url, declare, delete_exchange, drain, message
 from tests.support.servers.rabbitmq import RabbitmqCluster
 

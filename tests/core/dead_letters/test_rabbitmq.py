@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq"), pytest.mar
 
 @pytest.fixture
 def app(rabbitmq: RabbitmqCluster, monkeypatch: pytest.MonkeyPatch) -> Iterator[Reliamq]:
-    monkeypatch.setattr("reliamq_rabbitmq.wire.long_journal.SEGMENT_SIZE", 20)
+    monkeypatch.setattr("reliamq_rabbitmq.wire.segmented_journal.SEGMENT_SIZE", 20)
     with rabbitmq.virtual_host() as host:
         yield make_app(f"{rabbitmq.url}/{host}")
 

@@ -12,11 +12,11 @@ from functools import partial
 from reliamq.parts.rules import Audit, Rule
 from reliamq.spi import ConfigurationError, Durability, Finding, Foreign, TopicSpec
 from reliamq_rabbitmq.audit import rules, values
-from reliamq_rabbitmq.audit.judging import Checker
+from reliamq_rabbitmq.audit.checker import Checker
 from reliamq_rabbitmq.audit.management import ManagementError, Resource, open_management
 from reliamq_rabbitmq.audit.rules import NOTE, RISKS
 from reliamq_rabbitmq.catalog import names
-from reliamq_rabbitmq.catalog.foreign import describe_source
+from reliamq_rabbitmq.catalog.external import describe_source
 from reliamq_rabbitmq.settings import RabbitmqSettings
 
 __all__ = ["check_source", "check_type"]
