@@ -7,6 +7,7 @@ from functools import cached_property
 
 from pydantic import Field
 
+from reliamq.parts._partitions import partitions_alias
 from reliamq.parts.connecting import read_url, values_of
 from reliamq.parts.settings import NetworkSettings, ShareCount
 
@@ -45,7 +46,8 @@ class RabbitmqSettings(NetworkSettings):
     Attributes:
         servers: The `host:port` of each node. reliamq uses any node that responds.
         virtual_host: The virtual host, which is the path of the URL.
-        lanes: The number of partitions of a new consumer group. Each is a quorum queue with a single active consumer.
+        lanes: The number of partitions of a new consumer group, which users set as `partitions`. Each is a quorum queue
+            with a single active consumer.
         replicas: The initial number of members of each new quorum queue.
         prefetch: The most unacknowledged messages that a worker holds from one queue (C10).
         heartbeat_seconds: The AMQP heartbeat timeout. A connection that is silent for three times as long is dead.
@@ -66,6 +68,8 @@ class RabbitmqSettings(NetworkSettings):
     request_timeout_seconds: float = Field(default=10.0, gt=0, le=300)
     ack_timeout_seconds: float = Field(default=1800.0, ge=2, le=10 * 86_400)
     management_url: str | None = None
+
+    _accept_partitions = partitions_alias("lanes")
 
     @property
     def connections_per_subscription(self) -> int:

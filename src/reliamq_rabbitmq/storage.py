@@ -197,7 +197,7 @@ def _share_findings(spec: TopicSpec, group: GroupSpec, shares: int, requested: i
         return ()
 
     why = "The group keeps its partition count, which limits how many workers consume in parallel. Nothing is lost."
-    fix = "Set 'lanes' to the existing count. Adding partitions would break the order of keys."
+    fix = "Set 'partitions' to the existing count. Adding partitions would break the order of keys."
     subject = f"group {group.name} of topic {spec.name}"
     return [Finding(Severity.NOTE, subject, "lanes", str(shares), str(requested), why, fix, "S1")]
 

@@ -13,6 +13,7 @@ from reliamq.backends import open_backend
 from reliamq.logkit import LogSettings
 from reliamq_nats import settings as nats
 from reliamq_postgresql import settings as postgresql
+from reliamq_rabbitmq import settings as rabbitmq
 from reliamq_redis import settings as redis
 
 
@@ -30,6 +31,7 @@ class Broker(NamedTuple):
 
 BROKERS = [
     Broker("redis", "lanes", 4, redis.read_settings),
+    Broker("rabbitmq", "lanes", 4, rabbitmq.read_settings),
     Broker("nats", "shares", 4, nats.read_settings),
     Broker("postgresql", "shares", 16, lambda url, section: postgresql.read_settings(url, section)[2]),
 ]
