@@ -1,4 +1,4 @@
-"""The `reliamq.spi.Backend` for Redis and Valkey, which opens publishers, subscriptions and the other parts."""
+"""The `reliamq.spi.Backend` for Redis and Valkey."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from reliamq.parts.backend import NetworkBackend
 from reliamq.spi import Capabilities, Durability, Foreign, Message, Rejection
 from reliamq_redis.catalog.checkpoints import RedisCheckpoints, open_checkpoints
 from reliamq_redis.catalog.dead_letters import open_dead_letters
-from reliamq_redis.consuming.foreign import open_any_subscription
+from reliamq_redis.consuming.external import open_any_subscription
 from reliamq_redis.publisher import open_publisher, rejection_of
 from reliamq_redis.settings import RedisSettings, read_settings
 from reliamq_redis.status import open_status
@@ -22,7 +22,7 @@ CAPABILITIES = Capabilities(durability=Durability.REPLICATED, networked=True, dr
 
 
 class RedisBackend(NetworkBackend[RedisSettings]):
-    """The backend for one Redis primary with its replicas, or for one Cluster.  Making it does not connect."""
+    """The backend for a primary with its replicas, or for a Cluster. Creating it does not connect."""
 
     name = "redis"
     capabilities = CAPABILITIES
@@ -43,5 +43,5 @@ class RedisBackend(NetworkBackend[RedisSettings]):
         return rejection_of(message, foreign)
 
     def checkpoints(self) -> AbstractAsyncContextManager[RedisCheckpoints]:
-        """Open the checkpoints by which the core detects that the server went back in time."""
+        """Open the checkpoints, which the core uses to detect a restore or a lossy failover."""
         return open_checkpoints(self.settings, self.external_topics)

@@ -1,4 +1,4 @@
-"""The settings of the Redis backend, which are read from the broker's URL and the configuration."""
+"""Settings of the Redis backend, read from the broker URL and the configuration."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ __all__ = ["SCHEMES", "Deployment", "RedisSettings", "address_of", "read_setting
 
 
 class Deployment(StrEnum):
-    """The ways in which reliamq finds the servers that hold the data."""
+    """How reliamq discovers the primaries."""
 
     STANDALONE = "standalone"
-    """One primary, at the address that the URL names."""
+    """One primary, at the address in the URL."""
     SENTINEL = "sentinel"
-    """The URL names Sentinels, and they say who the primary is."""
+    """The URL lists Sentinels, which report the current primary."""
     CLUSTER = "cluster"
-    """The URL names some nodes of a Cluster, and they say which node holds a key."""
+    """The URL lists seed nodes of a Cluster, which report the primary of each hash slot."""
 
 
 FLAVOURS = ("redis", "valkey")
@@ -33,33 +33,40 @@ SCHEMES = {
     for secure in (False, True)
     for kind in Deployment
 }
-"""URL schemes, each with the deployment and whether the connection is encrypted."""
-# Settings of clients that would weaken a promise of reliamq, each with the reason that the error gives
+"""The deployment of each URL scheme, and whether it uses TLS."""
+
 FORBIDDEN = {
-    "maxlen": "it removes messages that nobody has handled",
-    "minid": "it removes messages that nobody has handled",
+    "maxlen": "it removes messages that have not been handled",
+    "minid": "it removes messages that have not been handled",
     "noack": "it acknowledges messages before they are handled",
-    **dict.fromkeys(("retry", "retry_on_timeout", "retry_on_error"), "the client would run a command a second time"),
-    "decode_responses": "bodies are bytes",
-    "read_from_replicas": "a replica may not have yet what the primary confirmed",
+    **dict.fromkeys(("retry", "retry_on_timeout", "retry_on_error"), "the client could run a command twice"),
+    "decode_responses": "message bodies are bytes",
+    "read_from_replicas": "a replica may lag behind the primary",
 }
-DEFAULT_PORT, DEFAULT_SENTINEL_PORT = 6379, 26379
+"""Client options that would weaken a delivery guarantee, each with the reason that the error shows."""
+
+DEFAULT_PORT = 6379
+DEFAULT_SENTINEL_PORT = 26379
 
 
 class RedisSettings(NetworkSettings):
-    """The settings of the Redis backend, from its section of the configuration or the query of the broker's URL.
+    """Settings of the Redis backend, from `[backends.redis]` or the query of the broker URL.
 
-    servers: `host:port` of the primary, of the Sentinels, or of some nodes of the Cluster.
-    primary: the name by which the Sentinels know the primary, from the URL's path; None without Sentinels.
-    database: the number of the database; always 0 in a Cluster.  Without Sentinels it is the URL's path.
-    lanes: how many streams a new topic gets, and so how many workers of a group can share its messages.
-    replicas: how many replicas must have a message before it is confirmed, if its topic is `replicated`.  They must
-        have it on their disks if the server has the command `WAITAOF` (Redis 7.2, Valkey).
-    prefetch: how many unfinished messages of a stream a worker has in memory at most (C10).
-    member_timeout_seconds: a silent worker loses its streams to other workers after this time at the latest.
-    request_timeout_seconds: how long a server may take for one answer.
-    trim_interval_seconds: how often workers remove messages that every group has finished and whose retention is over.
-    sentinel_username, sentinel_password: the user for the Sentinels, if it is not the same as for the servers.
+    Attributes:
+        servers: `host:port` of the primary, the Sentinels, or the Cluster's seed nodes.
+        primary: The name under which the Sentinels monitor the primary, from the URL's path. None without Sentinel.
+        database: The database number, always 0 in a Cluster. Without Sentinel it is the URL's path.
+        lanes: The setting `partitions`, which is also accepted under this older name. It is the number of streams of
+            a new topic, and so the maximum number of active consumers in a group.
+        replicas: How many replicas must acknowledge a message of a `replicated` topic before it is confirmed. If the
+            server has `WAITAOF` (Redis 7.2, Valkey), they must have fsynced it.
+        prefetch: The maximum number of unacknowledged messages that a consumer holds per partition (C10).
+        member_timeout_seconds: The longest time for which an unresponsive consumer keeps its partitions.
+        request_timeout_seconds: The timeout of one request.
+        trim_interval_seconds: How often consumers trim messages that every group has acknowledged and whose retention
+            has expired.
+        sentinel_username: The ACL user for the Sentinels, if it differs from that of the data nodes.
+        sentinel_password: The password for the Sentinels, if it differs from that of the data nodes.
     """
 
     deployment: Deployment
@@ -78,75 +85,81 @@ class RedisSettings(NetworkSettings):
 
     @property
     def connections_per_subscription(self) -> int:
-        """A blocking read and a command on each stream."""
+        """Two per partition: one for the blocking read, and one for other commands."""
         return 2 * self.lanes
 
     @property
     def url(self) -> str:
-        """The URL of the servers, without secrets and settings."""
+        """The URL without credentials and query parameters."""
         kind = "" if self.deployment is Deployment.STANDALONE else f"+{self.deployment}"
         place = f"/{self.primary}" if self.primary else f"/{self.database}" if self.database else ""
         return f"{'rediss' if self.tls else 'redis'}{kind}://{','.join(self.servers)}{place}"
 
     @property
     def addresses(self) -> list[tuple[str, int]]:
-        """Hosts and ports of the servers that the URL names."""
+        """The host and port of each server in the URL."""
         return [address_of(server) for server in self.servers]
 
     def for_sentinels(self) -> RedisSettings:
-        """Return a copy of the settings with which a client can connect to a Sentinel as if it were a server."""
-        known = (self.sentinel_username, self.sentinel_password)
-        username, password = known if self.sentinel_password else (self.username, self.password)
+        """Return a copy of the settings that connects to a Sentinel as if it were a standalone server."""
+        sentinel_credentials = (self.sentinel_username, self.sentinel_password)
+        username, password = sentinel_credentials if self.sentinel_password else (self.username, self.password)
         changed = {"deployment": Deployment.STANDALONE, "primary": None, "database": 0}
         return self.model_copy(update={**changed, "username": username, "password": password})
 
     def waits_for(self, durability: Durability) -> int | None:
-        """Return how many replicas a write waits for.  0: only for the primary's disk; None: not even for that."""
+        """Return how many replicas a write waits for: 0 to wait only for the primary's fsync, None not to wait."""
         return {Durability.REPLICATED: self.replicas, Durability.FSYNCED: 0}.get(durability)
 
     def contradictions(self) -> Iterator[str]:
-        """Yield a sentence for each pair of settings that exclude one another."""
+        """Yield a message for each combination of settings that is invalid."""
         kind = self.deployment
         if kind is Deployment.STANDALONE and len(self.servers) > 1:
-            yield "several servers are either Sentinels (redis+sentinel://) or nodes of a Cluster (redis+cluster://)"
+            yield "several servers require Sentinel (redis+sentinel://) or a Cluster (redis+cluster://)"
         if kind is Deployment.SENTINEL and not self.primary:
-            yield "say which primary the Sentinels watch: redis+sentinel://host:port/NAME"
+            yield "the name of the monitored primary is missing; write redis+sentinel://host:port/NAME"
         if kind is not Deployment.SENTINEL and self.primary:
-            yield "'primary' is a name that Sentinels know; write redis+sentinel://"
+            yield "'primary' applies only to Sentinel; write redis+sentinel://"
         if kind is Deployment.CLUSTER and self.database:
             yield "a Cluster has one database; leave 'database' out"
         if self.sentinel_username and not self.sentinel_password:
-            yield f"'sentinel_username' is '{self.sentinel_username}' and has no 'sentinel_password'"
+            yield f"'sentinel_username' is '{self.sentinel_username}', but 'sentinel_password' is not set"
         yield from super().contradictions()
 
 
 def address_of(name: str) -> tuple[str, int]:
-    """Return the host and the port of a server from a text such as `host:port`."""
+    """Parse `host:port`."""
     host, _, port = name.rpartition(":")
     return host.strip("[]"), int(port)
 
 
 def read_settings(url: str, section: Mapping[str, object]) -> RedisSettings:
-    """Read the settings from the broker's URL, and those that it lacks from `section`, this backend's configuration.
+    """Build the settings from a broker URL and the backend's configuration section.
 
-    url: `redis[s][+sentinel|+cluster]://[user:password@]host[:port],…[/PATH][?setting=value]`.
-    PATH: the name by which the Sentinels know the primary, or the number of the database if there are no Sentinels.
-    Raises ConfigurationError, which names what is wrong and never shows a password.
+    Args:
+        url: `redis[s][+sentinel|+cluster]://[user:password@]host[:port],…[/PATH][?setting=value]`. With Sentinel, PATH
+            is the name of the monitored primary. Otherwise it is the database number.
+        section: The configuration section. The URL overrides it.
+
+    Raises:
+        ConfigurationError: The URL or a setting is invalid. The message never shows a password.
     """
     kind, secure = SCHEMES.get(url.partition("://")[0].lower(), (Deployment.STANDALONE, False))
     parts = read_url(url, default_port=DEFAULT_SENTINEL_PORT if kind is Deployment.SENTINEL else DEFAULT_PORT)
+
     values = values_of(parts, section, FORBIDDEN)
     values["deployment"] = kind
     if secure:
         values["tls"] = True
-    values |= _place(kind, parts)
+    values |= _parse_path(kind, parts)
     if values.get("password") and not values.get("username"):
-        values["username"] = "default"  # Redis gives a password without a user to this one
+        values["username"] = "default"  # as in Redis' own AUTH with only a password
+
     return RedisSettings.checked("Redis", parts.plain, values)
 
 
-def _place(kind: Deployment, parts: BrokerUrl) -> Mapping[str, object]:
-    """Return the settings that the URL's path stands for: a database, or the name of a primary."""
+def _parse_path(kind: Deployment, parts: BrokerUrl) -> Mapping[str, object]:
+    """Return the setting that the URL's path stands for: the database number, or the name of the primary."""
     if parts.path is None:
         return {}
     if kind is Deployment.SENTINEL:

@@ -1,1 +1,1 @@
-"""Reads the settings of the running servers, and says what they mean for the safety of messages."""
+"""Checks the live configuration of the servers and topics for settings that can lose messages."""

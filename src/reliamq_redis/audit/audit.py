@@ -1,7 +1,7 @@
-"""The audit of Redis: it asks the running servers about everything on which the safety of messages depends (S2).
+"""Audits the running servers and the topics for everything that message durability depends on (S2).
 
-It changes nothing.  A value that cannot be read is a finding of its own, and never counts as safe.  The file
-`rules.py` says what each value must be.
+The audit is read-only. A value that cannot be read is a finding, and never counts as safe. `rules.py` defines the
+required values.
 """
 
 from __future__ import annotations
@@ -11,98 +11,124 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from reliamq.parts.rules import Audit
 from reliamq.spi import Durability, Finding, Severity, TopicSpec
-from reliamq_redis.audit.finders import audit_cluster, audit_sentinels
-from reliamq_redis.audit.foreign import audit_foreign
-from reliamq_redis.audit.questions import Questions
-from reliamq_redis.audit.rules import AFTER_FAILOVER, CLIENT, ROLE, SERVER, WAIT, rules_for_copies, words_of
-from reliamq_redis.audit.servers import Server, ask_server, copies_of, name_of, states_of, values_for_failover
+from reliamq_redis.audit.external import audit_external
+from reliamq_redis.audit.inspector import Inspector
+from reliamq_redis.audit.rules import AFTER_FAILOVER, CLIENT, ROLE, SERVER, WAIT, fix_placeholders, replication_rules
+from reliamq_redis.audit.servers import (
+    ServerInfo,
+    format_address,
+    inspect_server,
+    replica_set_of,
+    replica_states,
+    values_for_failover,
+)
 from reliamq_redis.audit.topic import audit_keys, audit_topic
-from reliamq_redis.catalog.dead_letters import ORDER
+from reliamq_redis.audit.topology import audit_cluster, audit_sentinels
+from reliamq_redis.catalog.dead_letters import DEAD_LETTER_INDEX
 from reliamq_redis.settings import Deployment, RedisSettings
-from reliamq_redis.wire.errors import FAILURES, said
+from reliamq_redis.wire.errors import CLIENT_ERRORS, error_text
 from reliamq_redis.wire.servers import Address, Servers
 
 __all__ = ["audit", "audit_servers"]
 
-PAUSE_SECONDS = 0.5
-Replicas = Mapping[Address, Collection[Address]]
-"""The replicas, there or not, that the Sentinels or the nodes of a Cluster know; by primary."""
-PERMIT = "Ask who runs the servers, or let this user ask, on each: ACL SETUSER {user} +info +config|get +command|info"
+RECHECK_SECONDS = 0.5
+KnownReplicas = Mapping[Address, Collection[Address]]
+"""The replicas of each primary that the Sentinels or Cluster nodes know of, whether connected or not."""
+PERMISSION_FIX = (
+    "Check with the servers' operator, or run on each server: ACL SETUSER {user} +info +config|get +command|info"
+)
 
 
 async def audit(servers: Servers, settings: RedisSettings, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
-    """Return all findings about the servers, about these topics with their groups, and about this client's settings.
-    Raises BrokerUnavailable and redis-py's errors.
+    """Return all findings about the servers, the topics and their groups, and this client's settings.
+
+    Raises the errors of `Servers.call`.
     """
-    findings = await _look(servers, settings, topics)
+    findings = await _audit_once(servers, settings, topics)
     if any(finding.severity is Severity.LOSES for finding in findings):
-        # Somebody may be declaring at this moment, or a replica that was away be coming back
-        await asyncio.sleep(PAUSE_SECONDS)
-        servers.forget()
-        findings = await _look(servers, settings, topics)
+        # Another process may be declaring the topic right now, or a replica may be reconnecting
+        await asyncio.sleep(RECHECK_SECONDS)
+        servers.invalidate()
+        findings = await _audit_once(servers, settings, topics)
     return findings
 
 
-async def _look(servers: Servers, settings: RedisSettings, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
-    questions, holders = Questions(servers, settings), await servers.holders()
+async def _audit_once(servers: Servers, settings: RedisSettings, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
+    inspector = Inspector(servers, settings)
+    addresses = await servers.primaries()
     durability = max((spec.durability for spec in topics), default=Durability.REPLICATED)
-    audit = Audit(durability, **words_of(settings, name_of(holders[0])))
-    replicas: Replicas = {}
+    audit = Audit(durability, **fix_placeholders(settings, format_address(addresses[0])))
+
+    replicas: KnownReplicas = {}
     if settings.deployment is Deployment.SENTINEL:
-        replicas = {holders[0]: await audit_sentinels(audit, settings, holders[0])}
+        replicas = {addresses[0]: await audit_sentinels(audit, settings, addresses[0])}
     if settings.deployment is Deployment.CLUSTER:
-        replicas = await audit_cluster(audit, questions, holders)
-    primaries = await audit_servers(audit, questions, holders)
-    await _audit_copies(audit, questions, settings, primaries, replicas)
+        replicas = await audit_cluster(audit, inspector, addresses)
+
+    primaries = await audit_servers(audit, inspector, addresses)
+    await _audit_replication(audit, inspector, settings, primaries, replicas)
+
     for spec in topics:
         if spec.foreign is None:
-            await audit_topic(audit, questions, settings, spec)
+            await audit_topic(audit, inspector, settings, spec)
         else:
-            audit.findings += await audit_foreign(questions, spec)
-    await audit_keys(audit, questions, "dead letters", {ORDER: "zset"})
+            audit.findings += await audit_external(inspector, spec)
+    await audit_keys(audit, inspector, "dead letters", {DEAD_LETTER_INDEX: "zset"})
+
     if durability is Durability.REPLICATED:
         audit.check([CLIENT], {"this client": {"replicas": settings.replicas}})
     return audit.findings
 
 
 async def audit_servers(
-    audit: Audit, questions: Questions, holders: Sequence[Address], *, kind: str = "server"
-) -> Sequence[Server]:
-    """Judge the settings of each primary, and return its answers.  kind: the word for a server in the findings."""
-    primaries = [await ask_server(questions, address) for address in holders]
-    told = {name_of(one.address): one.values() for one in primaries}
-    audit.check([ROLE, *SERVER], told, kind=kind, untold=PERMIT.format_map(audit.words))
+    audit: Audit, inspector: Inspector, addresses: Sequence[Address], *, kind: str = "server"
+) -> Sequence[ServerInfo]:
+    """Check the configuration of each primary, and return what it reported. Findings call a server `kind`."""
+    primaries = [await inspect_server(inspector, address) for address in addresses]
+    values = {format_address(primary.address): primary.values() for primary in primaries}
+    audit.check([ROLE, *SERVER], values, kind=kind, untold=PERMISSION_FIX.format_map(audit.words))
     return primaries
 
 
-async def _audit_copies(
-    audit: Audit, questions: Questions, settings: RedisSettings, primaries: Sequence[Server], known: Replicas
+async def _audit_replication(
+    audit: Audit, inspector: Inspector, settings: RedisSettings, primaries: Sequence[ServerInfo], known: KnownReplicas
 ) -> None:
-    """Judge the replicas, and what a failover would forget.  known: the replicas that the Sentinels or nodes know."""
-    waited, permit = settings.waits_for(audit.durability) or 0, PERMIT.format_map(audit.words)
-    told, replicas = dict[str, dict[str, object]](), dict[str, dict[str, object]]()
+    """Check the replicas, and whether a failover could lose confirmed messages."""
+    awaited = settings.waits_for(audit.durability) or 0
+    permission_fix = PERMISSION_FIX.format_map(audit.words)
+    primary_values: dict[str, dict[str, object]] = {}
+    replica_values: dict[str, dict[str, object]] = {}
+
     for primary in primaries:
         if primary.info.get("role") == "master":
-            states = states_of(primary, known.get(primary.address, ()))
-            seen = await _ask_replicas(audit, questions, states)
-            copies, name = copies_of(primary, states, seen), name_of(primary.address)
-            told[name] = primary.values() | values_for_failover(primary, copies, settings, waited)
-            replicas |= {name_of(address): server.values() for address, server in seen.items()}
-    audit.check([*([WAIT] if waited else []), *rules_for_copies(settings)], told, kind="server", untold=permit)
-    audit.check(AFTER_FAILOVER, replicas, kind="replica", untold=permit)
+            states = replica_states(primary, known.get(primary.address, ()))
+            reachable = await _inspect_replicas(audit, inspector, states)
+            replicas = replica_set_of(primary, states, reachable)
+
+            name = format_address(primary.address)
+            primary_values[name] = primary.values() | values_for_failover(primary, replicas, settings, awaited)
+            replica_values |= {format_address(address): server.values() for address, server in reachable.items()}
+
+    rules = [*([WAIT] if awaited else []), *replication_rules(settings)]
+    audit.check(rules, primary_values, kind="server", untold=permission_fix)
+    audit.check(AFTER_FAILOVER, replica_values, kind="replica", untold=permission_fix)
 
 
-async def _ask_replicas(audit: Audit, questions: Questions, replicas: Iterable[Address]) -> dict[Address, Server]:
-    """Ask all replicas about themselves.  Each one that does not answer is a finding."""
-    addresses, seen = sorted(replicas), dict[Address, Server]()
-    # All at once, so that many silent ones cost no more time than one
-    asking = [ask_server(questions, address) for address in addresses]
-    for address, answer in zip(addresses, await asyncio.gather(*asking, return_exceptions=True), strict=True):
-        if isinstance(answer, Server):
-            seen[address] = answer
-        elif isinstance(answer, FAILURES):
-            fix = "Let this client reach it at the address that its primary tells (replica-announce-ip), as this user."
-            audit.unseen(f"replica {name_of(address)}", "settings", f"not seen ({said(answer)})", fix)
+async def _inspect_replicas(
+    audit: Audit, inspector: Inspector, replicas: Iterable[Address]
+) -> dict[Address, ServerInfo]:
+    """Query every replica, and add a finding for each one that is unreachable."""
+    addresses = sorted(replicas)
+    reachable: dict[Address, ServerInfo] = {}
+
+    # Concurrently, so that the timeouts of unreachable replicas do not add up
+    requests = [inspect_server(inspector, address) for address in addresses]
+    for address, result in zip(addresses, await asyncio.gather(*requests, return_exceptions=True), strict=True):
+        if isinstance(result, ServerInfo):
+            reachable[address] = result
+        elif isinstance(result, CLIENT_ERRORS):
+            fix = "Make it reachable for this client and user at the address it announces (replica-announce-ip)."
+            audit.unseen(f"replica {format_address(address)}", "settings", f"unreachable ({error_text(result)})", fix)
         else:
-            raise answer
-    return seen
+            raise result
+    return reachable

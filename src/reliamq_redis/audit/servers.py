@@ -1,4 +1,4 @@
-"""Asks servers about themselves and their replicas, and turns the answers into the values that the rules judge."""
+"""Reads the configuration and replication state of servers, as the values that the rules check."""
 
 from __future__ import annotations
 
@@ -7,55 +7,68 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from reliamq_redis.audit.questions import Questions
-from reliamq_redis.audit.rules import ALL_THERE, WAITED_FOR
+from reliamq_redis.audit.inspector import Inspector
+from reliamq_redis.audit.rules import COVERED_BY_WAITAOF, WAITS_FOR_ALL
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.servers import Address
 
-__all__ = ["Copies", "Server", "ask_server", "copies_of", "name_of", "states_of", "values_for_failover"]
+__all__ = [
+    "ReplicaSet",
+    "ServerInfo",
+    "format_address",
+    "inspect_server",
+    "replica_set_of",
+    "replica_states",
+    "values_for_failover",
+]
 
 SETTINGS = ("appendfsync", "no-appendfsync-on-rewrite", "min-replicas-to-write", "min-replicas-max-lag")
-"""Asked one by one: before Redis 7 `CONFIG GET` takes one name, and all settings together would show passwords."""
-SILENT_SECONDS = 10
-"""A replica that was not heard of for so long is as good as away (Redis' own `min-replicas-max-lag`).  After a
-restart of the primary, a replica that is there connects to it in less time.
+"""Read one at a time: before Redis 7, `CONFIG GET` takes one name, and a wildcard would return passwords."""
+MAX_LAG_SECONDS = 10
+"""A replica that is silent for longer counts as down; this is the default of `min-replicas-max-lag`. A healthy replica
+also reconnects to a restarted primary within this time.
 """
 
 
 @dataclass(frozen=True, slots=True)
-class Server:
-    """What one server says about itself.
+class ServerInfo:
+    """What one server reports about itself.
 
-    info, config: its answers to `INFO` and `CONFIG GET`, without the values that it does not tell.
-    waits: which of the commands `WAIT` and `WAITAOF` it knows; None: it does not tell.
+    Attributes:
+        info: The reply to `INFO`. Empty if the command is denied.
+        config: The replies to `CONFIG GET`, without the values that are unavailable.
+        wait_commands: Which of `WAIT` and `WAITAOF` the server supports, or None if that is unknown.
     """
 
     address: Address
     info: Mapping[str, Any]
     config: Mapping[str, str]
-    waits: frozenset[str] | None
+    wait_commands: frozenset[str] | None
 
     @property
-    def waits_for_disk(self) -> bool:
-        """True if the server knows `WAITAOF`, with which a confirmation can wait until messages are on disks."""
-        # Redis has it since 7.2, and Valkey says that it is 7.2
-        return "WAITAOF" in self.waits if self.waits is not None else self._version >= (7, 2)
+    def has_waitaof(self) -> bool:
+        """Whether the server supports `WAITAOF`, with which a confirmation can wait for an fsync."""
+        # Redis added it in 7.2, and Valkey reports its redis_version as 7.2
+        return "WAITAOF" in self.wait_commands if self.wait_commands is not None else self._version >= (7, 2)
 
     @property
     def _version(self) -> tuple[int, ...]:
         return tuple(map(int, re.findall(r"\d+", str(self.info.get("redis_version", "")))))
 
     @property
-    def keeps_nothing(self) -> bool:
-        """True if the server writes no append-only file, or never makes sure that the file is on the disk."""
+    def never_fsyncs(self) -> bool:
+        """Whether the AOF is disabled or never fsynced."""
         return self.info.get("aof_enabled") == 0 or self.config.get("appendfsync") == "no"
 
     def values(self) -> dict[str, object]:
-        """Return the values that the rules judge, by name.  A value that the server does not tell is None."""
-        info, fsync = self.info, self.config.get("appendfsync")
-        # With everysec Valkey and Redis 7.4 answer WAITAOF before the disk has anything
-        answers_early = "valkey_version" in info or (7, 4) <= self._version < (8,)
-        waited_for = WAITED_FOR if self.waits_for_disk and (fsync != "everysec" or not answers_early) else ""
+        """Return the values that the rules check, by name. An unavailable value is None."""
+        info = self.info
+        fsync = self.config.get("appendfsync")
+
+        # With everysec, Valkey and Redis 7.4 reply to WAITAOF before the fsync
+        replies_early = "valkey_version" in info or (7, 4) <= self._version < (8,)
+        waited_for = COVERED_BY_WAITAOF if self.has_waitaof and (fsync != "everysec" or not replies_early) else ""
+
         primary = f"{info.get('master_host')}:{info.get('master_port')}"
         rewrite = self.config.get("no-appendfsync-on-rewrite")
         return {
@@ -65,37 +78,44 @@ class Server:
             "appendfsync": f"{fsync}{waited_for}" if fsync == "everysec" else fsync,
             "no-appendfsync-on-rewrite": f"{rewrite}{waited_for}" if rewrite == "yes" else rewrite,
             "maxmemory-policy": info.get("maxmemory_policy"),
-            "WAIT": None if self.waits is None else f"{'' if 'WAIT' in self.waits else 'not '}known to the server",
+            "WAIT": None
+            if self.wait_commands is None
+            else f"{'' if 'WAIT' in self.wait_commands else 'not '}supported",
         }
 
 
-async def ask_server(questions: Questions, address: Address) -> Server:
-    """Ask one server about itself.  Raises redis-py's errors."""
-    info = await questions.of_server(address, "INFO")
-    # In one word, because redis-py cannot read the answer about a command that the server does not know
+async def inspect_server(inspector: Inspector, address: Address) -> ServerInfo:
+    """Query one server. Raises one of `CLIENT_ERRORS` if it is unreachable."""
+    info = await inspector.query_server(address, "INFO")
+
+    # "COMMAND INFO" as one argument bypasses redis-py's parser, which fails on the reply for an unknown command
     names = ("WAIT", "WAITAOF")
-    known = await questions.of_server(address, "COMMAND INFO", *names)
-    waits = None if known is None else frozenset(name for name, one in zip(names, known, strict=True) if one)
-    config = dict[str, str]()
+    reply = await inspector.query_server(address, "COMMAND INFO", *names)
+    supported = (
+        None if reply is None else frozenset(name for name, details in zip(names, reply, strict=True) if details)
+    )
+
+    config: dict[str, str] = {}
     for setting in SETTINGS:
-        config |= await questions.of_server(address, "CONFIG GET", setting) or {}
-    return Server(address, info or {}, config, waits)
+        config |= await inspector.query_server(address, "CONFIG GET", setting) or {}
+    return ServerInfo(address, info or {}, config, supported)
 
 
-def name_of(address: Address) -> str:
+def format_address(address: Address) -> str:
     """Return the address as `host:port`."""
     return f"{address[0]}:{address[1]}"
 
 
-# --- a primary with its replicas --------------------------------------------------------------------------------------
+# --- replication ------------------------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
-class Copies:
+class ReplicaSet:
     """The replicas of one primary.
 
-    states: the state of each replica, by `host:port`; `online` if it can confirm messages.
-    is_new: the primary was just started, and may not know its replicas yet.
+    Attributes:
+        states: The state of each replica, by `host:port`. It is `online` if the replica can acknowledge writes.
+        is_new: Whether the primary has just started, so that replicas may not have connected yet.
     """
 
     states: Mapping[str, str]
@@ -103,53 +123,63 @@ class Copies:
 
     @property
     def count(self) -> int:
-        """The number of replicas that can confirm messages."""
+        """The number of replicas that can acknowledge writes."""
         return sum(state == "online" for state in self.states.values())
 
     @property
-    def may_come(self) -> bool:
-        """True if more replicas may soon be able to confirm messages without anybody's help."""
+    def may_recover(self) -> bool:
+        """Whether more replicas may come online without intervention."""
         return self.is_new or any(not state.startswith("online") for state in self.states.values())
 
     def __str__(self) -> str:
-        told = ", ".join(f"{name} is {state}" for name, state in sorted(self.states.items()))
-        return f"{self.count} ({told or 'there is none'})"
+        details = ", ".join(f"{name} is {state}" for name, state in sorted(self.states.items()))
+        return f"{self.count} ({details or 'no replicas'})"
 
 
-def states_of(primary: Server, known: Collection[Address]) -> dict[Address, str]:
-    """Return the state of each replica, as its primary tells it.
-    known: all replicas that the Sentinels or the Cluster know.  A replica that the primary does not name is `away`.
+def replica_states(primary: ServerInfo, known: Collection[Address]) -> dict[Address, str]:
+    """Return the state of each replica, as reported by its primary.
+
+    `known` has the replicas that the Sentinels or the Cluster know of. Those that the primary does not list are
+    `disconnected`.
     """
-    told = [value for field, value in primary.info.items() if re.fullmatch(r"slave\d+", field)]
-    states = {(str(one["ip"]), int(one["port"])): _state(one) for one in told}
-    # If the primary has as many, they are the same, perhaps under other addresses
-    return states if len(states) >= len(known) else {**dict.fromkeys(known, "away"), **states}
+    connected = [value for field, value in primary.info.items() if re.fullmatch(r"slave\d+", field)]
+    states = {(str(replica["ip"]), int(replica["port"])): _state(replica) for replica in connected}
+
+    # If the primary lists as many replicas, they are the same ones, possibly under other addresses
+    return states if len(states) >= len(known) else {**dict.fromkeys(known, "disconnected"), **states}
 
 
-def _state(told: Mapping[str, Any]) -> str:
-    silent = int(told.get("lag", 0))
-    return f"silent for {silent} s" if told["state"] == "online" and silent > SILENT_SECONDS else str(told["state"])
+def _state(replica: Mapping[str, Any]) -> str:
+    lag = int(replica.get("lag", 0))
+    return f"silent for {lag} s" if replica["state"] == "online" and lag > MAX_LAG_SECONDS else str(replica["state"])
 
 
-def copies_of(primary: Server, states: Mapping[Address, str], seen: Mapping[Address, Server]) -> Copies:
-    """Return the replicas of a primary.  states: what it tells of each.  seen: what the replicas tell of themselves."""
+def replica_set_of(
+    primary: ServerInfo, states: Mapping[Address, str], reachable: Mapping[Address, ServerInfo]
+) -> ReplicaSet:
+    """Combine the `states` that a primary reports with what its `reachable` replicas report about themselves."""
 
     def state_of(address: Address) -> str:
-        keeps_nothing = primary.waits_for_disk and address in seen and seen[address].keeps_nothing
+        never_fsyncs = primary.has_waitaof and address in reachable and reachable[address].never_fsyncs
         online = states[address] == "online"
-        return "online, without keeping it on its disk" if online and keeps_nothing else states[address]
+        return "online, but does not fsync" if online and never_fsyncs else states[address]
 
-    is_new = primary.info.get("uptime_in_seconds", SILENT_SECONDS) < SILENT_SECONDS
-    return Copies({name_of(address): state_of(address) for address in states}, is_new)
+    is_new = primary.info.get("uptime_in_seconds", MAX_LAG_SECONDS) < MAX_LAG_SECONDS
+    return ReplicaSet({format_address(address): state_of(address) for address in states}, is_new)
 
 
-def values_for_failover(primary: Server, copies: Copies, settings: RedisSettings, waited: int) -> dict[str, object]:
-    """Return the values that decide what a failover forgets.  waited: how many replicas a confirmation waits for."""
-    least, there = primary.config.get("min-replicas-to-write"), len(copies.states)
+def values_for_failover(
+    primary: ServerInfo, replicas: ReplicaSet, settings: RedisSettings, awaited: int
+) -> dict[str, object]:
+    """Return the values that decide what a failover can lose, if a confirmation waits for `awaited` replicas."""
+    total = len(replicas.states)
+    min_replicas = primary.config.get("min-replicas-to-write")
     if primary.config.get("min-replicas-max-lag") == "0":
-        least = "0"  # this turns the setting off (redis.conf)
+        min_replicas = "0"  # a maximum lag of 0 disables the check (redis.conf)
+
     return {
-        "replicas online": copies,
-        "failover": ALL_THERE if waited >= there else f"a confirmation waits for {waited} of {there} replicas",
-        "min-replicas-to-write": least if there else settings.replicas,  # else it would refuse everything
+        "replicas online": replicas,
+        "failover": WAITS_FOR_ALL if awaited >= total else f"a confirmation waits for {awaited} of {total} replicas",
+        # Without replicas the rule is skipped, because following it would block all writes
+        "min-replicas-to-write": min_replicas if total else settings.replicas,
     }

@@ -1,8 +1,8 @@
-"""The audit of one topic: its Redis keys, its streams and groups, and whether somebody removed unfinished entries.
+"""Audits one topic: its keys, streams and consumer groups, and whether unacknowledged entries were removed.
 
-Workers remove an entry only after every group has finished it, so that a slow group loses nothing.  `XINFO` tells
-whether somebody else removed entries.  After `XDEL` it shows the highest id that was removed.  After `XTRIM` it
-shows how many entries are missing.  If these are more than the group has fetched, unread ones are among them.
+reliamq trims an entry only after every group has acknowledged it. `XINFO` reveals removals by other clients: after
+`XDEL` it reports the highest deleted id, and after `XTRIM` its counters show how many entries are missing. If more are
+missing than the group has read, some of them were unread.
 """
 
 from __future__ import annotations
@@ -15,72 +15,86 @@ from typing import Any
 from reliamq.parts.rules import Audit, names_of
 from reliamq.spi import TopicSpec
 from reliamq_redis.audit import rules
-from reliamq_redis.audit.questions import Questions, together
+from reliamq_redis.audit.inspector import Inspector, gather_all
 from reliamq_redis.catalog.names import ShareKeys, TopicKeys, stream_of
-from reliamq_redis.catalog.topics import TopicFacts, differences
+from reliamq_redis.catalog.topics import TopicConfig, compare_config
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.records import order_of, pairs_of
 
-__all__ = ["GONE", "Stream", "audit_keys", "audit_topic", "read_stream", "unread_entries"]
+__all__ = ["KEY_MISSING", "StreamInfo", "audit_keys", "audit_topic", "read_stream", "unread_entries"]
 
-GONE, FOR_EVER = -2, -1
-"""Answers of `PTTL` for a key that is not there, and for one that never expires."""
-MOST_SHOWN, MOST_CHECKED = 4, 100
-NOTHING = (0, 0)
-LAST_NUMBER = 2**64 - 1
-SEE_WHO = "See who uses XTRIM, XDEL or MAXLEN, and {replay}"
-PERMIT = (
-    "See whether its server is there, and let this user ask, on each: ACL SETUSER {user} +hgetall +smembers +type "
+# Replies to PTTL
+KEY_MISSING = -2
+NO_EXPIRY = -1
+
+MAX_SHOWN_COMMANDS = 4
+MAX_CHECKED_PENDING = 100
+ZERO_ID = (0, 0)
+MAX_SEQUENCE_NUMBER = 2**64 - 1
+
+REMOVAL_FIX = "Find the client that uses XTRIM, XDEL or MAXLEN, and run {replay}"
+PERMISSION_FIX = (
+    "Check that its primary is up, and run on each server: ACL SETUSER {user} +hgetall +smembers +type "
     "+pttl +xinfo|stream +xinfo|groups +xpending +xrange"
 )
 
 
-async def audit_topic(audit: Audit, questions: Questions, settings: RedisSettings, spec: TopicSpec) -> None:
-    """Judge a topic with its groups.  Raises redis-py's errors."""
-    subject, keys = f"topic {spec.name}", TopicKeys(spec.name)
-    states = await audit_keys(audit, questions, subject, {keys.facts: "hash", keys.groups: "set"})
-    if states[keys.facts] == "odd":
+async def audit_topic(audit: Audit, inspector: Inspector, settings: RedisSettings, spec: TopicSpec) -> None:
+    """Check a topic and its groups. Raises one of `CLIENT_ERRORS` if a request fails."""
+    subject = f"topic {spec.name}"
+    keys = TopicKeys(spec.name)
+    states = await audit_keys(audit, inspector, subject, {keys.config: "hash", keys.groups: "set"})
+    if states[keys.config] == "wrong type":
         return
-    told = await questions.of_key(keys.facts, "HGETALL", keys.facts)
-    names = await questions.of_key(keys.groups, "SMEMBERS", keys.groups) if states[keys.groups] != "odd" else ()
-    if told is None or names is None:
-        audit.unseen(subject, "topic", "not told", PERMIT.format_map(audit.words))
+
+    reply = await inspector.query_key(keys.config, "HGETALL", keys.config)
+    names = (
+        await inspector.query_key(keys.groups, "SMEMBERS", keys.groups) if states[keys.groups] != "wrong type" else ()
+    )
+    if reply is None or names is None:
+        audit.unseen(subject, "topic", "not reported", PERMISSION_FIX.format_map(audit.words))
         return
+
     try:
-        facts = TopicFacts.read(told)
+        config = TopicConfig.read(reply)
     except (ValueError, KeyError) as error:
-        fix = f"Restore what somebody changed in the hash {keys.facts}."
-        audit.say(rules.DAMAGED_TOPIC, subject, f"not to be read ({error!r})", fix)
+        fix = f"Restore the original fields of the hash {keys.config}."
+        audit.say(rules.DAMAGED_TOPIC, subject, f"invalid ({error!r})", fix)
         return
-    if facts is None:
+    if config is None:
         audit.say(rules.TOPIC, subject, "missing")
         return
-    audit.findings += differences(spec.name, facts, TopicFacts.asked(spec, settings.lanes))
-    await _audit_groups(audit, questions, spec, facts.lanes, frozenset(name.decode() for name in names))
+
+    audit.findings += compare_config(spec.name, config, TopicConfig.from_spec(spec, settings.lanes))
+    await _audit_groups(audit, inspector, spec, config.share_count, frozenset(name.decode() for name in names))
 
 
-async def audit_keys(audit: Audit, questions: Questions, subject: str, kinds: Mapping[str, str]) -> Mapping[str, str]:
-    """Judge whether Redis keys have the right types and never expire.  Return `there`, `missing` or `odd` by key.
+async def audit_keys(audit: Audit, inspector: Inspector, subject: str, types: Mapping[str, str]) -> Mapping[str, str]:
+    """Check that each key has its type in `types` and no TTL. Findings are about `subject`.
 
-    subject: what the keys belong to.  kinds: the right type for each key.  A key of another type is `odd`.  If the
-        server does not tell, the key counts as `there`.
+    Returns:
+        `present`, `missing` or `wrong type` for each key. A key that cannot be inspected counts as `present`.
     """
 
-    async def look(key: str) -> tuple[int | None, bytes | None]:
-        return await questions.of_key(key, "PTTL", key), await questions.of_key(key, "TYPE", key)
+    async def inspect(key: str) -> tuple[int | None, bytes | None]:
+        return await inspector.query_key(key, "PTTL", key), await inspector.query_key(key, "TYPE", key)
 
-    found = dict(zip(kinds, await together(look(key) for key in kinds), strict=True))
-    untold, states = PERMIT.format_map(audit.words), dict.fromkeys(kinds, "there")
-    told: dict[str, dict[str, dict[str, object]]] = {}
-    for key, (left, kind) in found.items():
-        if left == GONE or kind == b"none":
+    found = dict(zip(types, await gather_all(inspect(key) for key in types), strict=True))
+    permission_fix = PERMISSION_FIX.format_map(audit.words)
+    states = dict.fromkeys(types, "present")
+    values_by_type: dict[str, dict[str, dict[str, object]]] = {}
+
+    for key, (ttl, kind) in found.items():
+        if ttl == KEY_MISSING or kind == b"none":
             states[key] = "missing"
             continue
-        expires = None if left is None else "no" if left == FOR_EVER else "yes"
-        told.setdefault(kinds[key], {})[quote(key)] = {"type": kind and kind.decode(), "expires": expires}
-        states[key] = "odd" if kind is not None and kind.decode() != kinds[key] else "there"
-    for required, keys in told.items():
-        audit.check([rules.type_rule(required), rules.EXPIRES], keys, kind="key", of=subject, untold=untold)
+
+        expires = None if ttl is None else "no" if ttl == NO_EXPIRY else "yes"
+        values_by_type.setdefault(types[key], {})[quote(key)] = {"type": kind and kind.decode(), "expires": expires}
+        states[key] = "wrong type" if kind is not None and kind.decode() != types[key] else "present"
+
+    for required, keys in values_by_type.items():
+        audit.check([rules.type_rule(required), rules.EXPIRES], keys, kind="key", of=subject, untold=permission_fix)
     return states
 
 
@@ -88,8 +102,8 @@ async def audit_keys(audit: Audit, questions: Questions, subject: str, kinds: Ma
 
 
 @dataclass(frozen=True, slots=True)
-class Stream:
-    """The answers of `XINFO` about one stream.  info: about the stream itself.  groups: about each group, by name."""
+class StreamInfo:
+    """The replies to `XINFO STREAM` (`info`) and `XINFO GROUPS` (`groups`, by name) for one stream."""
 
     name: str
     info: Mapping[str, Any]
@@ -97,161 +111,192 @@ class Stream:
 
     @property
     def first(self) -> tuple[int, int] | None:
-        """The id of the first entry; None if the stream is empty."""
+        """The id of the first entry, or None if the stream is empty."""
         return order_of(self.info["first-entry"][0]) if self.info["first-entry"] else None
 
     @property
-    def generated(self) -> tuple[int, int]:
-        """The last id that was ever given to an entry."""
+    def last_generated(self) -> tuple[int, int]:
+        """The highest id that was ever assigned."""
         return order_of(self.info["last-generated-id"])
 
     @property
-    def before(self) -> tuple[int, int]:
-        """The highest id that is lower than that of the first entry; in an empty stream the last id that was given."""
+    def before_first(self) -> tuple[int, int]:
+        """The id just below the first entry, or the last generated id if the stream is empty."""
         if self.first is None:
-            return self.generated
+            return self.last_generated
         time, number = self.first
-        return (time, number - 1) if number else (time - 1, LAST_NUMBER)
+        return (time, number - 1) if number else (time - 1, MAX_SEQUENCE_NUMBER)
 
     @property
-    def deleted(self) -> tuple[int, int]:
+    def max_deleted(self) -> tuple[int, int]:
         """The highest id of an entry that `XDEL` removed."""
         return order_of(self.info.get("max-deleted-entry-id", b"0-0"))
 
     def delivered(self, group: str) -> tuple[int, int]:
-        """Return the id of the last entry that the group has fetched."""
+        """Return the group's last delivered id."""
         return order_of(self.groups[group]["last-delivered-id"])
 
 
 async def _audit_groups(
-    audit: Audit, questions: Questions, spec: TopicSpec, lanes: int, declared: frozenset[str]
+    audit: Audit, inspector: Inspector, spec: TopicSpec, share_count: int, declared: frozenset[str]
 ) -> None:
-    """Judge the streams and groups of a topic.  lanes: how many streams it has.  declared: the groups stored for it."""
-    subject, wanted = f"topic {spec.name}", [group.name for group in spec.groups]
-    names = [stream_of(spec.name, lane) for lane in range(lanes)]
-    states = await audit_keys(audit, questions, subject, _kinds(spec.name, names, {*wanted, *declared}))
-    there = [name for name in names if states[name] == "there"]
-    told = dict(zip(there, await together(read_stream(questions, name) for name in there), strict=True))
-    streams = [stream for stream in told.values() if stream is not None]
+    """Check the streams and groups of a topic. `declared` has the groups that are registered on the server."""
+    subject = f"topic {spec.name}"
+    wanted = [group.name for group in spec.groups]
+    names = [stream_of(spec.name, number) for number in range(share_count)]
+    states = await audit_keys(audit, inspector, subject, _key_types(spec.name, names, {*wanted, *declared}))
+
+    present = [name for name in names if states[name] == "present"]
+    infos = dict(zip(present, await gather_all(read_stream(inspector, name) for name in present), strict=True))
+    streams = [stream for stream in infos.values() if stream is not None]
     others = declared.union(*(stream.groups for stream in streams)) - {*wanted}
+
     if wanted or others:
-        found = {name: None if name in told and told[name] is None else states[name] for name in names}
-        things = {quote(name): {"streams": state} for name, state in found.items() if state != "odd"}
-        audit.check([rules.STREAM], things, kind="stream", of=subject, untold=PERMIT.format_map(audit.words))
+        found = {name: None if name in infos and infos[name] is None else states[name] for name in names}
+        values = {quote(name): {"streams": state} for name, state in found.items() if state != "wrong type"}
+        audit.check([rules.STREAM], values, kind="stream", of=subject, untold=PERMISSION_FIX.format_map(audit.words))
     else:
         audit.say(rules.GROUPS, subject, "none")
+
     for group in [*wanted, *sorted(others)]:
         rule = rules.WANTED_GROUP if group in wanted else rules.DECLARED_GROUP
-        things = {quote(one.name): {"group": "there" if group in one.groups else "missing"} for one in streams}
-        audit.check([rule], things, kind="stream", of=f"group {group} of {subject}")
-        had = [one for one in streams if group in one.groups]
-        if had and group in wanted and group not in declared:
-            audit.say(rules.UNDECLARED, f"group {group} of {subject}", "not among them")
-        await _audit_entries(audit, questions, f"group {group} of {subject}", group, had)
+        values = {
+            quote(stream.name): {"group": "present" if group in stream.groups else "missing"} for stream in streams
+        }
+        audit.check([rule], values, kind="stream", of=f"group {group} of {subject}")
+
+        with_group = [stream for stream in streams if group in stream.groups]
+        if with_group and group in wanted and group not in declared:
+            audit.say(rules.UNDECLARED, f"group {group} of {subject}", "not registered")
+        await _audit_entries(audit, inspector, f"group {group} of {subject}", group, with_group)
 
 
-def _kinds(topic: str, streams: Sequence[str], groups: Iterable[str]) -> dict[str, str]:
-    """Return the type that each Redis key of a topic's streams and groups must have."""
-    kinds = dict.fromkeys(streams, "stream")
+def _key_types(topic: str, streams: Sequence[str], groups: Iterable[str]) -> dict[str, str]:
+    """Return the required type of each key of a topic's partitions and groups."""
+    types = dict.fromkeys(streams, "stream")
     for group in groups:
-        kinds[TopicKeys(topic).members(group)] = "zset"
-        for keys in [ShareKeys(topic, lane, group) for lane in range(len(streams))]:
-            kinds |= {keys.state: "hash", keys.attempts: "hash", keys.delayed: "zset", keys.waiting: "hash"}
-    return kinds
+        types[TopicKeys(topic).members(group)] = "zset"
+        for keys in [ShareKeys(topic, number, group) for number in range(len(streams))]:
+            types |= {keys.state: "hash", keys.attempts: "hash", keys.delayed: "zset", keys.waiting: "hash"}
+    return types
 
 
-async def read_stream(questions: Questions, name: str) -> Stream | None:
-    """Ask about a stream and its groups; None if the server refuses."""
-    info = await questions.of_key(name, "XINFO", "STREAM", name)
-    # Only now, because entries that are added in between would make the groups seem too far behind
-    groups = await questions.of_key(name, "XINFO", "GROUPS", name)
+async def read_stream(inspector: Inspector, name: str) -> StreamInfo | None:
+    """Query a stream and its groups. Returns None if the server rejects a command."""
+    info = await inspector.query_key(name, "XINFO", "STREAM", name)
+
+    # Read the groups second. Otherwise, progress between the two commands would look like removed unread entries.
+    groups = await inspector.query_key(name, "XINFO", "GROUPS", name)
     if info is None or groups is None:
         return None
-    return Stream(name, pairs_of(info), {pairs["name"].decode(): pairs for pairs in map(pairs_of, groups)})
+    return StreamInfo(name, pairs_of(info), {pairs["name"].decode(): pairs for pairs in map(pairs_of, groups)})
 
 
 async def _audit_entries(
-    audit: Audit, questions: Questions, subject: str, group: str, streams: Sequence[Stream]
+    audit: Audit, inspector: Inspector, subject: str, group: str, streams: Sequence[StreamInfo]
 ) -> None:
-    """Judge whether somebody removed entries that the group has not finished.  streams: the streams with this group."""
-    see_who = SEE_WHO.format_map(audit.words)
-    verdicts = {one.name: unread_entries(one, group) for one in streams}
+    """Check whether unread or pending entries of a group were removed from these streams."""
+    removal_fix = REMOVAL_FIX.format_map(audit.words)
+    verdicts = {stream.name: unread_entries(stream, group) for stream in streams}
+
     for verdict, rule in rules.UNREAD.items():
-        if those := [one for one in streams if verdicts[one.name] == verdict]:
-            mend = _commands(audit, (command for one in those for command in _go_on(one, group)))
-            found = f"{verdict} ({names_of([one.name for one in those])})"
-            audit.say(rule, subject, found, f"{see_who}; then have the group go on without them: {mend}")
+        if affected := [stream for stream in streams if verdicts[stream.name] == verdict]:
+            commands = _format_commands(
+                audit, (command for stream in affected for command in _skip_commands(stream, group))
+            )
+            found = f"{verdict} ({names_of([stream.name for stream in affected])})"
+            audit.say(rule, subject, found, f"{removal_fix}; then move the group past the gap: {commands}")
+
     if unknown := [name for name, verdict in verdicts.items() if verdict is None]:
-        fix = "Redis does not count what this group has had: let it catch up, and ask again."
-        audit.unseen(subject, "unread entries", f"not told ({names_of(unknown)})", fix)
-    for one in streams:
-        gone = await _gone(questions, one, group)
-        if gone is None:
-            audit.unseen(subject, "unfinished entries", f"not told ({one.name})", PERMIT.format_map(audit.words))
-        elif gone:
-            mend = _commands(audit, [["XACK", one.name, group, *gone]])
-            found = f"removed by somebody ({names_of(gone)} in {one.name})"
-            audit.say(rules.UNFINISHED, subject, found, f"{see_who}; then: {mend}")
+        fix = "Redis has no read counter for this group. Let the group catch up, and audit again."
+        audit.unseen(subject, "unread entries", f"not reported ({names_of(unknown)})", fix)
+
+    for stream in streams:
+        removed = await _removed_pending(inspector, stream, group)
+        if removed is None:
+            fix = PERMISSION_FIX.format_map(audit.words)
+            audit.unseen(subject, "unfinished entries", f"not reported ({stream.name})", fix)
+        elif removed:
+            commands = _format_commands(audit, [["XACK", stream.name, group, *removed]])
+            found = f"removed externally ({names_of(removed)} in {stream.name})"
+            audit.say(rules.UNFINISHED, subject, found, f"{removal_fix}; then: {commands}")
 
 
-def _commands(audit: Audit, commands: Iterable[Sequence[str]]) -> str:
-    shown = [f"{audit.words['keys']} {' '.join(map(quote, command))}" for command in commands]
-    return "; ".join(shown[:MOST_SHOWN]) + (". And so for the others." if len(shown) > MOST_SHOWN else "")
+def _format_commands(audit: Audit, commands: Iterable[Sequence[str]]) -> str:
+    lines = [f"{audit.words['keys']} {' '.join(map(quote, command))}" for command in commands]
+    suffix = ". Repeat this for the other streams." if len(lines) > MAX_SHOWN_COMMANDS else ""
+    return "; ".join(lines[:MAX_SHOWN_COMMANDS]) + suffix
 
 
-# --- what somebody removed --------------------------------------------------------------------------------------------
+# --- removed entries --------------------------------------------------------------------------------------------------
 
 
-def unread_entries(stream: Stream, group: str) -> str | None:
-    """Return `kept` if nobody removed entries that the group must still fetch; None if that is unknown.
-    Else return REMOVED or PERHAPS_OLDER from `rules.py`: texts that say what happened.
+def unread_entries(stream: StreamInfo, group: str) -> str | None:
+    """Determine whether entries were removed before the group read them.
+
+    Returns:
+        `"kept"`, `rules.REMOVED`, `rules.POSSIBLY_REMOVED`, or None if the server lacks the necessary counters.
     """
-    added, length, delivered = stream.info.get("entries-added"), stream.info["length"], stream.delivered(group)
-    if stream.generated <= delivered:
-        return "kept"  # nothing came after what the group had
+    added = stream.info.get("entries-added")
+    length = stream.info["length"]
+    delivered = stream.delivered(group)
+
+    if stream.last_generated <= delivered:
+        return "kept"  # the group has read everything
     if added is None:
         return None
-    if delivered == NOTHING:  # a new group gets the entries that others have left
-        others = any(stream.delivered(name) != NOTHING for name in stream.groups)
-        return "kept" if added == length or others else rules.PERHAPS_OLDER
-    if stream.deleted > delivered:
+    if delivered == ZERO_ID:  # a new group starts with whatever was left after the other groups were trimmed
+        others = any(stream.delivered(name) != ZERO_ID for name in stream.groups)
+        return "kept" if added == length or others else rules.POSSIBLY_REMOVED
+    if stream.max_deleted > delivered:
         return rules.REMOVED
-    if stream.before <= delivered and stream.first:
-        return "kept"  # the entries begin where the group is, or before
+    if stream.before_first <= delivered and stream.first:
+        return "kept"  # there is no gap between the group's position and the first entry
+
     read = stream.groups[group].get("entries-read")
     if read is None:
         return None if added > length else "kept"
     return rules.REMOVED if added - length > read else "kept"
 
 
-def _go_on(stream: Stream, group: str) -> Iterable[Sequence[str]]:
-    """Yield the Redis commands that an operator must run so that a group goes on after entries were removed."""
-    position = max(stream.delivered(group), stream.before)  # skips no entry that still exists
-    name = f"{position[0]}-{position[1]}"
-    move = ["XGROUP", "SETID", stream.name, group, name]
-    if stream.deleted > position:
-        generated = "-".join(map(str, stream.generated))
-        yield ["XSETID", stream.name, generated, "MAXDELETEDID", name]
+def _skip_commands(stream: StreamInfo, group: str) -> Iterable[Sequence[str]]:
+    """Yield the commands with which an operator moves a group past removed entries."""
+    position = max(stream.delivered(group), stream.before_first)  # skips no entry that still exists
+    entry_id = f"{position[0]}-{position[1]}"
+    move = ["XGROUP", "SETID", stream.name, group, entry_id]
+
+    if stream.max_deleted > position:
+        last_generated = "-".join(map(str, stream.last_generated))
+        yield ["XSETID", stream.name, last_generated, "MAXDELETEDID", entry_id]
         yield move
     else:
         yield [*move, "ENTRIESREAD", str(stream.info["entries-added"] - stream.info["length"])]
 
 
-async def _gone(questions: Questions, stream: Stream, group: str) -> Sequence[str] | None:
-    """Return which of the group's first 100 unfinished entries somebody has removed; None: the server does not tell."""
+async def _removed_pending(inspector: Inspector, stream: StreamInfo, group: str) -> Sequence[str] | None:
+    """Return which of the group's first 100 pending entries no longer exist, or None if that cannot be read."""
     if not stream.groups[group]["pending"]:
         return []
-    pending = await _pending(questions, stream.name, group, "-", "+")
-    removed_to = max(stream.deleted, stream.before)
-    suspects = [name for name in pending or () if order_of(name) <= removed_to] or (pending or ())[:1]
-    found = {name: await questions.of_key(stream.name, "XRANGE", stream.name, name, name) for name in suspects}
+
+    pending = await _pending(inspector, stream.name, group, "-", "+")
+    removed_to = max(stream.max_deleted, stream.before_first)
+    candidates = [entry_id for entry_id in pending or () if order_of(entry_id) <= removed_to] or (pending or ())[:1]
+    found = {
+        entry_id: await inspector.query_key(stream.name, "XRANGE", stream.name, entry_id, entry_id)
+        for entry_id in candidates
+    }
     if pending is None or None in found.values():
         return None
-    # A worker may have finished some since, so that they were removed rightly
-    return [name for name in found if not found[name] and await _pending(questions, stream.name, group, name, name)]
+
+    # Check again that each is pending, because it may have been acknowledged and trimmed in the meantime
+    return [
+        entry_id
+        for entry_id in found
+        if not found[entry_id] and await _pending(inspector, stream.name, group, entry_id, entry_id)
+    ]
 
 
-async def _pending(questions: Questions, stream: str, group: str, first: str, last: str) -> Sequence[str] | None:
-    command = ("XPENDING", stream, group, first, last, MOST_CHECKED)
-    told = await questions.of_key(stream, *command, parse_detail=True)
-    return None if told is None else [one["message_id"].decode() for one in told]
+async def _pending(inspector: Inspector, stream: str, group: str, first: str, last: str) -> Sequence[str] | None:
+    command = ("XPENDING", stream, group, first, last, MAX_CHECKED_PENDING)
+    reply = await inspector.query_key(stream, *command, parse_detail=True)
+    return None if reply is None else [entry["message_id"].decode() for entry in reply]

@@ -1,1 +1,1 @@
-"""The Redis keys for topics, groups and dead letters, and what is stored under them."""
+"""Key names, and the topic configuration, checkpoints and dead letters that are stored under them."""

@@ -1,8 +1,8 @@
 """The names of all keys that reliamq uses in Redis.
 
-The messages of a topic are spread over several streams; the setting `lanes` says how many.  The hash of a message's
-key decides which stream it goes to.  The names of a stream and of everything that belongs to it have the same text in
-braces.  So a Cluster keeps them on one node, and one script can change them in one step.
+A topic has one stream per partition, and the hash of a message's key selects the stream. A stream and its related keys
+have the same hash tag (the text in braces), so a Cluster keeps them in one slot and a script can change them
+atomically.
 """
 
 from __future__ import annotations
@@ -14,72 +14,92 @@ from hashlib import blake2b
 
 from reliamq.spi import ProcessedId
 
-__all__ = ["DEAD", "LANE_COUNTS", "ShareKeys", "TopicKeys"]
-__all__ += ["foreign_facts", "lease_of", "lock_of", "slot_of", "stream_of"]
+__all__ = [
+    "DEAD_LETTER_PREFIX",
+    "SHARE_COUNTS",
+    "ShareKeys",
+    "TopicKeys",
+    "external_config_name",
+    "lease_of",
+    "lock_of",
+    "slot_of",
+    "stream_of",
+]
 
 PREFIX = "reliamq:"
-DEAD = PREFIX + "{dead-letters}"
+DEAD_LETTER_PREFIX = PREFIX + "{dead-letters}"
 SLOTS = 64
-LANE_COUNTS = tuple(1 << bits for bits in range(7))
+SHARE_COUNTS = tuple(1 << bits for bits in range(7))
 ESCAPES = str.maketrans({"%": "%25", "{": "%7B", "}": "%7D"})
 
 
 def _tagged(name: str, prefix: str = PREFIX) -> str:
-    """Return the prefix, then the name in braces."""
-    # A Cluster chooses a key's node by the text in its first braces, so there must be no others in the name
+    """Return `prefix` followed by `name` as a hash tag."""
+    # A Cluster hashes only the text in the first pair of braces, so braces in the name are escaped
     return prefix + "{" + name.translate(ESCAPES) + "}"
 
 
 class TopicKeys:
-    """A topic's Redis keys.  facts: a hash with its declared values.  groups: a set with the names of its groups."""
+    """The keys of a topic.
+
+    Attributes:
+        config: A hash with the declared configuration.
+        groups: A set with the names of the declared consumer groups.
+    """
 
     def __init__(self, topic: str) -> None:
-        self.facts = _tagged(topic)
-        self.groups = f"{self.facts}:groups"
+        self.config = _tagged(topic)
+        self.groups = f"{self.config}:groups"
 
     def members(self, group: str) -> str:
-        """Return the key of the sorted set of a group's members, each with the time at which it counts as gone."""
-        return f"{self.facts}:members:{group}"
+        """Return the key of the sorted set of a group's consumers, scored by the expiry of their heartbeats."""
+        return f"{self.config}:members:{group}"
 
 
 class ShareKeys:
-    """The Redis keys of one share: one stream of a topic, for one group.
+    """The keys of one partition for one consumer group. With `foreign`, the topic is the key of an external stream.
 
-    stream: the messages, which all groups read.  state: a hash that says which member has the share.
-    attempts: a hash with the attempts at each message.
-    delayed: when each message that waits outside the stream is due for its retry.  waiting: these messages.
-    consumers: the name of the group on the stream.  foreign: the topic is the key of another program's stream.
+    Attributes:
+        stream: The messages, which all groups read.
+        consumer_group: The name of the consumer group on the stream.
+        state: A hash with the owner, lease, fencing token and checkpoint of the partition.
+        attempts: A hash with the attempt state of pending entries, by entry id.
+        delayed: A sorted set with the due times of postponed retries, which wait outside the stream.
+        waiting: A hash with the entries of those retries.
     """
 
-    def __init__(self, topic: str, lane: int, group: str, *, foreign: bool = False) -> None:
-        self.topic, self.lane, self.group = topic, lane, group
-        self.stream = topic if foreign else stream_of(topic, lane)
-        self.consumers = PREFIX + group if foreign else group  # the other program may have a group of the same name
-        beside = _beside(topic) if foreign else self.stream
-        self.state = f"{beside}:state:{group}"
-        self.attempts = f"{beside}:attempts:{group}"
-        self.delayed = f"{beside}:delayed:{group}"
-        self.waiting = f"{beside}:waiting:{group}"
+    def __init__(self, topic: str, share_number: int, group: str, *, foreign: bool = False) -> None:
+        self.topic = topic
+        self.share_number = share_number
+        self.group = group
+        self.stream = topic if foreign else stream_of(topic, share_number)
+        self.consumer_group = PREFIX + group if foreign else group  # the stream's owner may use the same group name
+
+        prefix = _external_prefix(topic) if foreign else self.stream
+        self.state = f"{prefix}:state:{group}"
+        self.attempts = f"{prefix}:attempts:{group}"
+        self.delayed = f"{prefix}:delayed:{group}"
+        self.waiting = f"{prefix}:waiting:{group}"
 
 
-def _beside(stream: str) -> str:
-    """Return how keys of reliamq begin that a Cluster keeps on the same node as another program's stream."""
+def _external_prefix(stream: str) -> str:
+    """Return a key prefix that hashes to the same Cluster slot as an external stream."""
     return f"{PREFIX}foreign:{stream}" if re.search("{.+}", stream) else f"{PREFIX}foreign:{{{stream}}}"
 
 
-def foreign_facts(topic: str) -> str:
-    """Return the name under which the values of a foreign topic are declared.  No topic can have that name."""
+def external_config_name(topic: str) -> str:
+    """Return the name under which an external topic's configuration is stored. It is not a valid topic name."""
     return f"foreign/{topic}"
 
 
-@lru_cache(maxsize=10_000)  # a publisher asks for every message
-def stream_of(topic: str, lane: int) -> str:
-    """Return the Redis key of one stream of a topic.  lane: the number of the stream, from 0."""
-    return _tagged(f"{topic}/{lane}")
+@lru_cache(maxsize=10_000)  # called on the publishing path
+def stream_of(topic: str, share_number: int) -> str:
+    """Return the key of a partition's stream. Partitions are numbered from 0."""
+    return _tagged(f"{topic}/{share_number}")
 
 
 def slot_of(key: bytes) -> int:
-    """Return the number, 0 to 63, by which a message's key gets its stream: the same in every process and version."""
+    """Hash a message key to 0-63, which selects its partition. The result must be the same in every version."""
     return blake2b(key, digest_size=1).digest()[0] % SLOTS
 
 

@@ -1,4 +1,4 @@
-"""Stores the values with which topics are declared (their facts), and creates their streams and groups."""
+"""Stores the configuration of topics, and creates their streams and consumer groups."""
 
 from __future__ import annotations
 
@@ -14,197 +14,230 @@ from redis.exceptions import ResponseError
 
 from reliamq.parts.data_loss import report_data_loss
 from reliamq.spi import BrokerUnavailable, Durability, Finding, GroupSpec, Severity, TopicSpec
-from reliamq_redis.catalog.names import LANE_COUNTS, TopicKeys, stream_of
+from reliamq_redis.catalog.names import SHARE_COUNTS, TopicKeys, stream_of
 from reliamq_redis.scripts import script
-from reliamq_redis.wire.errors import FAILURES
+from reliamq_redis.wire.errors import CLIENT_ERRORS
 from reliamq_redis.wire.records import pairs_of
 from reliamq_redis.wire.servers import Servers
 
-__all__ = ["KnownTopics", "TopicFacts", "declare_topic", "differences", "groups_of", "groups_on", "make_groups"]
-__all__ += ["make_groups_on", "read_facts", "read_topic", "restore_topic"]
+__all__ = [
+    "TopicCache",
+    "TopicConfig",
+    "compare_config",
+    "create_groups",
+    "create_stream_groups",
+    "declare_topic",
+    "read_config",
+    "read_declared_groups",
+    "read_stream_groups",
+    "read_topic",
+    "restore_topic",
+]
 
 logger = logging.getLogger("reliamq.redis")
+
 DECLARE = script("declare_topic")
 READ = script("read_topic")
-KEPT_SECONDS = 5.0
-"""The age at which the facts of a topic are asked for again, because it can be deleted and declared anew."""
-LESS = "It was declared with less before, and stays so for everybody."
-OTHERWISE = "It was declared otherwise before, and declaring never lowers anything; nothing is lost."
-COMPARED = (  # each setting, the attribute of TopicFacts with its value, and what too low a value costs
-    ("max_message_bytes", "max_message_bytes", "What is larger is rejected."),
-    ("retention", "retention_seconds", "A new group gets less of the past."),
-    ("durability", "durability", "A confirmation promises less."),
-    ("lanes", "lanes", ""),
+
+CACHE_REFRESH_SECONDS = 5.0
+"""How often cached configurations are reloaded, because a topic can be deleted and declared again."""
+
+DECLARED_LOWER = "The topic was first declared with a lower value, which applies to all its clients."
+DECLARED_DIFFERENTLY = "The topic keeps the value of its first declaration; no messages are lost."
+COMPARED_SETTINGS = (  # the name in findings, the attribute of TopicConfig, and the consequence of a lower value
+    ("max_message_bytes", "max_message_bytes", "Larger messages are rejected."),
+    ("retention", "retention_seconds", "A new consumer group receives less history."),
+    ("durability", "durability", "Confirmed messages are less durable."),
+    ("lanes", "share_count", ""),  # the released name of `partitions`, which is part of the audit's JSON output
 )
 
 
 @dataclass(frozen=True, slots=True)
-class TopicFacts:
-    """The values of a topic's first declaration; a later one changes none of them.  lanes: how many streams it has."""
+class TopicConfig:
+    """The configuration from a topic's first declaration. Later declarations do not change it."""
 
-    lanes: int
+    share_count: int
     max_message_bytes: int
     retention_seconds: float
     durability: Durability
 
     @classmethod
-    def asked(cls, spec: TopicSpec, lanes: int) -> TopicFacts:
-        """Return the values with which an application declares a topic.  lanes: how many streams it asks for."""
-        return cls(lanes, spec.max_message_bytes, spec.retention.total_seconds(), spec.durability)
+    def from_spec(cls, spec: TopicSpec, share_count: int) -> TopicConfig:
+        """Return the configuration that an application requests."""
+        return cls(share_count, spec.max_message_bytes, spec.retention.total_seconds(), spec.durability)
 
     def fields(self) -> dict[str, str]:
-        """Return the values as the fields of the Redis hash that stores them."""
+        """Return the fields of the hash that stores the configuration."""
         return {
-            "lanes": str(self.lanes),
+            "lanes": str(self.share_count),
             "max-message-bytes": str(self.max_message_bytes),
             "retention-seconds": str(self.retention_seconds),
             "durability": self.durability.name.lower(),
         }
 
     @classmethod
-    def read(cls, answer: Sequence[bytes] | dict[bytes, bytes]) -> TopicFacts | None:
-        """Read the values in a server's answer; None if it is empty.  Raises ValueError, KeyError if they are wrong."""
-        fields = {name: value.decode() for name, value in pairs_of(answer).items()}
+    def read(cls, reply: Sequence[bytes] | dict[bytes, bytes]) -> TopicConfig | None:
+        """Parse an `HGETALL` reply, or return None if it is empty. Raises `ValueError` or `KeyError` if invalid."""
+        fields = {name: value.decode() for name, value in pairs_of(reply).items()}
         if not fields:
             return None
-        lanes = int(fields["lanes"])
-        if lanes not in LANE_COUNTS:
-            raise ValueError(f"{lanes} lanes")
+
+        share_count = int(fields["lanes"])
+        if share_count not in SHARE_COUNTS:
+            raise ValueError(f"{share_count} partitions")
+
         durability = Durability[fields["durability"].upper()]
-        return cls(lanes, int(fields["max-message-bytes"]), float(fields["retention-seconds"]), durability)
+        return cls(share_count, int(fields["max-message-bytes"]), float(fields["retention-seconds"]), durability)
 
 
-async def declare_topic(servers: Servers, topic: str, facts: TopicFacts, groups: Sequence[str]) -> TopicFacts:
-    """Store a topic's values and the names of its groups where they are missing.  Return the values it has then."""
-    found = await read_facts(servers, topic)
-    if found is not None and await groups_of(servers, topic) >= set(groups):
+async def declare_topic(servers: Servers, topic: str, config: TopicConfig, groups: Sequence[str]) -> TopicConfig:
+    """Store a topic's configuration and group names unless they exist, and return the effective configuration."""
+    found = await read_config(servers, topic)
+    if found is not None and await read_declared_groups(servers, topic) >= set(groups):
         return found
-    keys, fields = TopicKeys(topic), [part for pair in facts.fields().items() for part in pair]
-    answer = await servers.run(DECLARE, [keys.facts, keys.groups], [len(fields), *fields, *groups])
-    return TopicFacts.read(answer) or facts
+
+    keys = TopicKeys(topic)
+    fields = [part for pair in config.fields().items() for part in pair]
+    reply = await servers.run(DECLARE, [keys.config, keys.groups], [len(fields), *fields, *groups])
+    return TopicConfig.read(reply) or config
 
 
-async def restore_topic(servers: Servers, topic: str, facts: TopicFacts, groups: Collection[str]) -> TopicFacts:
-    """Declare a topic again that the server lost, and return its values.  Its groups start at the first entry."""
+async def restore_topic(servers: Servers, topic: str, config: TopicConfig, groups: Collection[str]) -> TopicConfig:
+    """Declare a lost topic again, and return its configuration. Its groups start at the first entry."""
     specs = [GroupSpec(group) for group in sorted(groups)]
 
-    # The values come last, so that the topic still counts as lost if this is interrupted
-    await make_groups(servers, topic, facts.lanes, specs)
-    stored = await declare_topic(servers, topic, facts, sorted(groups))
-    if stored.lanes > facts.lanes:  # another process declared it first, with other settings
-        await make_groups(servers, topic, stored.lanes, specs)
+    # The configuration is stored last, so that the topic still counts as lost if this is interrupted
+    await create_groups(servers, topic, config.share_count, specs)
+    stored = await declare_topic(servers, topic, config, sorted(groups))
+    if stored.share_count > config.share_count:  # another process declared it first, with other settings
+        await create_groups(servers, topic, stored.share_count, specs)
     return stored
 
 
-async def make_groups(servers: Servers, topic: str, lanes: int, groups: Sequence[GroupSpec]) -> None:
+async def create_groups(servers: Servers, topic: str, share_count: int, groups: Sequence[GroupSpec]) -> None:
     """Create the missing streams of a topic, and the missing groups on each of its streams."""
-    for lane in range(lanes):
-        await make_groups_on(servers, stream_of(topic, lane), groups)
+    for share_number in range(share_count):
+        await create_stream_groups(servers, stream_of(topic, share_number), groups)
 
 
-async def make_groups_on(servers: Servers, stream: str, groups: Sequence[GroupSpec]) -> None:
+async def create_stream_groups(servers: Servers, stream: str, groups: Sequence[GroupSpec]) -> None:
     """Create the missing groups on one stream, and the stream if it is missing."""
-    there = await groups_on(servers, stream)
+    existing = await read_stream_groups(servers, stream)
     for group in groups:
-        if group.name not in there:
+        if group.name not in existing:
             start = "0" if group.start == "earliest" else "$"
             await _call(servers, "BUSYGROUP", "XGROUP CREATE", stream, group.name, start, "MKSTREAM")
 
 
-async def groups_on(servers: Servers, stream: str) -> dict[str, dict[str, Any]]:
-    """Return what Redis tells of each group of a stream, by the group's name; nothing if the stream is missing."""
-    told = await _call(servers, "no such key", "XINFO GROUPS", stream)
-    return {info["name"].decode(): info for info in map(pairs_of, told)}
+async def read_stream_groups(servers: Servers, stream: str) -> dict[str, dict[str, Any]]:
+    """Return `XINFO GROUPS` by group name. The result is empty if the stream does not exist."""
+    reply = await _call(servers, "no such key", "XINFO GROUPS", stream)
+    return {info["name"].decode(): info for info in map(pairs_of, reply)}
 
 
-async def _call(servers: Servers, unless: str, command: str, stream: str, *more: str) -> Any:
-    """Run a command on a stream.  If the server's error contains the text `unless`, return an empty answer."""
+async def _call(servers: Servers, ignored_error: str, command: str, stream: str, *arguments: str) -> Any:
+    """Run a command on a stream. An error that contains `ignored_error` becomes an empty reply."""
     try:
-        return await servers.call(stream, command, stream, *more)
+        return await servers.call(stream, command, stream, *arguments)
     except ResponseError as error:
-        if unless not in str(error):
+        if ignored_error not in str(error):
             raise
         return ()
 
 
-async def read_facts(servers: Servers, topic: str) -> TopicFacts | None:
-    """Return the values with which a topic was declared; None if it is not declared.  Raises BrokerUnavailable and
-    redis-py's errors, and ValueError or KeyError if the stored values are wrong.
+async def read_config(servers: Servers, topic: str) -> TopicConfig | None:
+    """Return a topic's configuration, or None if it is not declared.
+
+    Raises the errors of `Servers.call`, and `ValueError` or `KeyError` if the stored configuration is invalid.
     """
-    key = TopicKeys(topic).facts
-    return TopicFacts.read(await servers.call(key, "HGETALL", key))
+    key = TopicKeys(topic).config
+    return TopicConfig.read(await servers.call(key, "HGETALL", key))
 
 
-async def read_topic(servers: Servers, topic: str) -> tuple[TopicFacts | None, frozenset[str]]:
-    """Return the results of `read_facts` and `groups_of` in one round trip."""
+async def read_topic(servers: Servers, topic: str) -> tuple[TopicConfig | None, frozenset[str]]:
+    """Return the results of `read_config` and `read_declared_groups` in one round trip."""
     keys = TopicKeys(topic)
-    fields, names = await servers.run(READ, [keys.facts, keys.groups], [])
-    return TopicFacts.read(fields), frozenset(name.decode() for name in names)
+    fields, names = await servers.run(READ, [keys.config, keys.groups], [])
+    return TopicConfig.read(fields), frozenset(name.decode() for name in names)
 
 
-async def groups_of(servers: Servers, topic: str) -> frozenset[str]:
+async def read_declared_groups(servers: Servers, topic: str) -> frozenset[str]:
     """Return the names of the groups that were declared for a topic."""
     key = TopicKeys(topic).groups
     names: Any = await servers.call(key, "SMEMBERS", key)
     return frozenset(name.decode() for name in names)
 
 
-def differences(topic: str, facts: TopicFacts, asked: TopicFacts) -> Iterator[Finding]:
-    """Yield a finding for each value that differs between the stored `facts` and the `asked` ones."""
-    key, fields = quote(TopicKeys(topic).facts), asked.fields()
-    for setting, name, loss in COMPARED:
-        found, wanted, field = getattr(facts, name), getattr(asked, name), name.replace("_", "-")
-        severity, why, fix = Severity.NOTE, OTHERWISE, "Declare it with what every user of it needs."
-        if loss and found < wanted:
+def compare_config(topic: str, stored: TopicConfig, requested: TopicConfig) -> Iterator[Finding]:
+    """Yield a finding for each setting whose stored value differs from the requested one."""
+    key = quote(TopicKeys(topic).config)
+    fields = requested.fields()
+
+    for setting, attribute, consequence in COMPARED_SETTINGS:
+        found = getattr(stored, attribute)
+        wanted = getattr(requested, attribute)
+        if found == wanted:
+            continue
+
+        if consequence and found < wanted:
             # Publishers wait for the stored durability, so a lower one would confirm messages that can still be lost
             severity = Severity.LOSES if setting == "durability" else Severity.RISKS
-            why = f"{LESS} {loss}"
-            fix = f"Run on its server: HSET {key} {field} {fields[field]}"
-        if found != wanted:
-            yield Finding(severity, f"topic {topic}", setting, _shown(found), _shown(wanted), why, fix, "S1")
+            why = f"{DECLARED_LOWER} {consequence}"
+            field = attribute.replace("_", "-")
+            fix = f"Run on its primary: HSET {key} {field} {fields[field]}"
+        else:
+            severity = Severity.NOTE
+            why = DECLARED_DIFFERENTLY
+            fix = f"Use the same '{'partitions' if setting == 'lanes' else setting}' in all clients of the topic."
+
+        yield Finding(severity, f"topic {topic}", setting, _format(found), _format(wanted), why, fix, "S1")
 
 
-def _shown(value: object) -> str:
+def _format(value: object) -> str:
     return getattr(value, "name", str(value)).lower()
 
 
-class KnownTopics:
-    """Remembers how topics were declared, so that publishers rarely have to ask.  known: the answers, by topic."""
+class TopicCache:
+    """Caches topic configurations, so that publishing rarely has to read them.
+
+    Attributes:
+        cached: The configurations by topic.
+    """
 
     def __init__(self, servers: Servers) -> None:
         self._servers = servers
-        self.known: dict[str, TopicFacts] = {}
-        self._last_seen: dict[str, tuple[TopicFacts, frozenset[str]]] = {}  # with the groups; never removed
+        self.cached: dict[str, TopicConfig] = {}
+        self._last_seen: dict[str, tuple[TopicConfig, frozenset[str]]] = {}  # with the groups; never evicted
         self._lost: set[str] = set()
 
-    async def ask(self, topic: str) -> TopicFacts | None:
-        """Ask how a topic was declared, and remember it; None: it is not declared.  Raises like `read_facts`."""
-        facts = await read_facts(self._servers, topic)
-        if facts is None:
-            self.known.pop(topic, None)
+    async def load(self, topic: str) -> TopicConfig | None:
+        """Call `read_config` and cache the result."""
+        config = await read_config(self._servers, topic)
+        if config is None:
+            self.cached.pop(topic, None)
         else:
-            self._last_seen[topic] = facts, await groups_of(self._servers, topic)
+            self._last_seen[topic] = config, await read_declared_groups(self._servers, topic)
             self._lost.discard(topic)
-            self.known[topic] = facts
-        return facts
+            self.cached[topic] = config
+        return config
 
-    async def ask_or_restore(self, topic: str) -> TopicFacts | None:
-        """Like `ask`, but if the topic existed and is gone, report the loss and declare it again."""
-        facts = await self.ask(topic)
-        if facts is not None or topic not in self._last_seen:
-            return facts
+    async def load_or_restore(self, topic: str) -> TopicConfig | None:
+        """Like `load`, but if the topic existed and is gone, report the loss and declare it again."""
+        config = await self.load(topic)
+        if config is not None or topic not in self._last_seen:
+            return config
 
         if topic not in self._lost:
             self._lost.add(topic)
             report_data_loss(logger, f"topic '{topic}'", "the topic is gone; declaring it again")
 
         await restore_topic(self._servers, topic, *self._last_seen[topic])
-        return await self.ask(topic)
+        return await self.load(topic)
 
-    async def keep_up(self) -> None:
-        """Until cancelled, ask every few seconds how the known topics are declared."""
+    async def refresh_forever(self) -> None:
+        """Reload the cached configurations periodically, until cancelled."""
         while True:
-            await asyncio.sleep(KEPT_SECONDS)
-            for topic in tuple(self.known):
-                with suppress(*FAILURES, BrokerUnavailable, ValueError, KeyError):  # the old answer stays
-                    await self.ask(topic)
+            await asyncio.sleep(CACHE_REFRESH_SECONDS)
+            for topic in tuple(self.cached):
+                with suppress(*CLIENT_ERRORS, BrokerUnavailable, ValueError, KeyError):  # keep the cached value
+                    await self.load(topic)

@@ -1,1 +1,1 @@
-"""Receives and settles the messages of one topic, as one member of a group."""
+"""Consumes a topic as one member of a consumer group. In identifiers, a share is a partition: one stream."""

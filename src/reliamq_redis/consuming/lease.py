@@ -1,7 +1,7 @@
-"""A member's lease of one share on the server, and the requests that only the member with the lease may make.
+"""A consumer's lease on one partition, and the requests that only the lease holder may make.
 
-Fetching and writing renew the lease and carry its token.  A member that has lost the share changes nothing, because
-the share has another token by then.
+Every fetch and write renews the lease and carries its fencing token. The server rejects a stale token, so a consumer
+that has lost the partition changes nothing.
 """
 
 from __future__ import annotations
@@ -15,91 +15,114 @@ from reliamq.parts.attempts import Attempts
 from reliamq_redis.catalog.names import ShareKeys
 from reliamq_redis.consuming.window import Changes, Grant
 from reliamq_redis.scripts import script
-from reliamq_redis.wire.records import Fields, read_attempts, text_of
+from reliamq_redis.wire.records import Fields, format_attempts, parse_attempts
 from reliamq_redis.wire.servers import Servers
 
-__all__ = ["NEW", "ShareLease", "ShareLost"]
+__all__ = ["NEW_ENTRIES", "ShareLease", "ShareLost"]
 
 logger = logging.getLogger("reliamq.redis")
-ACQUIRE, FETCH, WRITE = script("acquire"), script("fetch"), script("write")
-NEW = ">"
+
+ACQUIRE = script("acquire")
+FETCH = script("fetch")
+WRITE = script("write")
+NEW_ENTRIES = ">"
 
 
 class ShareLost(Exception):
-    """Raised when another member may have the share, or a failover forgot a write.  This member must stop using it."""
+    """Another consumer may own the partition, or a write was lost in a failover. This consumer must stop using it."""
 
 
 class ShareLease:
-    """Takes, renews and gives back a share for one member.  seconds: how long the lease lasts after each request.
+    """Acquires, renews and releases the lease on a partition.
 
-    Methods that ask the server raise BrokerUnavailable and redis-py's errors; fetching and writing also ShareLost.
+    Requests raise the errors of `Servers.call`. `fetch` and `write` also raise `ShareLost`.
+
+    Attributes:
+        seconds: How long the lease lasts after each request.
     """
 
     def __init__(self, servers: Servers, keys: ShareKeys, member: str, seconds: float, label: str) -> None:
-        self.keys, self.seconds, self.label = keys, seconds, label
-        self._servers, self._member = servers, member
-        self._token, self._ends = 0, 0.0
-        self._written = 0  # the number of the last write that the server has confirmed
+        self.keys = keys
+        self.seconds = seconds
+        self.label = label
+        self._servers = servers
+        self._member = member
+        self._token = 0
+        self._expires_at = 0.0
+        self._last_write = 0  # the highest write number that the server has confirmed
 
-    def is_sure(self) -> bool:
-        """Return whether it is certain that no other member has the share."""
-        if time.monotonic() >= self._ends:  # the member drops its work then, so a late answer must not renew the lease
+    def is_held(self) -> bool:
+        """Return whether this consumer certainly still owns the partition."""
+        # The consumer drops its messages on expiry, so a late reply must not revive the lease
+        if time.monotonic() >= self._expires_at:
             self._token = 0
         return self._token != 0
 
-    async def take(self) -> Grant | None:
-        """Take the share, and return what the server knows of it.  None: another member has the share."""
+    async def acquire(self) -> Grant | None:
+        """Acquire the lease and return the partition's stored state, or None if another consumer holds it."""
         keys = [self.keys.stream, self.keys.state, self.keys.attempts]
-        asked = time.monotonic()
-        token, *rest = await self._servers.run(ACQUIRE, keys, [self.keys.consumers, self._member, self._milliseconds])
+        sent_at = time.monotonic()
+        token, *rest = await self._servers.run(
+            ACQUIRE, keys, [self.keys.consumer_group, self._member, self._milliseconds]
+        )
         if not token:
             return None
-        is_new, died, position, suspect, attempts, now = rest
-        self._token, self._ends = token, asked + self.seconds
-        # The answer took some time.  With these limits a retry may come a little late, but never early
-        ahead = now / 1000 - time.monotonic(), now / 1000 - asked
-        return Grant(bool(is_new), position.decode(), bool(died), suspect.decode(), _attempts(attempts), ahead)
+
+        is_new, died, position, crash_watermark, attempts, now = rest
+        self._token = token
+        self._expires_at = sent_at + self.seconds
+
+        # The round trip makes the offset uncertain. With both bounds, a retry may be slightly late but never early.
+        clock_offset = now / 1000 - time.monotonic(), now / 1000 - sent_at
+        return Grant(
+            bool(is_new), position.decode(), bool(died), crash_watermark.decode(), _attempts(attempts), clock_offset
+        )
 
     async def fetch(self, start: str, count: int) -> tuple[str, list[tuple[bytes, Fields]], int]:
-        """Fetch up to `count` entries: new ones if `start` is NEW, else unfinished ones after the entry `start`.
+        """Read up to `count` entries: new ones if `start` is `NEW_ENTRIES`, otherwise pending ones after that id.
 
-        Returns the last entry fetched before this call, the entries, and the milliseconds to the next retry that waits
-        outside the stream, or -1.
+        Returns:
+            The group's last delivered id before this call, the entries, and the milliseconds until the next postponed
+            retry is due (-1 if there is none).
         """
         keys = [self.keys.stream, self.keys.state, self.keys.delayed, self.keys.waiting]
-        arguments = [self.keys.consumers, self._token, self._milliseconds, self._written, start, count]
-        asked = time.monotonic()
-        # If the answer is lost, the entries are among the unfinished ones
-        answer = await self._servers.run(FETCH, keys, arguments)
-        if answer is None:
-            raise self._lost()
-        self._ends = asked + self.seconds
-        position, entries, left, written = answer
-        self._written = max(self._written, written)
-        return position.decode(), entries, int(left)
+        arguments = [self.keys.consumer_group, self._token, self._milliseconds, self._last_write, start, count]
+        sent_at = time.monotonic()
 
-    async def hear_of_new(self, position: str, seconds: float) -> None:
-        """Wait up to `seconds` until the stream has an entry after `position`, without fetching it."""
+        # If the reply is lost, the entries are in the pending entries list
+        reply = await self._servers.run(FETCH, keys, arguments)
+        if reply is None:
+            raise self._lost()
+
+        self._expires_at = sent_at + self.seconds
+        position, entries, next_retry_ms, write_number = reply
+        self._last_write = max(self._last_write, write_number)
+        return position.decode(), entries, int(next_retry_ms)
+
+    async def wait_for_entry(self, position: str, seconds: float) -> None:
+        """Block up to `seconds` until the stream has an entry after `position`, without delivering it to the group."""
         stream = self.keys.stream
         command = ("XREAD", "COUNT", 1, "BLOCK", int(seconds * 1000) + 1, "STREAMS", stream, position)
         await self._servers.call(stream, *command, wait=seconds)
 
-    async def write(self, changes: Changes, *, last: bool = False) -> None:
-        """Write changes to the server.  last: also give the share back."""
+    async def write(self, changes: Changes, *, release: bool = False) -> None:
+        """Store changes, and renew the lease or `release` it."""
         keys = self.keys
         names = [keys.stream, keys.state, keys.attempts, keys.delayed, keys.waiting]
-        milliseconds = 0 if last else self._milliseconds
-        arguments = [keys.consumers, self._token, milliseconds, self._written, *_arguments(changes)]
-        asked = time.monotonic()
-        written = await self._servers.run(WRITE, names, arguments)
-        if not written:
+        milliseconds = 0 if release else self._milliseconds
+        arguments = [keys.consumer_group, self._token, milliseconds, self._last_write, *_arguments(changes)]
+        sent_at = time.monotonic()
+
+        write_number = await self._servers.run(WRITE, names, arguments)
+        if not write_number:
             raise self._lost()
-        self._written = max(self._written, written)  # the answer to a later fetch may have come first
-        self._ends = asked + self.seconds
+
+        self._last_write = max(self._last_write, write_number)  # the reply to a later fetch may have arrived first
+        self._expires_at = sent_at + self.seconds
 
     def _lost(self) -> ShareLost:
         self._token = 0
-        return ShareLost(f"{self.label} is another member's by now, or a failover forgot what was written of it")
+        return ShareLost(f"{self.label} is now owned by another consumer, or a write to it was lost in a failover")
 
     @property
     def _milliseconds(self) -> int:
@@ -107,22 +130,24 @@ class ShareLease:
 
 
 def _arguments(changes: Changes) -> Sequence[Any]:
-    """Return the changes as the lists that the script `write.lua` takes."""
-    attempts = [part for name, one in changes.attempts.items() for part in (name, text_of(one))]
-    away = [part for name, delay, fields in changes.away for part in (name, delay, len(fields), *fields)]
+    """Encode changes as the lists that `write.lua` expects."""
+    attempts = [part for entry_id, state in changes.attempts.items() for part in (entry_id, format_attempts(state))]
+    postponed = [
+        part for entry_id, delay, fields in changes.postponed for part in (entry_id, delay, len(fields), *fields)
+    ]
     return [
-        *(len(changes.finished), *changes.finished),
-        *(len(changes.forgotten), *changes.forgotten),
+        *(len(changes.acknowledged), *changes.acknowledged),
+        *(len(changes.cleared), *changes.cleared),
         *(len(changes.attempts), *attempts),
-        *away,
+        *postponed,
     ]
 
 
-def _attempts(answer: Sequence[bytes]) -> dict[str, Attempts]:
-    known: dict[str, Attempts] = {}
-    for name, text in zip(answer[::2], answer[1::2], strict=True):
+def _attempts(reply: Sequence[bytes]) -> dict[str, Attempts]:
+    attempts: dict[str, Attempts] = {}
+    for entry_id, text in zip(reply[::2], reply[1::2], strict=True):
         try:
-            known[name.decode()] = read_attempts(text.decode())
+            attempts[entry_id.decode()] = parse_attempts(text.decode())
         except ValueError as error:
-            logger.error("entry %s: the stored attempts cannot be read: %s", name.decode(), error)
-    return known
+            logger.error("entry %s: the stored attempts cannot be read: %s", entry_id.decode(), error)
+    return attempts

@@ -1,7 +1,8 @@
-"""A worker's membership of one group on one topic, which lasts while the worker asks for messages.
+"""A consumer's membership in a group on one topic: heartbeats and partition assignment.
 
-Each member regularly tells the server that it is there, and sees from the list of members which shares it gets.
-While their lists differ, two may want one share.  That costs time and breaks nothing: only one has the share's token.
+There is no coordinator. Each heartbeat returns the list of live consumers, from which every consumer computes its own
+partitions. While their lists differ, two consumers may compete for a partition. That is safe, because only one of them
+holds its lease.
 """
 
 from __future__ import annotations
@@ -21,49 +22,56 @@ from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import BrokerUnavailable, Foreign
 from reliamq_redis.catalog.names import ShareKeys, TopicKeys
-from reliamq_redis.catalog.topics import TopicFacts, declare_topic, read_topic, restore_topic
+from reliamq_redis.catalog.topics import TopicConfig, declare_topic, read_topic, restore_topic
 from reliamq_redis.consuming.lease import ShareLease, ShareLost
-from reliamq_redis.consuming.share import LONGEST_REST_SECONDS, REQUEST_FAILED, Memory, StreamShare
+from reliamq_redis.consuming.share import MAX_BACKOFF_SECONDS, REQUEST_FAILED, ShareState, StreamShare
 from reliamq_redis.scripts import script
 from reliamq_redis.settings import RedisSettings
-from reliamq_redis.storage.retention import Trimming
-from reliamq_redis.wire.errors import FAILURES, explained, said
+from reliamq_redis.storage.retention import Trimmer
+from reliamq_redis.wire.errors import CLIENT_ERRORS, error_text, explain_error
 from reliamq_redis.wire.servers import Servers, open_servers, unavailable
 
 __all__ = ["Membership"]
 
 logger = logging.getLogger("reliamq.redis")
+
 JOIN = script("join")
-BEAT_SECONDS = 1.0
-"""The pause before a member says again that it is there; longer with more than ten members, to spare the server."""
-MEMBERS_PER_BEAT = 10
-AWAY_SECONDS = 0.3
-LEAVE_SECONDS = 10.0
-STOOD_STILL = 2 / 3
-"""The part of a lease after which a member that did nothing may have lost shares; it renews them after a third."""
-SHORTEST_LEASE_SECONDS = 3.0
-"""A share with a shorter lease would be lost to a moment's load."""
+HEARTBEAT_SECONDS = 1.0
+MEMBERS_PER_HEARTBEAT = 10
+"""In larger groups the heartbeat interval grows proportionally, to limit the load on the server."""
+HEARTBEAT_RETRY_SECONDS = 0.3
+LEAVE_TIMEOUT_SECONDS = 10.0
+STALL_FRACTION = 2 / 3
+"""A process that is blocked for this fraction of a lease may have lost it, because renewal comes after one third."""
+MIN_LEASE_SECONDS = 3.0
+"""A shorter lease would expire during a brief load spike."""
 
 
 class Membership(Presence):
-    """Takes and hands over the shares of one member.  shares: the shares that it has or waits for, by number."""
+    """Acquires and releases the partitions of one consumer.
+
+    Attributes:
+        shares: The partitions that the consumer owns or is waiting for, by number.
+    """
 
     foreign: Foreign | None = None
 
     def __init__(self, settings: RedisSettings, topic: str, group: str, lease: float) -> None:
-        super().__init__(f"group '{group}' on '{topic}'", logger, FAILURES)
-        self._settings, self._topic, self._group = settings, topic, group
-        self._lease = min(max(lease, SHORTEST_LEASE_SECONDS), max(settings.member_timeout_seconds, 1.0))
+        super().__init__(f"group '{group}' on '{topic}'", logger, CLIENT_ERRORS)
+        self._settings = settings
+        self._topic = topic
+        self._group = group
+        self._lease = min(max(lease, MIN_LEASE_SECONDS), max(settings.member_timeout_seconds, 1.0))
         self._member = _new_name()
         self.shares: dict[int, StreamShare] = {}
         self._tasks: dict[int, asyncio.Task[None]] = {}
-        self._memories: dict[int, Memory] = {}
-        self._facts: TopicFacts | None = None
-        self._trimming: Trimming | None = None
+        self._states: dict[int, ShareState] = {}
+        self._config: TopicConfig | None = None
+        self._trimmer: Trimmer | None = None
         self._groups: frozenset[str] = frozenset()
-        self._beat = BEAT_SECONDS
+        self._interval = HEARTBEAT_SECONDS
 
-        # An outage hits all streams at once, so each kind of warning is limited for the whole group.
+        # An outage affects all partitions at once, so each kind of warning is rate-limited for the whole group.
         self._retry_log = OutageLog(logger)
         self._failure_log = OutageLog(logger)
         self._lease_log = OutageLog(logger)
@@ -73,161 +81,172 @@ class Membership(Presence):
         return unavailable(self._settings, what, error)
 
     def handed(self) -> int:
-        """Return how many deliveries this member has and has not settled."""
+        """Return the number of this consumer's unsettled deliveries."""
         return sum(window.handed for share in self.shares.values() if (window := share.window) is not None)
 
-    # --- in the group ----------------------------------------------------------------------------------------------
+    # --- membership ------------------------------------------------------------------------------------------------
 
     async def join(self) -> None:
-        """Be in the group, with a part of its shares, until the worker asks for no messages and has none."""
+        """Join the group and consume the assigned partitions until the subscription is idle."""
         async with open_servers(self._settings) as servers:
-            lanes = await self._prepare(servers)
+            share_count = await self._prepare(servers)
             try:
-                await self._stay_in(servers, lanes)
-            except TimeoutError as error:  # it has no text for the log
+                await self._run(servers, share_count)
+            except TimeoutError as error:  # its message is empty, which is useless in the log
                 raise self.unavailable(self.label, error) from error
             finally:
                 await self._leave(servers)
 
     async def _prepare(self, servers: Servers) -> int:
-        """Get ready to join, and return how many shares the topic has."""
-        facts = await self._read_facts(servers)
-        self._trimming = Trimming(servers, self._settings, self._topic, facts)
-        return facts.lanes
+        """Prepare to join, and return the topic's partition count."""
+        config = await self._read_config(servers)
+        self._trimmer = Trimmer(servers, self._settings, self._topic, config)
+        return config.share_count
 
     async def _check_topic(self, servers: Servers) -> None:
-        """Declare the topic or this group again if it is gone.  This is called at each beat."""
-        await self._read_facts(servers)
+        """Declare the topic or this group again if it is gone. Called with every heartbeat."""
+        await self._read_config(servers)
 
-    async def _read_facts(self, servers: Servers) -> TopicFacts:
-        """Return how the topic was declared, and declare it again if somebody has deleted it since the last call."""
+    async def _read_config(self, servers: Servers) -> TopicConfig:
+        """Return the topic's configuration, and declare the topic again if it was deleted since the last call."""
         try:
-            facts, registered = await read_topic(servers, self._topic)
+            config, registered = await read_topic(servers, self._topic)
         except (ValueError, KeyError) as error:
-            raise self.unavailable(f"reading how '{self._topic}' was declared", error) from error
-        if facts is None and self._facts is not None:
+            raise self.unavailable(f"reading the configuration of topic '{self._topic}'", error) from error
+
+        if config is None and self._config is not None:
             report_data_loss(logger, f"topic '{self._topic}'", "the topic is gone; declaring it again")
             registered = self._groups | {self._group}
-            facts = await restore_topic(servers, self._topic, self._facts, registered)
-        if facts is None:
+            config = await restore_topic(servers, self._topic, self._config, registered)
+        if config is None:
             raise BrokerUnavailable(self._settings.url, f"{self.label} is not declared")
 
         if self._group in self._groups - registered:  # the server was restored to a time before the group existed
-            await declare_topic(servers, self._topic, facts, [self._group])
+            await declare_topic(servers, self._topic, config, [self._group])
             registered |= {self._group}
 
-        self._facts = facts
+        self._config = config
         self._groups = registered
-        return facts
+        return config
 
-    async def _stay_in(self, servers: Servers, lanes: int) -> None:
-        """Take and hand over shares until the worker asks for no messages and has none.
+    async def _run(self, servers: Servers, share_count: int) -> None:
+        """Send heartbeats and rebalance partitions until the subscription is idle.
 
-        Raises BrokerUnavailable and redis-py's errors if the server is away for longer than a lease.
+        Raises the errors of `Servers.call` if the server is unavailable for longer than a lease.
         """
-        heard = time.monotonic()
+        last_heartbeat = time.monotonic()
         while not self.is_idle():
             began = time.monotonic()
             try:
-                members = await self._say(servers)
-                heard, self.joined = began, True
-            except (*FAILURES, BrokerUnavailable) as error:
-                if began - heard >= self._lease:
+                members = await self._heartbeat(servers)
+                last_heartbeat = began
+                self.joined = True
+            except (*CLIENT_ERRORS, BrokerUnavailable) as error:
+                if began - last_heartbeat >= self._lease:
                     raise
-                self._retry_log.warning(REQUEST_FAILED, self.label, explained(self._settings, error))
-                await self._pause(AWAY_SECONDS, time.monotonic())
+                self._retry_log.warning(REQUEST_FAILED, self.label, explain_error(self._settings, error))
+                await self._sleep(HEARTBEAT_RETRY_SECONDS, time.monotonic())
                 continue
-            if self._facts is not None and self._facts.lanes != lanes:
-                detail = f"topic '{self._topic}' was declared again with {self._facts.lanes} streams, not {lanes}"
-                raise BrokerUnavailable(self._settings.url, detail)  # joining again assigns the new streams
-            own = range(members.index(self._member), lanes, len(members))
+
+            if self._config is not None and self._config.share_count != share_count:
+                counts = f"{self._config.share_count} partitions, not {share_count}"
+                detail = f"topic '{self._topic}' was declared again with {counts}"
+                raise BrokerUnavailable(self._settings.url, detail)  # rejoining assigns the new partitions
+
+            assigned = range(members.index(self._member), share_count, len(members))
             for number, share in self.shares.items():
-                if number not in own:
+                if number not in assigned:
                     share.retire()
-            for number in set(own) - self.shares.keys():
-                self._take(servers, number)
-            self._beat = BEAT_SECONDS * max(1.0, len(members) / MEMBERS_PER_BEAT)
-            if self._trimming is not None:
-                await self._trim(self._trimming)
-            await self._pause(self._beat if len(self.shares) == len(own) else 0.1, began)
+            for number in set(assigned) - self.shares.keys():
+                self._start_share(servers, number)
 
-    async def _trim(self, trimming: Trimming) -> None:
+            self._interval = HEARTBEAT_SECONDS * max(1.0, len(members) / MEMBERS_PER_HEARTBEAT)
+            if self._trimmer is not None:
+                await self._trim(self._trimmer)
+            await self._sleep(self._interval if len(self.shares) == len(assigned) else 0.1, began)
+
+    async def _trim(self, trimmer: Trimmer) -> None:
         try:
-            await trimming.run([number for number, share in self.shares.items() if share.window is not None])
-        except (*FAILURES, BrokerUnavailable) as error:  # entries that stay do no harm
-            logger.warning("topic '%s' cannot be trimmed, trying again later: %s", self._topic, said(error))
+            await trimmer.run([number for number, share in self.shares.items() if share.window is not None])
+        except (*CLIENT_ERRORS, BrokerUnavailable) as error:  # untrimmed entries do no harm
+            logger.warning("cannot trim topic '%s'; retrying later: %s", self._topic, error_text(error))
 
-    async def _say(self, servers: Servers) -> Sequence[str]:
-        """Tell the server that this member is there.  Return all members, in the order in which they joined."""
+    async def _heartbeat(self, servers: Servers) -> Sequence[str]:
+        """Send a heartbeat, and return the live consumers in the order in which they joined."""
         key = TopicKeys(self._topic).members(self._group)
-        milliseconds = int(max(self._lease, 4 * self._beat) * 1000)
+        milliseconds = int(max(self._lease, 4 * self._interval) * 1000)
         members = await servers.run(JOIN, [key], [self._member, milliseconds])
         await self._check_topic(servers)
         return sorted(name.decode() for name in members)
 
-    async def _pause(self, seconds: float, began: float) -> None:
+    async def _sleep(self, seconds: float, began: float) -> None:
         left = began + seconds - time.monotonic()
         while left > 0 and not self.is_idle():
             slept_at = time.monotonic()
             await asyncio.sleep(min(left, 0.2))
-            if time.monotonic() - slept_at > STOOD_STILL * self._lease:
-                # The member counts as dead: a handler that stopped the whole process would do so again
+            if time.monotonic() - slept_at > STALL_FRACTION * self._lease:
+                # Rejoin under a new name, so that this counts as a crash: the handler would block the process again
                 self._member = _new_name()
             left = began + seconds - time.monotonic()
 
-    # --- shares ----------------------------------------------------------------------------------------------------
+    # --- partitions ------------------------------------------------------------------------------------------------
 
-    def _take(self, servers: Servers, number: int) -> None:
-        label = f"stream {number} of {self.label}"
+    def _start_share(self, servers: Servers, number: int) -> None:
+        label = f"partition {number} of {self.label}"
         keys = ShareKeys(self._topic, number, self._group, foreign=self.foreign is not None)
-        memory = self._memories.setdefault(number, Memory())
+        state = self._states.setdefault(number, ShareState())
         lease = ShareLease(servers, keys, self._member, self._lease, label)
-        share = StreamShare(lease, self._settings, self, memory, self.foreign, retry_log=self._retry_log)
+        share = StreamShare(lease, self._settings, self, state, self.foreign, retry_log=self._retry_log)
         self.shares[number] = share
-        self._tasks[number] = asyncio.create_task(self._hold(share, memory, label), name=label)
+        self._tasks[number] = asyncio.create_task(self._hold(share, state, label), name=label)
 
-    async def _hold(self, share: StreamShare, memory: Memory, label: str) -> None:
+    async def _hold(self, share: StreamShare, state: ShareState, label: str) -> None:
         began = time.monotonic()
         try:
             await share.hold()
         except ShareLost as error:
-            self._lease_log.warning("%s; taking it again", error)
-        except (*FAILURES, BrokerUnavailable) as error:
+            self._lease_log.warning("%s; acquiring it again", error)
+        except (*CLIENT_ERRORS, BrokerUnavailable) as error:
             if not share.retiring:
-                self._failure_log.warning("%s is lost, taking it again: %s", label, explained(self._settings, error))
+                self._failure_log.warning(
+                    "%s was lost; acquiring it again: %s", label, explain_error(self._settings, error)
+                )
                 self.fail(label, error)
-                await self._rest(share, memory, began)
+                await self._back_off(share, state, began)
         except Exception as error:
-            logger.exception("%s failed, taking it again", label)
+            logger.exception("%s failed; acquiring it again", label)
             self.fail(f"{label} failed", error)
-            await self._rest(share, memory, began)
+            await self._back_off(share, state, began)
         finally:
             del self.shares[share.number], self._tasks[share.number]
             self.changed.set()
 
-    async def _rest(self, share: StreamShare, memory: Memory, began: float) -> None:
-        """Wait before taking a share again after an error, longer if errors go on.  began: when the last try began."""
-        if time.monotonic() - began > LONGEST_REST_SECONDS:
-            memory.pause.reset()
-        left = memory.pause.longer()
+    async def _back_off(self, share: StreamShare, state: ShareState, began: float) -> None:
+        """Back off after an error. The delay resets if the last attempt, which started at `began`, ran for a while."""
+        if time.monotonic() - began > MAX_BACKOFF_SECONDS:
+            state.backoff.reset()
+
+        left = state.backoff.longer()
         while left > 0 and not share.retiring:
             await asyncio.sleep(min(left, 0.2))
             left -= 0.2
 
     async def _leave(self, servers: Servers) -> None:
-        """Hand over all shares, and leave the group."""
+        """Release all partitions and leave the group."""
         for share in self.shares.values():
             share.retire()
+
         if tasks := list(self._tasks.values()):
             try:
-                await asyncio.wait(tasks, timeout=LEAVE_SECONDS)
-            finally:  # also when cancelled: nobody may renew what is not handed over, so that its lease ends
+                await asyncio.wait(tasks, timeout=LEAVE_TIMEOUT_SECONDS)
+            finally:  # even on cancellation, stop renewing the leases that were not released, so that they expire
                 await end_tasks(tasks)
-        with suppress(*FAILURES, BrokerUnavailable):
+
+        with suppress(*CLIENT_ERRORS, BrokerUnavailable):
             key = TopicKeys(self._topic).members(self._group)
             await servers.call(key, "ZREM", key, self._member)
 
 
 def _new_name() -> str:
-    # The time is first, because members are sorted by the time at which they joined
+    # The timestamp comes first, so that names sort by join time
     return f"{time.time():015.3f} {socket.gethostname()} {os.getpid()} {uuid.uuid4().hex[:8]}"

@@ -1,7 +1,7 @@
-"""One share in the hands of a member, which takes it, fetches its messages, and hands it over to the next member.
+"""Consumes one partition: acquires its lease, fetches entries, and releases it in a rebalance.
 
-No message is delivered before this member knows what the previous member left unfinished.  When
-`StreamShare.write` returns, the server knows of each settlement.
+No message is delivered until the previous owner's pending entries are recovered. When `StreamShare.write` returns, the
+server has stored every settlement.
 """
 
 from __future__ import annotations
@@ -21,55 +21,73 @@ from reliamq.parts.shares import foreign_message
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.spi import BrokerUnavailable, Foreign, Message, RejectionReason
-from reliamq_redis.consuming.lease import NEW, ShareLease, ShareLost
+from reliamq_redis.consuming.lease import NEW_ENTRIES, ShareLease, ShareLost
 from reliamq_redis.consuming.window import Grant, StreamWindow, order_of
 from reliamq_redis.settings import RedisSettings
-from reliamq_redis.wire.errors import FAILURES, explained, is_elsewhere, why_refused
-from reliamq_redis.wire.foreign import read_foreign
-from reliamq_redis.wire.records import DATA, KEY, Fields, attempts_in, message_of, own_fields, readable, usual_message
+from reliamq_redis.wire.errors import CLIENT_ERRORS, explain_error, may_have_moved, rejection_reason
+from reliamq_redis.wire.external import decode_external
+from reliamq_redis.wire.records import (
+    DATA,
+    KEY,
+    Fields,
+    attempts_in,
+    decode_fast,
+    internal_fields,
+    message_of,
+    preview_fields,
+)
 
-__all__ = ["LONGEST_REST_SECONDS", "REQUEST_FAILED", "Memory", "StreamShare"]
+__all__ = ["MAX_BACKOFF_SECONDS", "REQUEST_FAILED", "ShareState", "StreamShare"]
 
 logger = logging.getLogger("reliamq.redis")
-SETTLE_SECONDS = 2.0
-"""How long a hand-over waits at most for the worker to release deliveries whose handlers have not started."""
-ASK_SECONDS = 0.1
-"""The pause before a member asks again for a share that another one has."""
-LOOK_SECONDS = 5.0
-"""The longest pause before a look for due retries outside the stream; one that is stored meanwhile is due later."""
-MOST_FETCHED, MOST_PENDING = 250, 25
-"""The most entries in one answer: of new ones, whose size is roughly known, and of those that the group had before."""
-QUICK = 0.25
-"""An answer that comes within this part of its time limit lets the next one have twice as many entries."""
-MOST_FIELDS = 6_900
-"""Names and values of an entry that can be written again; Lua passes on 8,000 at once."""
-LONGEST_REST_SECONDS = 5.0
-"""The longest pause before a member takes a share again that it could not keep."""
+
+RELEASE_TIMEOUT_SECONDS = 2.0
+"""How long a rebalance waits for the consumer to release deliveries whose handlers have not started."""
+RETRY_SECONDS = 0.1
+"""The delay before acquiring a partition that another consumer still owns, or repeating a failed fetch."""
+MAX_POLL_SECONDS = 5.0
+"""The longest interval between checks for due postponed retries. A retry stored in between is due later than that."""
+MAX_NEW_BATCH = 250
+MAX_PENDING_BATCH = 25
+"""Pending entries are fetched in smaller batches than new ones, because their size is not known yet."""
+FAST_REPLY_FRACTION = 0.25
+"""A reply within this fraction of the request timeout doubles the batch size."""
+MAX_FIELDS = 6_900
+"""The most names plus values that an entry may have to be written again. Lua's `unpack` is limited to 8,000."""
+MAX_BACKOFF_SECONDS = 5.0
+"""The longest delay before a partition is acquired again after an error."""
 REQUEST_FAILED = "%s: a request to the broker failed; retrying: %s"
 
 
 @dataclass(slots=True)
-class Memory:
-    """What a member remembers of a share, even while another member has it.
+class ShareState:
+    """What a consumer remembers about a partition, even while another consumer owns it.
 
-    reached: the id of the last entry that the group has fetched, as far as this member knows.
-    most: the largest number of entries to fetch at once.
-    pause: the pause before the member takes the share again after an error.  It grows while errors follow one another.
+    Attributes:
+        position: The group's last delivered id, as far as this consumer knows.
+        batch_size: The maximum number of entries per fetch.
+        backoff: The delay before the partition is acquired again. It grows with consecutive errors.
     """
 
-    reached: str = "0-0"
-    most: int = MOST_FETCHED
-    pause: RetryDelay = field(default_factory=lambda: RetryDelay(first=REJOIN_SECONDS, ceiling=LONGEST_REST_SECONDS))
+    position: str = "0-0"
+    batch_size: int = MAX_NEW_BATCH
+    backoff: RetryDelay = field(default_factory=lambda: RetryDelay(first=REJOIN_SECONDS, ceiling=MAX_BACKOFF_SECONDS))
 
 
 class StreamShare:
-    """Takes one share for a member, fetches its messages, and hands it over.  The share is one stream of a topic.
+    """Consumes one partition for as long as it is assigned to this consumer.
 
-    retiring: the share will be handed over, so no more messages are delivered or started.
-    settled: an event that is set whenever a delivery ends.
-    presence: the member in its group.  The share tells it of new messages, and asks it whether handlers still run.
-    foreign: how to read the entries, if the stream is another program's.
-    retry_log: gets the requests that fail and are retried.  All streams of a consumer use the same one.
+    Args:
+        lease: The lease on the partition, not yet acquired.
+        settings: The backend's settings.
+        presence: The consumer's group membership, which is notified of new messages.
+        state: What the consumer remembers from earlier assignments of this partition.
+        foreign: How to decode entries if the stream is external.
+        retry_log: Logs requests that fail and are retried. All partitions of a consumer use the same one.
+
+    Attributes:
+        retiring: Whether the partition is being revoked. No more messages are delivered or started then.
+        settled: Set whenever a delivery is settled.
     """
 
     def __init__(
@@ -77,79 +95,94 @@ class StreamShare:
         lease: ShareLease,
         settings: RedisSettings,
         presence: Presence,
-        memory: Memory,
+        state: ShareState,
         foreign: Foreign | None,
         *,
         retry_log: OutageLog,
     ) -> None:
-        self.number, self.retiring, self.settled = lease.keys.lane, False, asyncio.Event()
-        self._topic, self._group = lease.keys.topic, lease.keys.group
-        self._lease, self._settings, self._presence, self._memory = lease, settings, presence, memory
-        self._foreign, self._writing = foreign, asyncio.Lock()
+        self.number = lease.keys.share_number
+        self.retiring = False
+        self.settled = asyncio.Event()
+
+        self._topic = lease.keys.topic
+        self._group = lease.keys.group
+        self._lease = lease
+        self._settings = settings
+        self._presence = presence
+        self._state = state
+        self._foreign = foreign
         self._retry_log = retry_log
-        self._ended = asyncio.Event()  # the share is retiring, or lost
+
+        self._write_lock = asyncio.Lock()
+        self._ended = asyncio.Event()  # the partition is being revoked, or was lost
         self._window: StreamWindow | None = None
 
-    # --- its life --------------------------------------------------------------------------------------------------
+    # --- lifecycle -------------------------------------------------------------------------------------------------
 
     async def hold(self) -> None:
-        """Take the share, keep it until another member wants it, and hand it over.
-        Raises ShareLost, BrokerUnavailable and redis-py's errors.
+        """Acquire the partition, consume it until it is revoked, and release it.
+
+        Raises `ShareLost` and the errors of `Servers.call`.
         """
-        grant = await self._take()
+        grant = await self._acquire()
         if grant is None:
             return
+
         self._check_position(grant.position, is_new=grant.is_new)
         window = StreamWindow(self._group, grant, prefetch=self._settings.prefetch)
         try:
-            for name, fields in await self._pending("0-0"):
-                self._take_in(window, name.decode(), fields, came_back=True)
-            window.all_came()
-            self._window = window  # from here on the messages may be delivered
+            for entry_id, fields in await self._fetch_pending("0-0"):
+                self._add_entry(window, entry_id.decode(), fields, was_pending=True)
+            window.finish_recovery()
+
+            self._window = window  # messages can be delivered from here on
             self._presence.had_share = True
             self._presence.changed.set()
-            await self._serve(window)
-            await self._hand_over(window)
-        finally:  # without a hand-over, the next member assumes that this one died with what is not settled
+
+            await self._consume(window)
+            await self._release(window)
+        finally:  # without a release, the next owner assumes that this consumer crashed with its unsettled messages
             self._window = None
             self._presence.changed.set()
 
     @property
     def window(self) -> StreamWindow | None:
-        """The messages of the share that this member has in memory; None if another member may have the share."""
-        if self._window is not None and not self._lease.is_sure():
+        """The partition's messages in memory, or None if another consumer may own the partition."""
+        if self._window is not None and not self._lease.is_held():
             self._lose()
         return self._window
 
-    async def _take(self) -> Grant | None:
-        """Ask for the share until this member gets it.  Return None if it must leave the share to others."""
+    async def _acquire(self) -> Grant | None:
+        """Poll until the lease is granted. Return None if the partition is revoked first."""
         while not self.retiring:
-            if grant := await self._lease.take():
+            if grant := await self._lease.acquire():
                 return grant
-            await wait_for_event(self._ended, ASK_SECONDS)
+            await wait_for_event(self._ended, RETRY_SECONDS)
         return None
 
     def _check_position(self, position: str, *, is_new: bool = False) -> None:
-        """Remember the group's place in the stream, and log an error if the group has lost the one that it had.
+        """Remember the group's position, and report data loss if it moved backwards.
 
-        position: the last entry that the group has fetched.  is_new: the group was missing, and was made again.
+        Args:
+            position: The group's last delivered id.
+            is_new: Whether the group was missing and had to be created again.
         """
         if is_new:
             self._report_loss("the group was missing on the stream and starts again at its first entry", None)
-        elif order_of(position) < order_of(self._memory.reached):
+        elif order_of(position) < order_of(self._state.position):
             # An entry id starts with the server's time in milliseconds, and lost entries are newer than this one
             since = order_of(position)[0] / 1000 or None
-            self._report_loss(f"the group's position fell back from {self._memory.reached} to {position}", since)
-        self._memory.reached = position
+            self._report_loss(f"the group's position fell back from {self._state.position} to {position}", since)
+        self._state.position = position
 
     def _report_loss(self, evidence: str, since: float | None) -> None:
         if self._foreign is None:
             report_data_loss(logger, self._lease.label, evidence, since=since)
         else:
-            logger.error("%s: %s; ask the stream's owner what it has lost", self._lease.label, evidence)
+            logger.error("%s: %s; ask the stream's owner which entries were lost", self._lease.label, evidence)
 
     def retire(self) -> None:
-        """Stop delivering, so that another member can have the share."""
+        """Stop delivering messages, so that the partition can be reassigned."""
         if not self.retiring:
             self.retiring = True
             self._ended.set()
@@ -159,77 +192,81 @@ class StreamShare:
         self._window = None
         self._ended.set()
 
-    # --- while this member has it ----------------------------------------------------------------------------------
+    # --- fetch loop ------------------------------------------------------------------------------------------------
 
-    async def _serve(self, window: StreamWindow) -> None:
-        """Fetch entries, and renew the lease, until another member wants the share.
+    async def _consume(self, window: StreamWindow) -> None:
+        """Fetch entries and renew the lease until the partition is revoked.
 
-        Raises ShareLost, BrokerUnavailable and redis-py's errors; if the server is away, only when the lease has ended.
+        Transient errors are retried for as long as the lease is valid.
         """
         while not self._ended.is_set():
             try:
                 await self._fetch_or_wait(window)
-            except (*FAILURES, BrokerUnavailable) as error:
-                busy = why_refused(error) is RejectionReason.UNAVAILABLE
-                away = busy or isinstance(error, BrokerUnavailable) or is_elsewhere(error)
-                if not away or not self._lease.is_sure():
+            except (*CLIENT_ERRORS, BrokerUnavailable) as error:
+                busy = rejection_reason(error) is RejectionReason.UNAVAILABLE
+                transient = busy or isinstance(error, BrokerUnavailable) or may_have_moved(error)
+                if not transient or not self._lease.is_held():
                     raise
-                self._retry_log.warning(REQUEST_FAILED, self._lease.label, explained(self._settings, error))
-                await asyncio.sleep(ASK_SECONDS)
+                self._retry_log.warning(REQUEST_FAILED, self._lease.label, explain_error(self._settings, error))
+                await asyncio.sleep(RETRY_SECONDS)
+
         if self._window is None:
-            raise ShareLost(f"{self._lease.label} may be another member's: its lease ended")
+            raise ShareLost(f"{self._lease.label} may be owned by another consumer: its lease expired")
 
     async def _fetch_or_wait(self, window: StreamWindow) -> None:
-        left = -1
-        if room := min(window.room, self._memory.most):
-            position, entries, left = await self._fetch(NEW, room)
-            if order_of(position) > order_of(self._memory.reached):  # the last answer was lost
-                entries = await self._pending(self._memory.reached)
+        next_retry_ms = -1
+        if count := min(window.capacity, self._state.batch_size):
+            position, entries, next_retry_ms = await self._fetch(NEW_ENTRIES, count)
+            if order_of(position) > order_of(self._state.position):  # the previous reply was lost
+                entries = await self._fetch_pending(self._state.position)
             self._advance(position, entries)
+
             if entries:
-                self._take_in_new(window, entries)
+                self._add_new_entries(window, entries)
                 self._presence.changed.set()
-                if window.passed_over >= MOST_FETCHED:  # else many entries of other groups pile up
+                if window.skipped >= MAX_NEW_BATCH:  # do not let entries for other groups pile up unacknowledged
                     await self.write()
                 return
-        await self.write(renew=not room)
-        await self._pause(window, left)
+
+        await self.write(renew=not count)
+        await self._wait_for_work(window, next_retry_ms)
 
     def _advance(self, position: str, entries: Sequence[tuple[bytes, Fields]]) -> None:
-        """Remember the last of the entries that were just fetched.
+        """Move the remembered position past a fetch, given the group's last delivered id before that fetch.
 
-        position: the last entry that the group had fetched before them.  Raises ShareLost if this member remembers a
-        later one: then the group has gone back in the stream, as it may in a failover.
+        Raises:
+            ShareLost: The group has moved backwards, as it can in a failover.
         """
-        left = self._memory.reached
-        if order_of(position) < order_of(left):
+        expected = self._state.position
+        if order_of(position) < order_of(expected):
             self._check_position(position)
-            raise ShareLost(f"{self._lease.label} is at {position}, and this member left it at {left}")
-        self._memory.reached = entries[-1][0].decode() if entries else position  # somebody may have moved the group
+            raise ShareLost(f"{self._lease.label} is at {position}, but this consumer had read up to {expected}")
 
-    async def _pause(self, window: StreamWindow, left: int) -> None:
-        """Wait for new entries, room in the window, or the next retry.
+        self._state.position = entries[-1][0].decode() if entries else position  # XGROUP SETID may have moved it
 
-        left: the milliseconds until a message outside the stream is due for its retry; -1: there is none.
-        """
-        seconds = min(self._lease.seconds / 3, LOOK_SECONDS)
-        if left >= 0:
-            seconds = min(seconds, left / 1000)
+    async def _wait_for_work(self, window: StreamWindow, next_retry_ms: int) -> None:
+        """Wait for a new entry, capacity in the window, or the next postponed retry (-1 if there is none)."""
+        seconds = min(self._lease.seconds / 3, MAX_POLL_SECONDS)
+        if next_retry_ms >= 0:
+            seconds = min(seconds, next_retry_ms / 1000)
+
         waits: list[Coroutine[Any, Any, object]] = [self._ended.wait()]
-        if window.room:
-            waits.append(self._lease.hear_of_new(self._memory.reached, max(0.005, seconds)))
+        if window.capacity:
+            waits.append(self._lease.wait_for_entry(self._state.position, max(0.005, seconds)))
         else:
             self.settled.clear()
             waits.append(self.settled.wait())
-        tasks = [asyncio.ensure_future(each) for each in waits]
+
+        tasks = [asyncio.ensure_future(wait) for wait in waits]
         try:
-            # Reading ends by itself; a cancelled read would cost its connection
-            limit = None if window.room else seconds
-            await asyncio.wait(tasks, timeout=limit, return_when=asyncio.FIRST_COMPLETED)
+            # Let a blocking read time out on the server, because cancelling it closes its connection
+            timeout = None if window.capacity else seconds
+            await asyncio.wait(tasks, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
         finally:
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
+
         for task in tasks:
             if not task.cancelled():
                 task.result()
@@ -237,105 +274,123 @@ class StreamShare:
     # --- entries ---------------------------------------------------------------------------------------------------
 
     async def _fetch(self, start: str, count: int) -> tuple[str, list[tuple[bytes, Fields]], int]:
-        """Fetch entries as `ShareLease.fetch` does, and set how many the next call may ask for."""
-        asked = time.monotonic()
+        """Call `ShareLease.fetch`, and adapt the batch size to how long it took."""
+        sent_at = time.monotonic()
         try:
-            answer = await self._lease.fetch(start, count)
-        except TimeoutError:  # perhaps the answer is too large
-            self._memory.most = max(1, count // 2)
+            reply = await self._lease.fetch(start, count)
+        except TimeoutError:  # the reply may be too large
+            self._state.batch_size = max(1, count // 2)
             raise
-        if time.monotonic() - asked < QUICK * self._settings.request_timeout_seconds:
-            self._memory.most = min(MOST_FETCHED, 2 * self._memory.most)
-        return answer
 
-    async def _pending(self, start: str) -> list[tuple[bytes, Fields]]:
-        """Return the entries after the entry `start` that the group has fetched and not finished."""
+        if time.monotonic() - sent_at < FAST_REPLY_FRACTION * self._settings.request_timeout_seconds:
+            self._state.batch_size = min(MAX_NEW_BATCH, 2 * self._state.batch_size)
+        return reply
+
+    async def _fetch_pending(self, start: str) -> list[tuple[bytes, Fields]]:
+        """Return the group's pending entries after the id `start`."""
         pending: list[tuple[bytes, Fields]] = []
         while True:
-            count = min(MOST_PENDING, self._memory.most)
+            count = min(MAX_PENDING_BATCH, self._state.batch_size)
             try:
                 _, entries, _ = await self._fetch(start, count)
             except TimeoutError:
-                if count == 1 or not self._lease.is_sure():
+                if count == 1 or not self._lease.is_held():
                     raise
-                continue  # with fewer entries
+                continue  # with a smaller batch
+
             pending += entries
             if len(entries) < count:
                 return pending
             start = entries[-1][0].decode()
 
-    def _take_in_new(self, window: StreamWindow, entries: list[tuple[bytes, Fields]]) -> None:
-        """Move entries that no member has had before from the list to the window."""
+    def _add_new_entries(self, window: StreamWindow, entries: list[tuple[bytes, Fields]]) -> None:
+        """Move entries that were never delivered before from the list into the window."""
         entries.reverse()
-        while entries:  # each entry is freed at once, so that the garbage collector runs less often
-            name, fields = entries.pop()
-            message = usual_message(self._topic, fields) if fields and self._foreign is None else None
+        while entries:  # freeing each entry right away makes the garbage collector run less often
+            entry_id, fields = entries.pop()
+            message = decode_fast(self._topic, fields) if fields and self._foreign is None else None
             if message is None:
-                self._take_in(window, name.decode(), fields, came_back=False)
+                self._add_entry(window, entry_id.decode(), fields, was_pending=False)
             else:
-                window.take_new(message, name.decode())
+                window.add_new(message, entry_id.decode())
 
-    def _take_in(self, window: StreamWindow, name: str, fields: Fields | None, *, came_back: bool) -> None:
+    def _add_entry(self, window: StreamWindow, entry_id: str, fields: Fields | None, *, was_pending: bool) -> None:
         if fields is None:
-            logger.error("%s: somebody removed entry %s before it was handled: it is lost", self._lease.label, name)
-            window.pass_over(name)
+            logger.error("%s: entry %s was deleted before it was handled: it is lost", self._lease.label, entry_id)
+            window.skip(entry_id)
             return
-        notes = own_fields(fields) if fields[-2].startswith(b"reliamq-") else {}  # they are written last
-        message, ours = self._message(name, fields)
-        if message.only_group not in (None, self._group) or notes.get("for", self._group) != self._group:
-            window.pass_over(name)
-            return
-        ours = ours and len(fields) < MOST_FIELDS
-        window.take_in(message, name, attempts_in(notes), ours=ours, came_back=came_back, now=time.monotonic())
 
-    def _message(self, name: str, fields: Fields) -> tuple[Message, bool]:
-        """Return the message in the entry with the id `name`, and whether it may be added to the stream again."""
+        internal = internal_fields(fields) if fields[-2].startswith(b"reliamq-") else {}  # they are written last
+        message, rewritable = self._decode(entry_id, fields)
+        if message.only_group not in (None, self._group) or internal.get("for", self._group) != self._group:
+            window.skip(entry_id)
+            return
+
+        rewritable = rewritable and len(fields) < MAX_FIELDS
+        window.add_fetched(
+            message,
+            entry_id,
+            attempts_in(internal),
+            rewritable=rewritable,
+            was_pending=was_pending,
+            now=time.monotonic(),
+        )
+
+    def _decode(self, entry_id: str, fields: Fields) -> tuple[Message, bool]:
+        """Return the message in an entry, and whether a retry may append it to the stream again."""
         if self._foreign is not None:
-            return read_foreign(self._topic, self._foreign, name, fields), False
+            return decode_external(self._topic, self._foreign, entry_id, fields), False
+
         try:
             return message_of(self._topic, fields), True
-        except (KeyError, ValueError):  # it is delivered all the same (C11)
-            named, place = dict(zip(fields[::2], fields[1::2], strict=False)), f"{self.number}/{name}"
-            unread = foreign_message(self._topic, place, "redis", named.get(DATA, b""), readable(fields))
-            return replace(unread, key=named.get(KEY)), False
+        except (KeyError, ValueError):  # an invalid entry is still delivered (C11)
+            by_name = dict(zip(fields[::2], fields[1::2], strict=False))
+            position = f"{self.number}/{entry_id}"
+            raw = foreign_message(self._topic, position, "redis", by_name.get(DATA, b""), preview_fields(fields))
+            return replace(raw, key=by_name.get(KEY)), False
 
-    # --- telling the server ----------------------------------------------------------------------------------------
+    # --- writing ---------------------------------------------------------------------------------------------------
 
-    async def write(self, *, renew: bool = False, last: bool = False) -> None:
-        """Write the changes in the window to the server.  Raises ShareLost, BrokerUnavailable and redis-py's errors.
+    async def write(self, *, renew: bool = False, release: bool = False) -> None:
+        """Store the window's changes. Raises `ShareLost` and the errors of `Servers.call`.
 
-        renew: renew the lease even without changes.  last: also give the share back.
+        Args:
+            renew: Send the request even if there are no changes, to renew the lease.
+            release: Release the lease.
         """
-        async with self._writing:
+        async with self._write_lock:
             window = self.window
             if window is None:
-                raise ShareLost(f"{self._lease.label} is not this member's any more")
+                raise ShareLost(f"{self._lease.label} is no longer owned by this consumer")
+
             changes = window.changes()
             if not changes and not renew:
                 return
+
             try:
-                await self._lease.write(changes, last=last)
+                await self._lease.write(changes, release=release)
             except ShareLost:
                 self._lose()
                 raise
-            except BaseException:  # perhaps they are written; to write them again does no harm
-                window.not_written(changes)
+            except BaseException:  # the write is in doubt, but it is idempotent
+                window.requeue_changes(changes)
                 raise
 
-    async def _hand_over(self, window: StreamWindow) -> None:
-        """Wait for running handlers, write the last changes, and give the share back."""
+    async def _release(self, window: StreamWindow) -> None:
+        """Wait for running handlers, store the last changes, and release the lease."""
         await self._wait_for_handlers(window)
-        window.release_all()  # no handler has started on these, or will: may_start refuses
-        await self.write(renew=True, last=True)
+        window.release_all()  # their handlers have not started, and may_start prevents it from now on
+        await self.write(renew=True, release=True)
 
     async def _wait_for_handlers(self, window: StreamWindow) -> None:
-        """Keep the lease until running handlers have ended, although another member wants the share."""
+        """Keep renewing the lease of a revoked partition until its running handlers have finished."""
         began = time.monotonic()
         while window.handed and not self._presence.stopping:
-            left = began + SETTLE_SECONDS - time.monotonic()
+            left = began + RELEASE_TIMEOUT_SECONDS - time.monotonic()
             if left <= 0 and not window.started:
                 return
+
             self.settled.clear()
             await wait_for_event(self.settled, min(max(left, 0.1), self._lease.seconds / 3))
-            with suppress(*FAILURES, BrokerUnavailable):  # the last write raises what is still wrong
+            with suppress(*CLIENT_ERRORS, BrokerUnavailable):  # the final write raises if the error persists
                 await self.write(renew=True)

@@ -1,7 +1,7 @@
-"""The messages of one share that a member has in memory, and the changes that it must write to the server.
+"""The pending entries of one partition that a consumer holds in memory, and their unwritten changes.
 
-Nothing here awaits.  `reliamq.parts.window`, which all backends use, decides which message is delivered next.  This
-file adds the ids of stream entries, and the attempts that Redis stores.
+This module does no I/O. `reliamq.parts.window` decides which message is delivered next; this module adds entry ids
+and the attempt state that Redis stores.
 """
 
 from __future__ import annotations
@@ -13,195 +13,231 @@ from dataclasses import dataclass, field
 from reliamq.parts.attempts import NONE, Attempts
 from reliamq.parts.window import Entry, Window
 from reliamq.spi import Message, Retry
-from reliamq_redis.wire.records import fields_of, order_of, text_of
+from reliamq_redis.wire.records import fields_of, format_attempts, order_of
 
-__all__ = ["Changes", "Grant", "Held", "StreamWindow", "order_of"]
+__all__ = ["Changes", "Grant", "StreamEntry", "StreamWindow", "order_of"]
 
-ROOM_BYTES = 16 * 1024 * 1024
-"""When the messages that wait here are larger together, nothing more is fetched."""
-FIRST_TAKEN = 16  # entries, while nobody knows how large they are
+MAX_WINDOW_BYTES = 16 * 1024 * 1024
+"""Fetching pauses while the buffered messages exceed this size."""
+INITIAL_BATCH = 16
+"""How many entries are fetched while their size is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
 class Grant:
-    """What the server tells a member that takes a share.
+    """The stored state of a partition, returned when its lease is acquired.
 
-    is_new: the group was missing on the stream, and now begins at the first entry.
-    position: the id of the last entry that the group has fetched.
-    died: the previous member died, and may have been handling any of the unfinished messages.
-    suspect: entries up to this id may have been in the hands of a member that died, the previous or an earlier one.
-    attempts: the stored attempts, by the id of the entry.
-    ahead: by how many seconds the server's clock is ahead of this process's monotonic clock, at least and at most.
+    Attributes:
+        is_new: Whether the group was missing on the stream, and now starts at the first entry.
+        position: The group's last delivered id.
+        died: Whether the previous owner crashed, possibly while handling any of the pending entries.
+        crash_watermark: Entries up to this id may have been delivered to an owner that crashed, now or earlier.
+        attempts: The stored attempt state, by entry id.
+        clock_offset: The lower and upper bound of the server's clock minus this process's monotonic clock, in seconds.
     """
 
     is_new: bool
     position: str
     died: bool
-    suspect: str
+    crash_watermark: str
     attempts: Mapping[str, Attempts]
-    ahead: tuple[float, float]
+    clock_offset: tuple[float, float]
 
 
-class Held(Entry[Message]):
-    """A message in the window of a share.  id: the id of its stream entry.  ours: the entry is valid, and small enough
-    for reliamq to write it again when the message waits for a retry.
+class StreamEntry(Entry[Message]):
+    """A message in the window.
 
-    It is the entry itself, and not its content, because each object that waits makes work for the garbage collector.
+    This extends `Entry` instead of wrapping the message, because every extra object burdens the garbage collector.
+
+    Attributes:
+        id: The stream entry id.
+        rewritable: Whether the entry is valid and small enough to be written again as a postponed retry.
     """
 
-    __slots__ = ("id", "ours")
+    __slots__ = ("id", "rewritable")
     id: str
-    ours: bool
+    rewritable: bool
 
 
 @dataclass(slots=True)
 class Changes:
-    """What a member must write to the server about the messages of one share.
+    """The changes to a partition that one write stores.
 
-    finished: ids of finished entries.  forgotten: ids of entries whose stored attempts can be removed.
-    attempts: the attempts to store, by the id of the entry.
-    away: messages that wait outside the stream for their retry.  For each: the id of its entry, the milliseconds to
-        wait, and the fields of the entry that the stream gets then.
+    Attributes:
+        acknowledged: The ids of entries to acknowledge.
+        cleared: The ids of entries whose stored attempt state can be deleted.
+        attempts: The attempt state to store, by entry id.
+        postponed: Retries that wait outside the stream: the entry id, the delay in milliseconds, and the fields of the
+            entry to append when the retry is due.
     """
 
-    finished: list[str] = field(default_factory=list)
-    forgotten: list[str] = field(default_factory=list)
+    acknowledged: list[str] = field(default_factory=list)
+    cleared: list[str] = field(default_factory=list)
     attempts: dict[str, Attempts] = field(default_factory=dict)
-    away: list[tuple[str, int, Sequence[bytes]]] = field(default_factory=list)
+    postponed: list[tuple[str, int, Sequence[bytes]]] = field(default_factory=list)
 
     def __bool__(self) -> bool:
-        return bool(self.finished or self.forgotten or self.attempts or self.away)
+        return bool(self.acknowledged or self.cleared or self.attempts or self.postponed)
 
 
 class StreamWindow(Window[Message]):
-    """The unfinished messages of one share that a member has in memory, and the changes that it must write.
+    """Holds up to `prefetch` pending entries of one partition, and collects the changes to write.
 
-    prefetch: how many messages it may have.  passed_over: how many entries for other groups came since the last write.
+    Attributes:
+        skipped: How many entries were skipped since the last write.
     """
 
     def __init__(self, group: str, grant: Grant, *, prefetch: int) -> None:
         super().__init__()
-        self._group, self._grant, self._prefetch = group, grant, prefetch
-        self._restored, self._recorded = dict(grant.attempts), set(grant.attempts)
-        self._positions = itertools.count(1)
-        self._unfinished = self._largest = self.passed_over = 0
-        self._changed: dict[str, Held] = {}
-        self._owed = Changes()
+        self._group = group
+        self._grant = grant
+        self._prefetch = prefetch
 
-    # --- entries that come -----------------------------------------------------------------------------------------
+        self._restored = dict(grant.attempts)  # stored attempt state whose entry has not been fetched yet
+        self._recorded = set(grant.attempts)  # ids that may have attempt state on the server
+        self._positions = itertools.count(1)
+        self._pending_count = 0
+        self._largest = 0
+        self.skipped = 0
+
+        self._changed: dict[str, StreamEntry] = {}
+        self._unwritten = Changes()
+
+    # --- fetched entries -------------------------------------------------------------------------------------------
 
     @property
-    def room(self) -> int:
+    def capacity(self) -> int:
         """How many entries may be fetched now (C10)."""
-        if self._kept_bytes >= ROOM_BYTES:
+        if self._kept_bytes >= MAX_WINDOW_BYTES:
             return 0
-        fitting = (ROOM_BYTES - self._kept_bytes) // self._largest if self._largest else FIRST_TAKEN
-        return min(max(1, fitting), max(0, self._prefetch - self._unfinished))
+        fitting = (MAX_WINDOW_BYTES - self._kept_bytes) // self._largest if self._largest else INITIAL_BATCH
+        return min(max(1, fitting), max(0, self._prefetch - self._pending_count))
 
-    def take_new(self, message: Message, name: str) -> None:
-        """Add a message that the group has fetched for the first time, and whose valid entry carries no attempts."""
-        self.add(self._entry(message, name, True))
+    def add_new(self, message: Message, entry_id: str) -> None:
+        """Add the first delivery of a valid entry that carries no attempt state. This is the fast path."""
+        self.add(self._entry(message, entry_id, True))
 
-    def take_in(
-        self, message: Message, name: str, carried: Attempts, *, ours: bool, came_back: bool, now: float
+    def add_fetched(
+        self, message: Message, entry_id: str, carried: Attempts, *, rewritable: bool, was_pending: bool, now: float
     ) -> None:
-        """Add any message that was just fetched.  name: the id of its entry.  now: monotonic seconds.
+        """Add any fetched entry, and restore its attempt state.
 
-        carried: the attempts stored in the stream entry itself.  came_back: the group had fetched the entry earlier.
+        Args:
+            message: The decoded message.
+            entry_id: The stream entry id.
+            carried: The attempt state in the entry's own fields, which a postponed retry has.
+            rewritable: See `StreamEntry`.
+            was_pending: Whether the entry was recovered from the pending entries list.
+            now: The monotonic time in seconds.
         """
-        entry, written = self._entry(message, name, ours), self._restored.pop(name, None)
-        known = written or carried
-        entry.failures, entry.crashes, entry.apart = known.failures, known.crashes, known.gave_way
-        entry.crashes += self._grant.died and known.begun
-        due = known.due - self._grant.ahead[0]
-        waits = due > now  # nobody has had the message since its retry was stored
-        entry.due = due if waits else 0.0
-        entry.redelivered = came_back and not waits and self._is_suspect(name, written)
-        self.add(entry, waits=entry.apart or (waits and entry.key is None))
-        if written is not None and (self._grant.died or written.begun):
-            self.note(entry)  # the start that was stored has ended, with its process or with the lost share
+        entry = self._entry(message, entry_id, rewritable)
+        stored = self._restored.pop(entry_id, None)
+        attempts = stored or carried
 
-    def _entry(self, message: Message, name: str, ours: bool) -> Held:
-        entry = Held(next(self._positions), message.key, message.size, message)
-        entry.id, entry.ours = name, ours
-        self._unfinished += 1
+        entry.failures = attempts.failures
+        entry.crashes = attempts.crashes
+        entry.apart = attempts.gave_way
+        entry.crashes += self._grant.died and attempts.begun
+
+        due = attempts.due - self._grant.clock_offset[0]
+        waits = due > now  # if so, no handler has seen the message since its retry was stored
+        entry.due = due if waits else 0.0
+        entry.redelivered = was_pending and not waits and self._may_have_crashed(entry_id, stored)
+        self.add(entry, waits=entry.apart or (waits and entry.key is None))
+
+        if stored is not None and (self._grant.died or stored.begun):
+            self.note(entry)  # the recorded attempt ended with a crash or with the loss of the partition
+
+    def _entry(self, message: Message, entry_id: str, rewritable: bool) -> StreamEntry:
+        entry = StreamEntry(next(self._positions), message.key, message.size, message)
+        entry.id = entry_id
+        entry.rewritable = rewritable
+
+        self._pending_count += 1
         if entry.size > self._largest:
             self._largest = entry.size
         return entry
 
-    def _is_suspect(self, name: str, written: Attempts | None) -> bool:
-        """Return whether a process may have died handling an entry.  name: its id.  written: its stored attempts."""
+    def _may_have_crashed(self, entry_id: str, stored: Attempts | None) -> bool:
+        """Return whether a process may have crashed while handling an entry."""
         if self._grant.died:
             return True
-        return written.redelivered if written is not None else order_of(name) <= order_of(self._grant.suspect)
+        return stored.redelivered if stored is not None else order_of(entry_id) <= order_of(self._grant.crash_watermark)
 
-    def pass_over(self, name: str) -> None:
-        """Let the next write finish the entry with the id `name`, which is for another group or was removed."""
-        self._owed.finished.append(name)
-        self.passed_over += 1
+    def skip(self, entry_id: str) -> None:
+        """Acknowledge an entry without delivering it, because it is for another group or was deleted."""
+        self._unwritten.acknowledged.append(entry_id)
+        self.skipped += 1
 
-    def all_came(self) -> None:
-        """Called when the window has all unfinished entries, so that stored attempts at any others can be removed."""
-        self._owed.forgotten += self._restored
+    def finish_recovery(self) -> None:
+        """Clear orphaned attempt state. Call this after all pending entries have been added."""
+        self._unwritten.cleared += self._restored
         self._restored.clear()
 
-    # --- what must be written --------------------------------------------------------------------------------------
+    # --- unwritten changes -----------------------------------------------------------------------------------------
 
-    def note(self, entry: Held) -> None:  # type: ignore[override]  # this window has no other entries
-        """Let the next write store the attempts at a message, or remove them if there are none."""
+    def note(self, entry: StreamEntry) -> None:  # type: ignore[override]  # this window has no other entries
+        """Make the next write store the entry's attempt state, or delete it if it is empty."""
         self._changed[entry.id] = entry
 
-    def forget(self, entry: Held) -> None:  # type: ignore[override]  # as above
-        """Let the next write tell the server that a message is finished."""
-        name = entry.id
-        self._owed.finished.append(name)
-        self._leaves(name)
-        if name in self._recorded:
-            self._owed.forgotten.append(name)
-            self._recorded.discard(name)
+    def forget(self, entry: StreamEntry) -> None:  # type: ignore[override]  # as above
+        """Make the next write acknowledge the entry."""
+        entry_id = entry.id
+        self._unwritten.acknowledged.append(entry_id)
+        self._untrack(entry_id)
+        if entry_id in self._recorded:
+            self._unwritten.cleared.append(entry_id)
+            self._recorded.discard(entry_id)
 
-    def _leaves(self, name: str) -> None:
-        self._changed.pop(name, None)
-        self._unfinished -= 1
+    def _untrack(self, entry_id: str) -> None:
+        self._changed.pop(entry_id, None)
+        self._pending_count -= 1
 
-    def send_away(self, entry: Held, retry: Retry) -> None:
-        """Let a message wait for its retry outside the stream, so that it takes no room in the window (C6)."""
+    def postpone(self, entry: StreamEntry, retry: Retry) -> None:
+        """Move a non-blocking retry out of the stream until it is due, so that it does not occupy the window (C6)."""
         self._unhand(entry)
+
         attempts = Attempts(entry.failures + retry.counts, entry.crashes, gave_way=True)
-        fields = fields_of(entry.content, {"attempts": text_of(attempts), "for": self._group})
-        self._owed.away.append((entry.id, int(retry.delay.total_seconds() * 1000), fields))
-        self._leaves(entry.id)
+        fields = fields_of(entry.content, {"attempts": format_attempts(attempts), "for": self._group})
+        self._unwritten.postponed.append((entry.id, int(retry.delay.total_seconds() * 1000), fields))
+
+        self._untrack(entry.id)
         self._recorded.discard(entry.id)
 
     def changes(self) -> Changes:
-        """Return the changes since the last call, which must be written to Redis."""
-        owed, self._owed, self.passed_over = self._owed, Changes(), 0
-        changed, self._changed = self._changed, {}
-        for name, entry in changed.items():
+        """Return and reset the changes since the last call. The caller must write or requeue them."""
+        unwritten = self._unwritten
+        changed = self._changed
+        self._unwritten = Changes()
+        self._changed = {}
+        self.skipped = 0
+
+        for entry_id, entry in changed.items():
             attempts = self._attempts(entry)
             if attempts != NONE:
-                owed.attempts[name] = attempts
-                self._recorded.add(name)
-            elif name in self._recorded:
-                owed.forgotten.append(name)
-                self._recorded.discard(name)
-        return owed
+                unwritten.attempts[entry_id] = attempts
+                self._recorded.add(entry_id)
+            elif entry_id in self._recorded:
+                unwritten.cleared.append(entry_id)
+                self._recorded.discard(entry_id)
+        return unwritten
 
-    def not_written(self, changes: Changes) -> None:
-        """Take back changes that could not be written, so that `changes` returns them again."""
-        newer = self._owed
-        unfinished = {entry.id: entry for entry in self.entries() if isinstance(entry, Held)}
-        for name in (*changes.attempts, *changes.forgotten):
-            if name in unfinished:
-                self._changed.setdefault(name, unfinished[name])  # with the attempts that it has then
-                self._recorded.add(name)  # perhaps: nobody knows how much was written
-        forgotten = [name for name in (*changes.forgotten, *changes.attempts) if name not in unfinished]
-        self._owed = Changes(
-            finished=changes.finished + newer.finished,
-            forgotten=forgotten + newer.forgotten,
-            away=changes.away + newer.away,
+    def requeue_changes(self, changes: Changes) -> None:
+        """Take back the changes of a failed write, so that the next write repeats them."""
+        newer = self._unwritten
+        pending = {entry.id: entry for entry in self.entries() if isinstance(entry, StreamEntry)}
+        for entry_id in (*changes.attempts, *changes.cleared):
+            if entry_id in pending:
+                self._changed.setdefault(entry_id, pending[entry_id])  # the next write uses its latest attempt state
+                self._recorded.add(entry_id)  # the failed write may have been applied
+
+        cleared = [entry_id for entry_id in (*changes.cleared, *changes.attempts) if entry_id not in pending]
+        self._unwritten = Changes(
+            acknowledged=changes.acknowledged + newer.acknowledged,
+            cleared=cleared + newer.cleared,
+            postponed=changes.postponed + newer.postponed,
         )
 
-    def _attempts(self, entry: Held) -> Attempts:
-        due = (int((entry.due + self._grant.ahead[1]) * 1000) + 1) / 1000 if entry.due else 0.0
+    def _attempts(self, entry: StreamEntry) -> Attempts:
+        due = (int((entry.due + self._grant.clock_offset[1]) * 1000) + 1) / 1000 if entry.due else 0.0
         return Attempts(entry.failures, entry.crashes, entry.begun, entry.apart, due, entry.redelivered)

@@ -1,1 +1,1 @@
-"""Leases for effects outside a database, and distributed locks.  Each change of them is one step on the server."""
+"""Leases for effects outside a database, and distributed locks. Every change is one atomic script call."""

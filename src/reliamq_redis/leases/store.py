@@ -1,4 +1,4 @@
-"""The store of leases for effects outside a database (I3)."""
+"""The lease store for effects outside a database (I3)."""
 
 from __future__ import annotations
 
@@ -6,53 +6,53 @@ from datetime import timedelta
 
 from reliamq.spi import LeaseGrant, LeaseState, ProcessedId
 from reliamq_redis.catalog.names import lease_of
-from reliamq_redis.leases.steps import BUSY, DONE, LeaseSteps
+from reliamq_redis.leases.client import BUSY, DONE, LeaseClient
 
 __all__ = ["RedisLeaseStore"]
 
-IN_DOUBT = 10_000
+MAX_IN_DOUBT = 10_000
 
 
 class RedisLeaseStore:
-    """An `reliamq.spi.IdempotencyStore` on Redis or Valkey."""
+    """A `reliamq.spi.IdempotencyStore` on Redis or Valkey. Requests raise `StoreUnavailable` if they fail."""
 
-    def __init__(self, steps: LeaseSteps) -> None:
-        self._steps = steps
+    def __init__(self, client: LeaseClient) -> None:
+        self._client = client
         self._in_doubt: dict[LeaseGrant, None] = {}
 
     async def acquire(self, identity: ProcessedId, *, lease: timedelta) -> LeaseGrant | LeaseState:
-        """See `reliamq.spi.IdempotencyStore.acquire`.  Raises StoreUnavailable."""
-        said, value = await self._steps.grant(lease_of(identity), lease)
-        if said == DONE:
+        """See `reliamq.spi.IdempotencyStore.acquire`."""
+        status, value = await self._client.grant(lease_of(identity), lease)
+        if status == DONE:
             return LeaseState(done=True, result=value)
-        if said == BUSY:
+        if status == BUSY:
             return LeaseState(done=False, busy_seconds=value / 1000)
         return LeaseGrant(identity, int(value), lease.total_seconds())
 
     async def extend(self, grant: LeaseGrant, *, lease: timedelta) -> bool:
-        """See `reliamq.spi.IdempotencyStore.extend`.  Raises StoreUnavailable."""
-        return await self._steps.renew(lease_of(grant.identity), grant.token, lease)
+        """See `reliamq.spi.IdempotencyStore.extend`."""
+        return await self._client.renew(lease_of(grant.identity), grant.token, lease)
 
     async def complete(self, grant: LeaseGrant, *, result: bytes | None, keep: timedelta) -> bool:
-        """See `reliamq.spi.IdempotencyStore.complete`.  Raises StoreUnavailable: then call it again."""
-        # A call that failed or was cancelled may have completed the effect.  Then the same call again returns True
+        """See `reliamq.spi.IdempotencyStore.complete`. After `StoreUnavailable`, call it again."""
+        # A failed or cancelled call may have been applied, in which case repeating it must return True
         again = grant in self._in_doubt
-        self._doubt(grant)
-        done = await self._steps.complete(lease_of(grant.identity), grant.token, result, keep, again=again)
+        self._record_in_doubt(grant)
+
+        done = await self._client.complete(lease_of(grant.identity), grant.token, result, keep, again=again)
         self._in_doubt.pop(grant, None)
         return done
 
-    def _doubt(self, grant: LeaseGrant) -> None:
-        """Remember that `complete` was called, so that the same call can return True after an error."""
+    def _record_in_doubt(self, grant: LeaseGrant) -> None:
         self._in_doubt[grant] = None
-        if len(self._in_doubt) > IN_DOUBT:
+        if len(self._in_doubt) > MAX_IN_DOUBT:
             del self._in_doubt[next(iter(self._in_doubt))]
 
     async def abandon(self, grant: LeaseGrant) -> None:
-        """See `reliamq.spi.IdempotencyStore.abandon`.  Raises StoreUnavailable: then the lease ends by itself."""
-        await self._steps.renew(lease_of(grant.identity), grant.token, timedelta())
+        """See `reliamq.spi.IdempotencyStore.abandon`. After `StoreUnavailable`, the lease simply expires."""
+        await self._client.renew(lease_of(grant.identity), grant.token, timedelta())
 
     async def clean(self, *, limit: int) -> int:
-        """Remove nothing and return 0, because the server itself removes old leases."""
+        """Return 0, because old leases expire through their TTL."""
         del limit
         return 0

@@ -1,5 +1,7 @@
-"""Lua scripts for the Redis server, which runs no other command during a script (Redis documentation, "Scripting").
-The comment at the top of each script says what it takes and returns.
+"""Lua scripts, which Redis runs atomically (Redis documentation, "Scripting").
+
+The comment at the top of each script documents its keys, arguments and reply. Nothing stored depends on a script's
+digest, and a server that has not cached a script is sent its source.
 """
 
 from __future__ import annotations
@@ -11,12 +13,18 @@ __all__ = ["Script", "script"]
 
 
 class Script:
-    """A Lua script.  text: its source.  digest: the name by which a server remembers the script after running it."""
+    """A Lua script.
+
+    Attributes:
+        text: The source, for `EVAL`.
+        digest: The SHA-1 of the source, for `EVALSHA`.
+    """
 
     __slots__ = ("digest", "name", "text")
 
     def __init__(self, name: str, text: str) -> None:
-        self.name, self.text = name, text
+        self.name = name
+        self.text = text
         self.digest = sha1(text.encode(), usedforsecurity=False).hexdigest()
 
     def __repr__(self) -> str:
@@ -24,5 +32,5 @@ class Script:
 
 
 def script(name: str) -> Script:
-    """Read a Lua script.  name: the name of its file without `.lua`."""
+    """Load the script in the file `<name>.lua`."""
     return Script(name, files(__name__).joinpath(f"{name}.lua").read_text())

@@ -1,8 +1,8 @@
--- Mark an effect as done, unless a later lease was granted or the effect is done already.
+-- Mark an effect as done, unless a later lease was granted or the effect is already done.
 -- KEYS: the lease.
--- ARGV: the token, the milliseconds for which the mark is kept, '1' if the answer to the same step was lost (then a
--- mark by this token counts as a success), the result if there is one.
--- Returns 1, or 0.
+-- ARGV: the fencing token; how many milliseconds to keep the record; '1' if this repeats a call whose reply was lost,
+-- in which case a completion under the same token counts as success; the result, if there is one.
+-- Returns 1 on success, otherwise 0.
 local state = redis.call('HMGET', KEYS[1], 'token', 'done')
 local newest = tonumber(state[1] or 0)
 if newest > tonumber(ARGV[1]) or (state[2] and (newest < tonumber(ARGV[1]) or ARGV[3] ~= '1')) then

@@ -1,7 +1,7 @@
--- Store what a topic is declared with, unless it is declared already, and add its groups.
--- KEYS: the topic's facts, the set of its groups.
--- ARGV: how many names and values of facts follow, these, the names of groups.
--- Returns the facts that are stored then.
+-- Store a topic's configuration unless it already exists, and register its consumer groups.
+-- KEYS: the topic's configuration hash, the set of its groups.
+-- ARGV: the number of configuration fields and values, those fields and values, the group names.
+-- Returns the stored configuration.
 local count = tonumber(ARGV[1])
 for place = 2, count, 2 do
   redis.call('HSETNX', KEYS[1], ARGV[place], ARGV[place + 1])

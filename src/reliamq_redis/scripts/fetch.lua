@@ -1,15 +1,15 @@
--- Fetch entries of a share, renew its lease, and bring back late retries that are due.
--- KEYS: the stream, the share's state, the times of late retries, their messages.
--- ARGV: the group, the token, the milliseconds of the lease, the number of the last write that the member knows of,
--- where to begin ('>': new entries), how many entries at most.
--- Returns false if another member has the share, or if a failover forgot that write.  Else: the last entry that the
--- group had fetched before, the entries, the milliseconds until the next late retry is due (-1: there is none), and the
--- number of this write (0: nothing was fetched).
+-- Renew a partition's lease, append its due postponed retries to the stream, and read entries.
+-- KEYS: the stream, the partition's state hash, the due times of postponed retries, their entries.
+-- ARGV: the consumer group, the fencing token, the lease in milliseconds, the last write number that the consumer has
+-- seen, the start id ('>' for new entries), the maximum number of entries.
+-- Returns false if another consumer owns the partition, or if that write was lost in a failover. Otherwise: the
+-- group's last delivered id before this call; the entries; the milliseconds until the next postponed retry (-1 if there
+-- is none); the number of this write (0 if no entry was read).
 local state = redis.call('HMGET', KEYS[2], 'token', 'writes')
 if state[1] ~= ARGV[2] or tonumber(state[2] or 0) < tonumber(ARGV[4]) then
   return false
 end
-redis.call('HDEL', KEYS[2], '-')  -- as in acquire.lua
+redis.call('HDEL', KEYS[2], '-')  -- a no-op write; see acquire.lua
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 redis.call('HSET', KEYS[2], 'until', now + ARGV[3], 'renewed', now)
@@ -34,8 +34,8 @@ local first = redis.call('ZRANGE', KEYS[3], 0, 0, 'WITHSCORES')
 if first[2] then
   left = math.max(0, first[2] - now)
 end
--- A fetch counts as a write.  If a restore undoes it, the member's acknowledgements are refused, because new entries
--- may have the same ids
+-- A fetch counts as a write. If a restore undoes it, the consumer's acknowledgements must be rejected, because new
+-- entries may reuse the same ids.
 local entries = read and read[1][2] or {}
 local written = #entries > 0 and redis.call('HINCRBY', KEYS[2], 'writes', 1) or 0
 return {position, entries, left, written}

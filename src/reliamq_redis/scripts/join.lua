@@ -1,9 +1,10 @@
--- Say that a member is there, and return who is.
--- KEYS: the group's members.  ARGV: the member, the milliseconds until it counts as gone unless it calls again.
+-- Record a consumer's heartbeat, and return the live consumers of its group.
+-- KEYS: the sorted set of the group's consumers, scored by expiry time.
+-- ARGV: the consumer's name, the milliseconds until it expires without another heartbeat.
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 redis.call('ZREMRANGEBYSCORE', KEYS[1], '-inf', now)
--- If the clock steps back, a dead member must not stay for longer.  A live member renews its own time.
+-- Cap all expiry times, so that a dead consumer does not linger after the clock steps back
 for _, member in ipairs(redis.call('ZRANGEBYSCORE', KEYS[1], now + ARGV[2] + 1, '+inf')) do
   redis.call('ZADD', KEYS[1], now + ARGV[2], member)
 end

@@ -1,6 +1,7 @@
--- Let messages of another program's stream wait for their retry beside one of reliamq's.  This may be repeated.
--- KEYS: the times of that stream's late retries, their messages; fetch.lua brings them into the stream.
--- ARGV: for each message: a name for it, the milliseconds until it is due, how many fields and values follow, these.
+-- Store the long retries of an external stream with a partition of the return topic. Idempotent.
+-- KEYS: the due times of that partition's postponed retries, their entries. fetch.lua appends them when they are due.
+-- ARGV, for each message: a unique name, the delay in milliseconds, the number of fields and values, those fields and
+-- values.
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 local place = 1

@@ -1,9 +1,9 @@
--- Add messages to a stream, each unless no group would receive it.
+-- Append messages to a stream, except those that no consumer group would receive.
 -- KEYS: the stream.
--- ARGV: for each message: the only group that receives it, '' for all, or ' ' if it needs none; the number of its
--- chain or 0, how many fields and values follow, these.
--- Returns for each message: the id of its entry; false if no group would receive it; 0 if a message before it in its
--- chain was not stored; or the server's error.
+-- ARGV, for each message: its target group ('' for all groups, ' ' if no group is required); its chain number, or 0;
+-- the number of fields and values; those fields and values. A chain is the messages of one key that must stay in order.
+-- Returns, for each message: its entry id; false if it is unroutable; 0 if it was skipped because an earlier message of
+-- its chain failed; or the server's error.
 local groups, any = {}, false
 if redis.call('EXISTS', KEYS[1]) == 1 then
   for _, info in ipairs(redis.call('XINFO', 'GROUPS', KEYS[1])) do

@@ -1,8 +1,9 @@
--- Renew a lease, or give it back, unless a later lease was granted or its effect is done.
--- This also restores a lease that a failover has forgotten.
+-- Renew or release a lease, unless a later lease was granted or its effect is done.
+-- This also restores a lease that was lost in a failover.
 -- KEYS: the lease.
--- ARGV: its token, its milliseconds ('0': give it back), the milliseconds for which it is remembered after that.
--- Returns 1, or 0.
+-- ARGV: the fencing token, the lease in milliseconds ('0' releases it), how many milliseconds to keep the record after
+-- it expires.
+-- Returns 1 on success, otherwise 0.
 local state = redis.call('HMGET', KEYS[1], 'token', 'done')
 if state[2] or tonumber(state[1] or 0) > tonumber(ARGV[1]) then
   return 0

@@ -1,8 +1,8 @@
--- Remove entries that every group has finished and that are older than the topic keeps them.
+-- Trim entries that every consumer group has acknowledged and that are older than the topic's retention.
 -- KEYS: the stream.
--- ARGV: the milliseconds for which entries are kept, how many are removed at most, the names of the declared groups.
--- Returns how many entries were removed, the oldest entry that a group has not finished ('': there is none), and that
--- group.  Returns -1 if a group is missing: nobody knows what it has finished, and so nothing is removed.
+-- ARGV: the retention in milliseconds, the maximum number of entries to remove, the names of the declared groups.
+-- Returns the number removed, the oldest id that some group has not acknowledged ('' if there is none), and that group.
+-- The number is -1 if a declared group is missing: its progress is unknown, so nothing is removed.
 if redis.call('EXISTS', KEYS[1]) == 0 then
   return {-1, '', ''}
 end
@@ -39,7 +39,7 @@ if limit == nil then
 end
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
-local kept = string.format('%.0f-0', math.max(0, now - ARGV[1]))  -- 0: the topic keeps entries for ever
+local kept = string.format('%.0f-0', math.max(0, now - ARGV[1]))  -- 0 if the retention is unlimited
 local removed = redis.call('XTRIM', KEYS[1], 'MINID', '~', less(kept, limit) and kept or limit, 'LIMIT', ARGV[2])
 local newest = redis.call('XREVRANGE', KEYS[1], '+', '-', 'COUNT', 1)[1]
 if not newest or less(newest[1], limit) then

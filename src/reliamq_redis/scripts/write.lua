@@ -1,22 +1,23 @@
--- Write what became of entries, unless another member has the share.  This may be repeated.
--- KEYS: the stream, the share's state, its attempts, the times of late retries, their messages.
--- ARGV: the group, the token, the milliseconds of the lease ('0': give the share back), the number of the last write
--- that the member knows of; then lists, each after its length: finished entries, entries whose attempts are removed,
--- entries with their attempts (two values each); then for each late retry: its entry, the milliseconds until it is due,
--- how many fields and values follow, these.
--- Returns the number of this write.  Returns 0 if another member has the share, or if a failover forgot the last write.
+-- Store a consumer's acknowledgements, attempts and postponed retries, and renew its lease. Idempotent.
+-- KEYS: the stream, the partition's state hash, its attempts hash, the due times of postponed retries, their entries.
+-- ARGV: the consumer group, the fencing token, the lease in milliseconds ('0' releases it), the last write number that
+-- the consumer has seen. Then three lists, each preceded by its length: ids to acknowledge, ids whose attempts are
+-- deleted, and pairs of id and attempts. Then, for each postponed retry: its entry id, the delay in milliseconds, the
+-- number of fields and values, those fields and values.
+-- Returns the number of this write, or 0 if another consumer owns the partition or a write was lost in a failover.
 local state = redis.call('HMGET', KEYS[2], 'token', 'writes')
 if state[1] ~= ARGV[2] or tonumber(state[2] or 0) < tonumber(ARGV[4]) then
   return 0
 end
-redis.call('HDEL', KEYS[2], 'died')  -- what follows from it is written here; the first write, as in acquire.lua
+-- This write stores the crash counts. It is also the first write that maxmemory allows; see acquire.lua.
+redis.call('HDEL', KEYS[2], 'died')
 local time = redis.call('TIME')
 local now = time[1] * 1000 + math.floor(time[2] / 1000)
 local place = 5
 local function list(width, change)
   local count = tonumber(ARGV[place]) * width
   local first, last = place + 1, place + count
-  for start = first, last, 4000 do  -- more values than one call can have
+  for start = first, last, 4000 do  -- unpack() can pass only a limited number of values
     change(start, math.min(last, start + 3999))
   end
   place = last + 1

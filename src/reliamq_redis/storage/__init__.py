@@ -1,1 +1,1 @@
-"""Declares topics and groups, and removes messages that every group has finished."""
+"""Declares topics and consumer groups, and trims acknowledged entries."""

@@ -1,7 +1,7 @@
-"""Removes stream entries that every group has finished and that are older than the topic's retention (C9).
+"""Trims entries that every consumer group has acknowledged and that are older than the topic's retention (C9).
 
-The oldest entry that some group has not finished stays, with all entries after it.  So a group that stands still makes
-the server keep everything, and a worker says so in its log.
+The oldest unacknowledged entry is kept, and so is every later entry. A stalled group therefore makes the stream grow
+without limit, and consumers log a warning about it.
 """
 
 from __future__ import annotations
@@ -11,59 +11,67 @@ import time
 from collections.abc import Collection
 
 from reliamq_redis.catalog.names import stream_of
-from reliamq_redis.catalog.topics import TopicFacts, groups_of
+from reliamq_redis.catalog.topics import TopicConfig, read_declared_groups
 from reliamq_redis.scripts import script
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.servers import Servers
 
-__all__ = ["Trimming"]
+__all__ = ["Trimmer"]
 
 logger = logging.getLogger("reliamq.redis")
+
 TRIM = script("trim")
-AT_ONCE, MOST_ROUNDS = 10_000, 100
-STANDS_STILL_SECONDS = 86_400.0
-"""A group stands still when its oldest entry is so much older than the topic's retention."""
+TRIM_BATCH_SIZE = 10_000
+MAX_TRIM_BATCHES = 100
+STALL_SECONDS = 86_400.0
+"""A group is stalled when its oldest unacknowledged entry exceeds the topic's retention by this much."""
 
 
-class Trimming:
-    """Removes entries that every group has finished.  Each member does so now and then, in the streams that it has."""
+class Trimmer:
+    """Trims a topic's streams. Each consumer periodically trims the partitions that it owns."""
 
-    def __init__(self, servers: Servers, settings: RedisSettings, topic: str, facts: TopicFacts) -> None:
-        self._servers, self._topic = servers, topic
-        self._kept = facts.retention_seconds
-        self._every = settings.trim_interval_seconds
-        self._next = time.monotonic() + self._every
-        self._told: dict[str, float] = {}
+    def __init__(self, servers: Servers, settings: RedisSettings, topic: str, config: TopicConfig) -> None:
+        self._servers = servers
+        self._topic = topic
+        self._retention = config.retention_seconds
+        self._interval = settings.trim_interval_seconds
+        self._next_run = time.monotonic() + self._interval
+        self._warned_at: dict[str, float] = {}
 
-    async def run(self, lanes: Collection[int]) -> None:
-        """If it is time, remove old entries from the streams with these numbers.  Raises like `Servers.call`."""
-        if time.monotonic() < self._next:
+    async def run(self, share_numbers: Collection[int]) -> None:
+        """Trim these partitions if the interval has elapsed. Raises the errors of `Servers.call`."""
+        if time.monotonic() < self._next_run:
             return
-        self._next = time.monotonic() + self._every
-        groups = sorted(await groups_of(self._servers, self._topic))
-        for lane in lanes:
-            await self._trim(lane, groups)
+        self._next_run = time.monotonic() + self._interval
 
-    async def _trim(self, lane: int, groups: Collection[str]) -> None:
-        stream = stream_of(self._topic, lane)
-        for _ in range(MOST_ROUNDS):
-            arguments = [int(self._kept * 1000), AT_ONCE, *groups]
+        groups = sorted(await read_declared_groups(self._servers, self._topic))
+        for share_number in share_numbers:
+            await self._trim(share_number, groups)
+
+    async def _trim(self, share_number: int, groups: Collection[str]) -> None:
+        stream = stream_of(self._topic, share_number)
+        for _ in range(MAX_TRIM_BATCHES):
+            arguments = [int(self._retention * 1000), TRIM_BATCH_SIZE, *groups]
             removed, oldest, group = await self._servers.run(TRIM, [stream], arguments)
             if removed <= 0:
                 break
+
         if removed < 0:
-            logger.error("%s: group '%s' is missing; nothing is removed", stream, group.decode())
+            logger.error("%s: consumer group '%s' is missing, so the stream is not trimmed", stream, group.decode())
             return
         if oldest:
-            self._say_who_stands_still(group.decode(), int(oldest.split(b"-")[0]) / 1000)
+            self._warn_if_stalled(group.decode(), int(oldest.split(b"-")[0]) / 1000)
 
-    def _say_who_stands_still(self, group: str, oldest: float) -> None:
-        """Warn, once a day, of a group that stands still.  oldest: the Unix time of its oldest unfinished entry."""
+    def _warn_if_stalled(self, group: str, oldest: float) -> None:
+        """Warn at most once a day. `oldest` is the Unix time of the group's oldest unacknowledged entry."""
         now = time.time()
-        if oldest + self._kept + STANDS_STILL_SECONDS > now or self._told.get(group, 0.0) > now - STANDS_STILL_SECONDS:
+        if oldest + self._retention + STALL_SECONDS > now or self._warned_at.get(group, 0.0) > now - STALL_SECONDS:
             return
-        self._told[group] = now
+
+        self._warned_at[group] = now
         logger.warning(
-            "topic '%s': group '%s' has not finished an entry of %s; the server keeps everything since",
-            *(self._topic, group, time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(oldest))),
+            "topic '%s': group '%s' has not acknowledged an entry from %s, so no later entry can be trimmed",
+            self._topic,
+            group,
+            time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(oldest)),
         )

@@ -1,1 +1,1 @@
-"""Connections to the Redis servers, and the format of stream entries and errors."""
+"""Connections to Redis, the encoding of stream entries, and error translation."""

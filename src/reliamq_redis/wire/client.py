@@ -1,7 +1,7 @@
-"""Makes redis-py's clients, one for each server.
+"""Creates the redis-py client for one server.
 
-They never repeat a command, and trust only the certificates that the settings allow.  All private parts of redis-py
-that reliamq uses are here; `tests/backends/redis/test_client.py` names them.
+The client never retries a command, and trusts only the configured certificate authorities. Every use of redis-py's
+private API is in this module, and is covered by `tests/backends/redis/test_client.py`.
 """
 
 from __future__ import annotations
@@ -24,55 +24,56 @@ from reliamq_redis.settings import RedisSettings
 __all__ = ["Address", "close_clients", "make_client"]
 
 Address = tuple[str, int]
-MOST_CONNECTIONS = 300
-"""A share waits on one connection and writes on another: 64 streams, and what else there is."""
+MAX_CONNECTIONS = 300
+"""Enough for 64 partitions, each with a blocking read and a write in progress, plus other requests."""
 
 
 def make_client(settings: RedisSettings, context: ssl.SSLContext | None, address: Address) -> Redis:
-    """Make a client for one server, without connecting.  context: for TLS; None: the connection is not encrypted."""
+    """Create a client without connecting. If `context` is None, it does not use TLS."""
     secret = settings.password
     options: dict[str, Any] = {
-        "connection_class": _Plain,
+        "connection_class": _HiredisConnection,
         "client_name": "reliamq",
         "db": settings.database,
         "socket_connect_timeout": settings.request_timeout_seconds,
-        "socket_timeout": None,  # each answer has a limit of its own
+        "socket_timeout": None,  # each request has its own timeout
         "retry": ClientRetry(NoBackoff(), 0),
-        # With these notifications the client uses idle connections without a look whether they have ended
+        # With maintenance notifications enabled, redis-py reuses idle connections without checking that they are open
         "maint_notifications_config": MaintNotificationsConfig(enabled=False),
     }
     if secret is not None:
         options |= {"username": settings.username, "password": secret.get_secret_value()}
     if context is not None:
-        options |= {"connection_class": _Encrypted, "context": context}
+        options |= {"connection_class": _TlsConnection, "context": context}
+
     host, port = address
-    return Redis.from_pool(ConnectionPool(host=host, port=port, max_connections=MOST_CONNECTIONS, **options))
+    return Redis.from_pool(ConnectionPool(host=host, port=port, max_connections=MAX_CONNECTIONS, **options))
 
 
-class _Plain(Connection):
-    """A connection that lets hiredis write the arguments of scripts, of which there may be one for each message."""
+class _HiredisConnection(Connection):
+    """Encodes script calls with hiredis, because they can have several arguments per message."""
 
     def pack_command(self, *command: Any) -> list[bytes]:
-        """Return a command as the server reads it.  redis-py alone would take ten times as long."""
+        """Encode a command. redis-py's own encoder is ten times slower."""
         return [pack_command(command)] if command[0] == "EVALSHA" else super().pack_command(*command)
 
 
-class _Encrypted(_Plain, SSLConnection):
-    """A connection that uses the TLS context of reliamq's settings instead of the one that redis-py makes."""
+class _TlsConnection(_HiredisConnection, SSLConnection):
+    """Uses reliamq's TLS context instead of the one that redis-py builds."""
 
     def __init__(self, *, context: ssl.SSLContext, **options: Any) -> None:
         super().__init__(**options)
-        self.ssl_context.context = context  # redis-py's own trusts the system's authorities besides ca_file
+        self.ssl_context.context = context  # redis-py's context also trusts the system CAs when ca_file is set
 
     async def disconnect(self, nowait: bool = False, *details: Any, **named: Any) -> None:
-        """End the connection.  nowait: without waiting until the server closes its side."""
-        if nowait and self._writer is not None:  # redis-py alone would wait all the same
+        """Close the connection. With `nowait`, do not wait for the server to close its side."""
+        if nowait and self._writer is not None:  # redis-py would still wait for the TLS shutdown
             self._writer.transport.abort()
         await super().disconnect(nowait, *details, **named)
 
 
 async def close_clients(clients: Sequence[Redis]) -> None:
-    """Close all these clients within a limited time, also when the caller is cancelled."""
+    """Close the clients within a time limit, even if the caller is cancelled."""
     await close_in_time(_close(clients), "a connection")
 
 

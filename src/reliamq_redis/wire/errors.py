@@ -1,4 +1,4 @@
-"""Translates the errors of a Redis server into outcomes of messages, and into text that says what to do."""
+"""Classifies Redis errors, and translates them into message outcomes and actionable error text."""
 
 from __future__ import annotations
 
@@ -19,152 +19,183 @@ from reliamq.parts.connecting import causes_of, why_no_connection
 from reliamq.spi import NotPermitted, Rejection, RejectionReason
 from reliamq_redis.settings import Deployment, RedisSettings
 
-__all__ = ["FAILURES", "explained", "is_elsewhere", "is_forbidden", "is_hopeless", "is_of_replica", "not_permitted"]
-__all__ += ["not_sent", "refused", "said", "why_not_connected", "why_refused"]
+__all__ = [
+    "CLIENT_ERRORS",
+    "error_text",
+    "explain_connection_error",
+    "explain_error",
+    "is_permanent",
+    "is_permission_error",
+    "is_replica_error",
+    "may_have_moved",
+    "not_permitted",
+    "reject_refused",
+    "reject_unsent",
+    "rejection_reason",
+]
 
-FAILURES = (RedisError, OSError, TimeoutError)
-"""The errors of redis-py and the network when a server, or the way to it, fails."""
-ELSEWHERE = (
-    *("READONLY", "MOVED", "ASK", "CLUSTERDOWN", "MASTERDOWN", "TRYAGAIN", "LOADING", "BUSYLOADING"),
-    "NOREPLICAS",  # its replicas may have another primary by now
-    "UNBLOCKED",  # the answer to a wait that was ended; the write before it may be stored
+CLIENT_ERRORS = (RedisError, OSError, TimeoutError)
+"""What redis-py and the network raise when a request fails."""
+
+TOPOLOGY_CODES = (
+    "READONLY",
+    "MOVED",
+    "ASK",
+    "CLUSTERDOWN",
+    "MASTERDOWN",
+    "TRYAGAIN",
+    "LOADING",
+    "BUSYLOADING",
+    "NOREPLICAS",  # the replicas may follow a new primary by now
+    "UNBLOCKED",  # a blocked wait was aborted; the write before it may be stored
 )
-"""First words of errors by which a server says that it does not hold the data now, or may not change it.  It has done
-nothing then (Redis documentation, "Cluster specification", "Replication").
+"""Error codes of a server that does not currently serve a key, or may not write it. The command had no effect (Redis
+documentation, "Cluster specification" and "Replication").
 """
-NO_PRIMARY = "cannot be used with replica"
-"""Part of the answer of a replica to WAIT and WAITAOF."""
-NOT_NOW = ("MISCONF", "BUSY", "UNKILLABLE", *ELSEWHERE)
-FORBIDDEN_IN_SCRIPT = ("The user executing the script can't", "ACL failure in script")
-"""First words of Redis and of Valkey when a command in a script is not permitted."""
-IN_SCRIPT = re.compile(r"^(Error running script \(call to \w+\): )?(@user_script: ?\d+: )+-?")
-"""Redis 6 puts this before the error of a command in a script."""
+TRANSIENT_CODES = ("MISCONF", "BUSY", "UNKILLABLE", *TOPOLOGY_CODES)
+
+WAIT_ON_REPLICA = "cannot be used with replica"
+"""Part of the error that a replica returns for `WAIT` and `WAITAOF`."""
+SCRIPT_ACL_ERRORS = ("The user executing the script can't", "ACL failure in script")
+"""How the errors of Redis and Valkey begin when the ACL denies a command inside a script."""
+SCRIPT_ERROR_PREFIX = re.compile(r"^(Error running script \(call to \w+\): )?(@user_script: ?\d+: )+-?")
+"""Redis 6 prefixes the error of a command inside a script with this."""
 
 
-def _text(error: BaseException) -> str:
-    return IN_SCRIPT.sub("", str(error))
+def _strip_script_prefix(error: BaseException) -> str:
+    return SCRIPT_ERROR_PREFIX.sub("", str(error))
 
 
-def _word(error: BaseException) -> str:
-    """Return the first word of a server's error, such as `READONLY`, which says what kind of error it is."""
+def _error_code(error: BaseException) -> str:
+    """Return the first word of a server error, such as `READONLY`. redis-py turns some codes into exception classes."""
     name = type(error).__name__.removesuffix("Error").upper()
-    return _text(error).partition(" ")[0] if type(error) is ResponseError else name
+    return _strip_script_prefix(error).partition(" ")[0] if type(error) is ResponseError else name
 
 
-def is_of_replica(error: BaseException) -> bool:
-    """Return whether a replica gave the error, because only its primary may do what it was asked."""
-    return _word(error) == "READONLY" or NO_PRIMARY in str(error)
+def is_replica_error(error: BaseException) -> bool:
+    """Return whether a replica rejected a command that only a primary accepts."""
+    return _error_code(error) == "READONLY" or WAIT_ON_REPLICA in str(error)
 
 
-def is_elsewhere(error: BaseException) -> bool:
-    """Return whether the error means that another server may hold the data by now."""
+def may_have_moved(error: BaseException) -> bool:
+    """Return whether the error suggests that another server now serves the key, as after a failover or resharding."""
     return (
-        _word(error) in ELSEWHERE
-        or is_of_replica(error)
+        _error_code(error) in TOPOLOGY_CODES
+        or is_replica_error(error)
         or isinstance(error, ClientConnectionError | ClientTimeoutError | OSError | TimeoutError)
     )
 
 
-def is_forbidden(error: BaseException) -> bool:
-    """Return whether the error says that the user lacks a right."""
+def is_permission_error(error: BaseException) -> bool:
+    """Return whether the ACL denied the command."""
     return (
         isinstance(error, NoPermissionError | AuthorizationError)
-        or _word(error) == "NOPERM"
-        or (isinstance(error, ResponseError) and _text(error).startswith(FORBIDDEN_IN_SCRIPT))
+        or _error_code(error) == "NOPERM"
+        or (isinstance(error, ResponseError) and _strip_script_prefix(error).startswith(SCRIPT_ACL_ERRORS))
     )
 
 
-def not_permitted(settings: RedisSettings, what: str, error: BaseException) -> NotPermitted:
-    """Return an error that says how to grant the missing right with `ACL SETUSER`.  what: what reliamq was doing."""
-    command = re.search(r"'([\w|]+)' command", str(error))
-    right = f"+{command[1]}" if command else "~reliamq:*" if " key" in str(error) else "RIGHT"
-    remedy = f"ACL SETUSER {settings.username or 'default'} {right} (docs/redis.md has all rights)"
-    return NotPermitted(settings.url, f"{what}: {said(error)}", remedy)
+def not_permitted(settings: RedisSettings, operation: str, error: BaseException) -> NotPermitted:
+    """Return an error with the `ACL SETUSER` command that grants the missing permission."""
+    if command := re.search(r"'([\w|]+)' command", str(error)):
+        acl_rule = f"+{command[1]}"
+    elif " key" in str(error):
+        acl_rule = "~reliamq:*"
+    else:
+        acl_rule = "PERMISSION"
+
+    remedy = f"ACL SETUSER {settings.username or 'default'} {acl_rule} (docs/redis.md lists all required permissions)"
+    return NotPermitted(settings.url, f"{operation}: {error_text(error)}", remedy)
 
 
-def is_hopeless(settings: RedisSettings, error: BaseException) -> bool:
-    """Return whether the error stays until somebody mends its cause, such as a wrong user or URL."""
+def is_permanent(settings: RedisSettings, error: BaseException) -> bool:
+    """Return whether retrying cannot help, as with wrong credentials or a wrong URL."""
     return any(
-        is_forbidden(one) or isinstance(one, AuthenticationError) or _why_another_kind(settings, one)
-        for one in causes_of(error)
+        is_permission_error(cause) or isinstance(cause, AuthenticationError) or _explain_mismatch(settings, cause)
+        for cause in causes_of(error)
     )
 
 
-def not_sent(settings: RedisSettings, message_id: str, what: str, error: BaseException) -> Rejection:
-    """Return the rejection of a message that was not sent.  what: what failed, in words.  error: the cause."""
-    reason = RejectionReason.REFUSED if is_forbidden(error) else RejectionReason.UNAVAILABLE
-    return Rejection(message_id, reason, f"{what}: {explained(settings, error)}", _cause(settings, what, error))
+def reject_unsent(settings: RedisSettings, message_id: str, summary: str, error: BaseException) -> Rejection:
+    """Return the rejection of a message that was never sent. Its detail starts with `summary`."""
+    reason = RejectionReason.REFUSED if is_permission_error(error) else RejectionReason.UNAVAILABLE
+    detail = f"{summary}: {explain_error(settings, error)}"
+    return Rejection(message_id, reason, detail, _rejection_cause(settings, summary, error))
 
 
-def refused(settings: RedisSettings, message_id: str, error: BaseException) -> Rejection:
-    """Return the rejection of a message that the server refused to store.  error: the server's answer."""
-    detail = f"the server refuses it: {explained(settings, error)}"
-    return Rejection(message_id, why_refused(error), detail, _cause(settings, "storing it", error))
+def reject_refused(settings: RedisSettings, message_id: str, error: BaseException) -> Rejection:
+    """Return the rejection of a message for which the server replied with `error`."""
+    detail = f"the server rejected it: {explain_error(settings, error)}"
+    return Rejection(message_id, rejection_reason(error), detail, _rejection_cause(settings, "storing it", error))
 
 
-def _cause(settings: RedisSettings, what: str, error: BaseException) -> BaseException:
-    """Return a rejection's cause: NotPermitted if a right is missing, else `error`.  what: what reliamq was doing."""
+def _rejection_cause(settings: RedisSettings, operation: str, error: BaseException) -> BaseException:
     # NotPermitted tells the outbox not to park the message
-    return not_permitted(settings, what, error) if is_forbidden(error) else error
+    return not_permitted(settings, operation, error) if is_permission_error(error) else error
 
 
-def why_refused(error: BaseException) -> RejectionReason:
-    """Return why the server did not store a message.  error: the server's answer."""
-    word = _word(error)
-    if isinstance(error, OutOfMemoryError) or word == "OOM":
+def rejection_reason(error: BaseException) -> RejectionReason:
+    """Classify the server's error reply to a write."""
+    code = _error_code(error)
+    if isinstance(error, OutOfMemoryError) or code == "OOM":
         return RejectionReason.STORAGE_FULL
-    if is_forbidden(error) or isinstance(error, AuthenticationError):
+    if is_permission_error(error) or isinstance(error, AuthenticationError):
         return RejectionReason.REFUSED
-    if word in NOT_NOW:
+    if code in TRANSIENT_CODES:
         return RejectionReason.UNAVAILABLE
     return RejectionReason.INVALID
 
 
-def said(error: BaseException) -> str:
-    """Return the error as text, without the arguments of the command."""
+def error_text(error: BaseException) -> str:
+    """Return the error's message without the arguments of the command."""
     if isinstance(error, TimeoutError | ClientTimeoutError):
-        return "no answer in time"
-    # An old server repeats what it does not know, and that may be the password
+        return "the request timed out"
+
+    # An old server echoes the arguments of an unknown command, which may include the password
     return str(error).partition(", with args beginning with")[0] or repr(error)
 
 
-def explained(settings: RedisSettings, error: BaseException) -> str:
-    """Return a server's error as one sentence: what happened, why, and what to do."""
+def explain_error(settings: RedisSettings, error: BaseException) -> str:
+    """Describe an error in one sentence: what happened, why, and what to do."""
     user = settings.username or "default"
     if isinstance(error, AuthenticationError):
         if settings.password is None:
-            return "it asks for a user and a password; write user:password@, or set 'username' and 'password'"
-        return f"it refuses user '{user}': wrong user name or password"
-    if is_forbidden(error):
-        return f"user '{user}' may not do that: {said(error)} (ACL SETUSER; docs/redis.md says what reliamq needs)"
+            return "the server requires authentication; write user:password@, or set 'username' and 'password'"
+        return f"authentication failed for user '{user}': wrong user name or password"
+
+    if is_permission_error(error):
+        hint = "grant it with ACL SETUSER; docs/redis.md lists all required permissions"
+        return f"user '{user}' lacks a permission: {error_text(error)} ({hint})"
+
     for cause in causes_of(error):
         if why := why_no_connection(settings, cause, "redis"):
             return why
-    return _why_another_kind(settings, error) or said(error)
+
+    return _explain_mismatch(settings, error) or error_text(error)
 
 
-def why_not_connected(settings: RedisSettings, error: BaseException) -> str:
-    """Return in one sentence why no connection to a server could be made, and what to do."""
+def explain_connection_error(settings: RedisSettings, error: BaseException) -> str:
+    """Like `explain_error`, for an error while connecting. Adds a hint if a TLS mismatch may be the cause."""
     if isinstance(error, TimeoutError | ClientTimeoutError):
-        return "it does not answer in time" + ("; if that is not its TLS port, write redis://" if settings.tls else "")
+        return "the connection timed out" + ("; if this is not a TLS port, write redis://" if settings.tls else "")
     if any(isinstance(cause, ConnectionResetError) for cause in causes_of(error)):
-        return "it ends the connection" + ("" if settings.tls else "; if that is its TLS port, write rediss://")
-    return explained(settings, error)
+        return "the server reset the connection" + ("" if settings.tls else "; if this is a TLS port, write rediss://")
+    return explain_error(settings, error)
 
 
-def _why_another_kind(settings: RedisSettings, error: BaseException) -> str:
-    """Return why the settings do not fit the server, such as `redis://` for a Cluster, or else an empty text."""
+def _explain_mismatch(settings: RedisSettings, error: BaseException) -> str:
+    """Describe how the settings do not match the server, such as `redis://` for a Cluster. Empty for other errors."""
     text = str(error)
-    if _word(error) == "MOVED" and settings.deployment is not Deployment.CLUSTER:
-        return "it is a node of a Cluster; write redis+cluster://"
+    if _error_code(error) == "MOVED" and settings.deployment is not Deployment.CLUSTER:
+        return "the server is a Cluster node; write redis+cluster://"
     if "cluster support disabled" in text:
-        return "it is no node of a Cluster; write redis:// or redis+sentinel://"
+        return "the server is not a Cluster node; write redis:// or redis+sentinel://"
     if "unknown command 'SENTINEL'" in text:
-        return "it is no Sentinel; write redis://"
+        return "the server is not a Sentinel; write redis://"
     if "No such master" in text:
-        return f"it watches no primary of the name '{settings.primary}'"
+        return f"the Sentinel does not monitor a primary named '{settings.primary}'"
     if "DB index is out of range" in text:
-        return f"it has no database {settings.database}"
-    if _word(error) == "WRONGTYPE":
-        return "a key of that name is another program's; give the topic another name, or use another 'database'"
+        return f"the server has no database {settings.database}"
+    if _error_code(error) == "WRONGTYPE":
+        return "a key of that name exists with a different type; rename the topic, or use another 'database'"
     return ""

@@ -1,8 +1,8 @@
-"""Converts messages to entries of a Redis stream, and back.
+"""Converts between messages and stream entries.
 
-CloudEvents does not say how to write an event to Redis.  So reliamq stores each attribute in a field of the same name,
-the body in `data`, and the key in `partitionkey`.  A user's headers have the prefix `header-`, and fields that
-only reliamq needs have `reliamq-`.  Any other field is read as a header.
+CloudEvents has no binding for Redis. reliamq stores each attribute in a field of the same name, the body in `data`, and
+the key in `partitionkey`. User headers have the prefix `header-`, and internal fields have the prefix `reliamq-`. Any
+other field is read as a header.
 """
 
 from __future__ import annotations
@@ -16,33 +16,55 @@ from reliamq.parts.attempts import NONE, Attempts
 from reliamq.spi import Message, message_from_attributes, rfc3339
 from reliamq.spi.messages import NO_HEADERS, format_sequence, is_structured
 
-__all__ = ["Fields", "attempts_in", "fields_of", "message_of", "order_of", "own_fields", "pairs_of", "read_attempts"]
-__all__ += ["encoded", "readable", "text_of", "usual_message"]
+__all__ = [
+    "Fields",
+    "attempts_in",
+    "decode_fast",
+    "encoded",
+    "fields_of",
+    "format_attempts",
+    "internal_fields",
+    "message_of",
+    "order_of",
+    "pairs_of",
+    "parse_attempts",
+    "preview_fields",
+]
 
 Fields = Sequence[bytes]
-"""Names and values, in turn."""
-DATA, KEY = b"data", b"partitionkey"
-HEADER, OURS = "header-", "reliamq-"
+"""Alternating field names and values."""
+
+DATA = b"data"
+KEY = b"partitionkey"
+HEADER_PREFIX = "header-"
+INTERNAL_PREFIX = "reliamq-"
 ATTRIBUTES = {
     name.encode(): name for name in ("id", "type", "source", "time", "datacontenttype", "sequence", "onlygroup")
 }
-ALSO_WRITTEN = frozenset({b"specversion"})
+IGNORED_FIELDS = frozenset({b"specversion"})
 ALWAYS_WRITTEN = [b"specversion", b"type", b"source", b"datacontenttype", b"id", b"time", DATA]
-USUAL_NAMES = ([*ALWAYS_WRITTEN, KEY], [*ALWAYS_WRITTEN, KEY, b"sequence"], ALWAYS_WRITTEN)
-"""The names of the fields that `fields_of` returns for most messages, in its order."""
-LONGEST_READABLE, MOST_READABLE = 400, 50
-FURTHEST = 1e15
-PARTS = 6
+COMMON_LAYOUTS = ([*ALWAYS_WRITTEN, KEY], [*ALWAYS_WRITTEN, KEY, b"sequence"], ALWAYS_WRITTEN)
+"""The field names, in order, that `fields_of` produces for most messages."""
+
+MAX_PREVIEW_LENGTH = 400
+MAX_PREVIEW_FIELDS = 50
+ATTEMPTS_VALUE_LIMIT = 1e15
+ATTEMPTS_VALUE_COUNT = 6
 
 
-def fields_of(message: Message, more: Mapping[str, str] | None = None) -> list[bytes]:
-    """Return the fields of the stream entry for a message.  more: further fields, which get the prefix `reliamq-`.
+def fields_of(message: Message, internal: Mapping[str, str] | None = None) -> list[bytes]:
+    """Return the fields of the stream entry for a message.
 
-    Raises ValueError if a text cannot be written as UTF-8.
+    Args:
+        message: The message.
+        internal: Additional fields, which get the prefix `reliamq-`.
+
+    Raises:
+        ValueError: A string cannot be encoded as UTF-8.
     """
-    # Spelt out, and not made from cloudevent_attributes, because every message pays for it
+    # This is the hot path, so it does not go through cloudevent_attributes
     fields = [
-        *_fields_of_kind(message.type, message.source, message.content_type),
+        *_constant_fields(message.type, message.source, message.content_type),
         b"id",
         message.id.encode(),
         b"time",
@@ -57,14 +79,14 @@ def fields_of(message: Message, more: Mapping[str, str] | None = None) -> list[b
     if message.only_group is not None:
         fields += (b"onlygroup", message.only_group.encode())
     if message.headers:
-        fields += _prefixed(HEADER, message.headers)
-    if more:
-        fields += _prefixed(OURS, more)
+        fields += _prefixed(HEADER_PREFIX, message.headers)
+    if internal:
+        fields += _prefixed(INTERNAL_PREFIX, internal)
     return fields
 
 
 @lru_cache(maxsize=1000)
-def _fields_of_kind(message_type: str, source: str, content_type: str) -> list[bytes]:
+def _constant_fields(message_type: str, source: str, content_type: str) -> list[bytes]:
     named = {"specversion": "1.0", "type": message_type, "source": source, "datacontenttype": content_type}
     return _prefixed("", named)
 
@@ -74,16 +96,17 @@ def _prefixed(prefix: str, named: Mapping[str, str]) -> list[bytes]:
 
 
 def encoded(parts: Iterable[str | bytes]) -> list[bytes]:
-    """Return names and values as bytes.  Raises ValueError if a text cannot be written as UTF-8."""
+    """Encode names and values as UTF-8. Raises `ValueError` if that is impossible."""
     return [part.encode() if isinstance(part, str) else part for part in parts]
 
 
-def usual_message(topic: str, fields: Fields) -> Message | None:
-    """Return what `message_of` returns, in a third of the time, if reliamq wrote the entry in the usual way.
+def decode_fast(topic: str, fields: Fields) -> Message | None:
+    """Decode an entry with one of the common layouts, three times as fast as `message_of`.
 
-    Returns None for any other entry, such as one with headers, for a single group, or with fields for reliamq's use.
+    Returns:
+        The message, or None for any other entry, such as one with headers, a target group or internal fields.
     """
-    if fields[::2] not in USUAL_NAMES or not fields[9] or not fields[11].endswith(b"+00:00"):
+    if fields[::2] not in COMMON_LAYOUTS or not fields[9] or not fields[11].endswith(b"+00:00"):
         return None
     try:
         return Message(
@@ -99,17 +122,18 @@ def usual_message(topic: str, fields: Fields) -> Message | None:
             None,
             NO_HEADERS,
         )
-    except ValueError:  # message_of decides what becomes of it
+    except ValueError:  # leave invalid entries to message_of
         return None
 
 
 def message_of(topic: str, fields: Fields) -> Message:
-    """Return the message in a stream entry.  Raises KeyError, ValueError if the fields do not make a message."""
+    """Return the message in a stream entry. Raises `KeyError` or `ValueError` if the entry is not a valid message."""
     attributes: dict[str, str] = {}
     headers: dict[str, str] = {}
     key: bytes | None = None
     body = b""
     content_type = ""
+
     values = iter(fields)
     for name, value in zip(values, values, strict=False):
         attribute = ATTRIBUTES.get(name)
@@ -119,8 +143,8 @@ def message_of(topic: str, fields: Fields) -> Message:
             body = value
         elif name == KEY:
             key = value
-        elif name not in ALSO_WRITTEN and not name.startswith(b"reliamq-"):
-            headers[_text(name).removeprefix(HEADER)] = _text(value)
+        elif name not in IGNORED_FIELDS and not name.startswith(b"reliamq-"):
+            headers[_text(name).removeprefix(HEADER_PREFIX)] = _text(value)
             if name.lower() == b"content-type":
                 content_type = _text(value)
 
@@ -130,63 +154,65 @@ def message_of(topic: str, fields: Fields) -> Message:
 
 
 def _text(part: bytes) -> str:
-    """Decode the name or value of a field, also if another program wrote bytes that are not text."""
+    """Decode a field's name or value, even if an external producer wrote invalid UTF-8."""
     return part.decode(errors="backslashreplace")
 
 
-def own_fields(fields: Fields) -> dict[str, str]:
-    """Return the fields that reliamq added for its own use, without their prefix `reliamq-`."""
+def internal_fields(fields: Fields) -> dict[str, str]:
+    """Return reliamq's internal fields, without their prefix."""
     values = iter(fields)
     return {
-        _text(name).removeprefix(OURS): _text(value)
+        _text(name).removeprefix(INTERNAL_PREFIX): _text(value)
         for name, value in zip(values, values, strict=False)
         if name.startswith(b"reliamq-")
     }
 
 
-def readable(fields: Fields) -> dict[str, str]:
-    """Return the fields of a stream entry as text for people, cut so that they fit into a dead letter."""
+def preview_fields(fields: Fields) -> dict[str, str]:
+    """Return an entry's fields as text, truncated to fit into a dead letter."""
     values = iter(fields)
-    texts = {_text(name): _text(value)[:LONGEST_READABLE] for name, value in zip(values, values, strict=False)}
-    return dict(list(texts.items())[:MOST_READABLE])
+    texts = {_text(name): _text(value)[:MAX_PREVIEW_LENGTH] for name, value in zip(values, values, strict=False)}
+    return dict(list(texts.items())[:MAX_PREVIEW_FIELDS])
 
 
-def order_of(name: bytes | str) -> tuple[int, int]:
-    """Return the id of a stream entry as two numbers, milliseconds and a counter, which sort as Redis sorts entries."""
-    time, _, number = (name.decode() if isinstance(name, bytes) else name).partition("-")
+def order_of(entry_id: bytes | str) -> tuple[int, int]:
+    """Parse an entry id into its milliseconds and sequence number, which compare in stream order."""
+    time, _, number = (entry_id.decode() if isinstance(entry_id, bytes) else entry_id).partition("-")
     return int(time), int(number or 0)
 
 
-def pairs_of(answer: Any) -> dict[str, Any]:
-    """Return an answer that consists of names and their values, such as that of `XINFO`, as a dictionary."""
-    # It is a map or a list, depending on the version of the protocol
-    pairs = answer.items() if isinstance(answer, dict) else zip(answer[::2], answer[1::2], strict=True)
+def pairs_of(reply: Any) -> dict[str, Any]:
+    """Convert a reply of names and values, such as that of `XINFO`, to a dictionary."""
+    # RESP3 returns a map, and RESP2 a flat array
+    pairs = reply.items() if isinstance(reply, dict) else zip(reply[::2], reply[1::2], strict=True)
     return {name.decode() if isinstance(name, bytes) else str(name): value for name, value in pairs}
 
 
 # --- attempts ---------------------------------------------------------------------------------------------------------
 
 
-def text_of(attempts: Attempts) -> str:
-    """Return the attempts at a message as text for Redis: six whole numbers with commas between."""
-    one, due = attempts, round(attempts.due * 1000)
-    return ",".join(
-        str(int(part)) for part in (one.failures, one.crashes, one.begun, one.gave_way, due, one.redelivered)
-    )
+def format_attempts(attempts: Attempts) -> str:
+    """Serialize a message's attempt state as six comma-separated integers."""
+    due = round(attempts.due * 1000)
+    parts = (attempts.failures, attempts.crashes, attempts.begun, attempts.gave_way, due, attempts.redelivered)
+    return ",".join(str(int(part)) for part in parts)
 
 
-def read_attempts(text: str) -> Attempts:
-    """Read the text that `text_of` makes.  Raises ValueError if reliamq did not write the text."""
+def parse_attempts(text: str) -> Attempts:
+    """Parse the output of `format_attempts`. Raises `ValueError` for anything else."""
     parts = [int(part) for part in text.split(",")]
-    if len(parts) < PARTS or not all(0 <= part < FURTHEST for part in parts):  # a later version may know more
-        raise ValueError(f"no attempts: {text[:100]!r}")
-    failures, crashes, begun, gave_way, due, redelivered = parts[:PARTS]
-    return Attempts(failures, crashes, bool(begun), bool(gave_way), due / 1000, bool(redelivered))
+
+    # Extra values are allowed, because a later version may add some
+    if len(parts) < ATTEMPTS_VALUE_COUNT or not all(0 <= part < ATTEMPTS_VALUE_LIMIT for part in parts):
+        raise ValueError(f"invalid attempt state: {text[:100]!r}")
+
+    failures, crashes, begun, non_blocking, due, redelivered = parts[:ATTEMPTS_VALUE_COUNT]
+    return Attempts(failures, crashes, bool(begun), bool(non_blocking), due / 1000, bool(redelivered))
 
 
-def attempts_in(notes: Mapping[str, str]) -> Attempts:
-    """Return the attempts that are stored in a stream entry itself.  notes: what `own_fields` returned for it."""
+def attempts_in(internal: Mapping[str, str]) -> Attempts:
+    """Return the attempt state that an entry carries in its `internal_fields`."""
     try:
-        return read_attempts(notes["attempts"]) if "attempts" in notes else NONE
+        return parse_attempts(internal["attempts"]) if "attempts" in internal else NONE
     except ValueError:
         return NONE

@@ -21,7 +21,7 @@ from reliamq.runtime.tasks import end_tasks, run_shielded
 from reliamq.spi import BrokerUnavailable
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.client import Address, close_clients, make_client
-from reliamq_redis.wire.errors import FAILURES, is_hopeless, why_not_connected
+from reliamq_redis.wire.errors import CLIENT_ERRORS, explain_connection_error, is_permanent
 
 __all__ = ["Sentinels", "lookup_failed"]
 
@@ -29,7 +29,7 @@ logger = logging.getLogger("reliamq.redis")
 
 REFRESH_SECONDS = 3.0
 DOWN = frozenset({"s_down", "o_down"})
-"""Flags by which a Sentinel says that a primary does not answer it (Redis documentation, "Sentinel")."""
+"""The flags with which a Sentinel marks an unreachable primary (Redis documentation, "Sentinel")."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,7 +48,7 @@ class _View:
 
 
 class Sentinels:
-    """The Sentinels that a URL names.
+    """The Sentinels listed in the URL.
 
     Args:
         settings: The settings of the backend.
@@ -78,7 +78,7 @@ class Sentinels:
             self._start_lookup()
         return self._primary
 
-    def forget(self) -> None:
+    def invalidate(self) -> None:
         """Make the next call of `primary` wait for a lookup."""
         self._primary = None
 
@@ -123,7 +123,7 @@ class Sentinels:
         async def record_answer(sentinel: Address) -> None:
             try:
                 views[sentinel] = await self._ask(sentinel)
-            except FAILURES as error:
+            except CLIENT_ERRORS as error:
                 errors[sentinel] = error
 
         sentinels = set(self._settings.addresses)
@@ -148,7 +148,7 @@ class Sentinels:
                 state = await self._clients[sentinel].execute_command("SENTINEL MASTER", self._settings.primary)
         except AuthenticationError as error:
             user = self._sentinel_settings.username or "default"
-            hint = f"the Sentinel does not know user '{user}' with that password"
+            hint = f"authentication to the Sentinel failed for user '{user}'"
             raise ClientConnectionError(f"{hint}; set 'sentinel_username' and 'sentinel_password'") from error
 
         flags = set(state["flags"].split(","))
@@ -162,12 +162,12 @@ class Sentinels:
 
 def lookup_failed(settings: RedisSettings, errors: Mapping[Address, Exception]) -> BrokerUnavailable:
     """Return the error for a lookup that no server could answer, given the error of each server."""
-    details = [f"{host}:{port}: {why_not_connected(settings, error)}" for (host, port), error in errors.items()]
-    failure = BrokerUnavailable(settings.url, "; ".join(details))
+    details = [f"{host}:{port}: {explain_connection_error(settings, error)}" for (host, port), error in errors.items()]
+    combined = BrokerUnavailable(settings.url, "; ".join(details))
 
     # The failure is permanent only if it is permanent for every server.
-    failure.__cause__ = min(errors.values(), key=lambda error: is_hopeless(settings, error))
-    return failure
+    combined.__cause__ = min(errors.values(), key=lambda error: is_permanent(settings, error))
+    return combined
 
 
 def _log_failure(lookup: asyncio.Task[Address]) -> None:

@@ -51,7 +51,7 @@ def variants(pairs: Sequence[Any], names: Sequence[object], values: Sequence[obj
 @given(usual)
 def test_a_usual_message_comes_back_from_redis_as_it_was(message: Message) -> None:
     """P4"""
-    assert redis.usual_message("t", redis.fields_of(message)) == message
+    assert redis.decode_fast("t", redis.fields_of(message)) == message
 
 
 @given(usual)
@@ -66,10 +66,10 @@ def test_an_odd_entry_of_redis_is_read_in_the_general_way_or_with_the_same_resul
         pairs = list(zip(fields[::2], fields[1::2], strict=True))
         for variant in variants(pairs, [name.encode() for name in ODD_NAMES], ODD_VALUES):
             odd = [part for pair in variant for part in pair]
-            if (message := redis.usual_message("t", odd)) is not None:
+            if (message := redis.decode_fast("t", odd)) is not None:
                 assert message == redis.message_of("t", odd)
                 assert message.only_group is None
-                assert not redis.own_fields(odd)
+                assert not redis.internal_fields(odd)
 
 
 def test_an_odd_record_of_kafka_is_read_in_the_general_way_or_with_the_same_result() -> None:

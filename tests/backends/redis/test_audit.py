@@ -24,10 +24,10 @@ from reliamq import DurabilityError, Reliamq
 from reliamq.parts.rules import Audit, Rule
 from reliamq.settings import Settings
 from reliamq.spi import Ack, BrokerUnavailable, Durability, Finding, GroupSpec, Severity, TopicSpec
-from reliamq_redis.audit.rules import AFTER_FAILOVER, SERVER, rules_for_copies, words_of
-from reliamq_redis.audit.servers import Server, copies_of, states_of, values_for_failover
-from reliamq_redis.audit.topic import Stream, unread_entries
-from reliamq_redis.catalog.dead_letters import ORDER
+from reliamq_redis.audit.rules import AFTER_FAILOVER, SERVER, fix_placeholders, replication_rules
+from reliamq_redis.audit.servers import ServerInfo, replica_set_of, replica_states, values_for_failover
+from reliamq_redis.audit.topic import StreamInfo, unread_entries
+from reliamq_redis.catalog.dead_letters import DEAD_LETTER_INDEX
 from reliamq_redis.catalog.names import ShareKeys, TopicKeys, stream_of
 from reliamq_redis.consuming.subscription import open_subscription
 from reliamq_redis.publisher import open_publisher
@@ -58,7 +58,7 @@ def own_pair(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFa
 @pytest.fixture
 def pair(own_pair: OwnPair, monkeypatch: pytest.MonkeyPatch) -> Iterator[OwnPair]:
     """The pair, mended after the test."""
-    monkeypatch.setattr("reliamq_redis.audit.audit.PAUSE_SECONDS", 0.0)
+    monkeypatch.setattr("reliamq_redis.audit.audit.RECHECK_SECONDS", 0.0)
     yield own_pair
     own_pair.mend()
 
@@ -255,7 +255,7 @@ async def test_replicas_that_are_missing_are_named(pair: OwnPair, own: RedisSett
 
     pair.replica.process.kill()
     (finding,) = await of_setting(own, orders, "replicas online")
-    assert (finding.severity, finding.found) == (LOSES, "0 (there is none)")
+    assert (finding.severity, finding.found) == (LOSES, "0 (no replicas)")
     eased = severities(await audited(own, orders, durability=FSYNCED))
     assert (RISKS, "replicas online") in eased  # a single machine is accepted there, loudly
 
@@ -276,13 +276,13 @@ CONFIG = {"appendfsync": "always", "no-appendfsync-on-rewrite": "no", "min-repli
 WAITS = frozenset({"WAIT", "WAITAOF"})
 
 
-def server(waits: frozenset[str] | None = WAITS, config: dict[str, str] | None = None, **info: Any) -> Server:
+def server(waits: frozenset[str] | None = WAITS, config: dict[str, str] | None = None, **info: Any) -> ServerInfo:
     """A server in order, but for these answers."""
-    return Server(("a", 1), {**INFO, **info}, {**CONFIG, **(config or {})}, waits)
+    return ServerInfo(("a", 1), {**INFO, **info}, {**CONFIG, **(config or {})}, waits)
 
 
-def judge(rules: Iterable[Rule], told: Server) -> list[tuple[Severity, str]]:
-    audit = Audit(REPLICATED, **words_of(read_settings("redis://a", {})))
+def judge(rules: Iterable[Rule], told: ServerInfo) -> list[tuple[Severity, str]]:
+    audit = Audit(REPLICATED, **fix_placeholders(read_settings("redis://a", {})))
     audit.check(rules, {"a:1": told.values()}, kind="server", untold="Ask.")
     return [(one.severity, one.setting) for one in audit.findings]
 
@@ -306,8 +306,8 @@ def test_a_fault_of_a_replica_counts_one_step_less_than_on_its_primary() -> None
 
 def test_only_replicas_count_that_are_there_and_can_confirm() -> None:
     silent, coming = {**INFO["slave1"], "lag": 11}, {**INFO["slave1"], "state": "wait_bgsave"}
-    alone = Server(("a", 1), {name: value for name, value in INFO.items() if "slave" not in name}, CONFIG, WAITS)
-    started = Server(alone.address, {**alone.info, "uptime_in_seconds": 3}, CONFIG, WAITS)
+    alone = ServerInfo(("a", 1), {name: value for name, value in INFO.items() if "slave" not in name}, CONFIG, WAITS)
+    started = ServerInfo(alone.address, {**alone.info, "uptime_in_seconds": 3}, CONFIG, WAITS)
     both, keeps_nothing = {("b", 1), ("c", 1)}, server(config={"appendfsync": "no"})
     planted = [
         (server(), both, {}, None),
@@ -315,16 +315,16 @@ def test_only_replicas_count_that_are_there_and_can_confirm() -> None:
         (server(slave1=silent), both, {}, "1 (b:1 is online, c:1 is silent for 11 s)"),
         (server(slave1=coming), both, {}, "1 (b:1 is online, c:1 is wait_bgsave)"),
         (server(), both | {("d", 1)}, {}, None),
-        (server(), both, {("c", 1): keeps_nothing}, "1 (b:1 is online, c:1 is online, without keeping it on its disk)"),
+        (server(), both, {("c", 1): keeps_nothing}, "1 (b:1 is online, c:1 is online, but does not fsync)"),
         (server(frozenset({"WAIT"})), both, {("c", 1): keeps_nothing}, None),
-        (alone, set(), {}, "0 (there is none)"),
-        (started, set(), {}, "0 (there is none)"),
+        (alone, set(), {}, "0 (no replicas)"),
+        (started, set(), {}, "0 (no replicas)"),
     ]
     settings = read_settings("redis+sentinel://s1,s2,s3/orders", {"replicas": 2})
     for told, known, seen, found in planted:
-        copies = copies_of(told, states_of(told, known), seen)
-        audit = Audit(REPLICATED, **words_of(settings))
-        audit.check(rules_for_copies(settings), {"a:1": values_for_failover(told, copies, settings, 2)}, kind="server")
+        copies = replica_set_of(told, replica_states(told, known), seen)
+        audit = Audit(REPLICATED, **fix_placeholders(settings))
+        audit.check(replication_rules(settings), {"a:1": values_for_failover(told, copies, settings, 2)}, kind="server")
         online = [one for one in audit.findings if one.setting == "replicas online"]
         assert [one.found for one in online] == ([] if found is None else [found])
         # A start waits where replicas may come by themselves
@@ -342,9 +342,9 @@ def test_entries_are_missed_only_where_the_group_must_have_had_them() -> None:
         counts = {} if added is None else {"entries-added": added}
         group = {"last-delivered-id": delivered, "entries-read": read}
         groups = {"g": group, "other": {"last-delivered-id": other}}
-        return unread_entries(Stream("stream", {**info, **counts}, groups), "g")
+        return unread_entries(StreamInfo("stream", {**info, **counts}, groups), "g")
 
-    removed = "removed by somebody (XTRIM, XDEL)"
+    removed = "removed externally (XTRIM, XDEL)"
     assert judged("8-0", added=5, length=2, delivered="5-0", read=3) == "kept"
     assert judged("9-0", added=5, length=1, delivered="5-0", read=3) == removed
     assert judged(None, added=5, length=0, delivered="5-0", read=3) == removed
@@ -406,10 +406,10 @@ async def test_a_topic_that_is_missing_or_was_declared_otherwise_is_named(pair: 
         (LOSES, "durability", "fsynced"),
         (NOTE, "lanes", "1"),
     ]
-    pair.primary("HSET", TopicKeys(topic).facts, "lanes", "3")
+    pair.primary("HSET", TopicKeys(topic).config, "lanes", "3")
     ((severity, setting, found),) = await said_of(own, topic)
     assert (severity, setting) == (LOSES, "topic")
-    assert "3 lanes" in found
+    assert "3 partitions" in found
 
 
 async def test_groups_and_streams_that_are_missing_are_named(pair: OwnPair) -> None:
@@ -420,14 +420,14 @@ async def test_groups_and_streams_that_are_missing_are_named(pair: OwnPair) -> N
     topic = await declare(settings, "g", "h")
     first, second = (stream_of(topic, lane) for lane in range(2))
     pair.primary("SREM", TopicKeys(topic).groups, "h")
-    assert await said_of(settings, topic, "g", "h") == [(RISKS, "group", "not among them")]
+    assert await said_of(settings, topic, "g", "h") == [(RISKS, "group", "not registered")]
 
     pair.primary("XGROUP", "DESTROY", second, "g")
     assert await said_of(settings, topic) == [(LOSES, "group", f"missing (stream '{second}')")]
     pair.primary("DEL", first)
     assert await said_of(settings, topic, "h") == [
         (LOSES, "streams", f"missing (stream '{first}')"),
-        (RISKS, "group", "not among them"),
+        (RISKS, "group", "not registered"),
         (RISKS, "group", "missing"),  # g: somebody may be declaring it at this moment
     ]
 
@@ -436,19 +436,19 @@ async def test_keys_that_expire_or_are_another_programs_are_named_and_the_comman
     pair: OwnPair, own: RedisSettings, orders: str
 ) -> None:
     topic, lane = TopicKeys(orders), ShareKeys(orders, 0, "g")
-    pair.primary("ZADD", ORDER, 1, "a")
+    pair.primary("ZADD", DEAD_LETTER_INDEX, 1, "a")
     pair.primary("HSET", lane.state, "a", "b")
-    for key in (topic.facts, topic.groups, lane.stream, lane.state, ORDER):
+    for key in (topic.config, topic.groups, lane.stream, lane.state, DEAD_LETTER_INDEX):
         pair.primary("EXPIRE", key, 1000)
     found = await of_setting(own, orders, "expires")
     assert {one.severity for one in found} == {LOSES}
     assert {one.subject for one in found} == {f"topic {orders}", "dead letters"}
-    for key in (topic.facts, topic.groups, lane.stream, lane.state, ORDER):
+    for key in (topic.config, topic.groups, lane.stream, lane.state, DEAD_LETTER_INDEX):
         assert any(key in one.found + one.fix for one in found)
         pair.primary("PERSIST", key)
     run(found[0].fix)
 
-    for key in (topic.members("g"), lane.stream, topic.facts):
+    for key in (topic.members("g"), lane.stream, topic.config):
         pair.primary("SET", key, "somebody's")
         (finding,) = await of_setting(own, orders, "type")
         assert finding.severity is LOSES
@@ -456,7 +456,7 @@ async def test_keys_that_expire_or_are_another_programs_are_named_and_the_comman
         assert UNSEEN not in {severity for severity, _, _ in await said_of(own, orders)}
         run(finding.fix)
         assert await of_setting(own, orders, "type") == []
-    pair.primary("DEL", ORDER)
+    pair.primary("DEL", DEAD_LETTER_INDEX)
 
 
 # --- what somebody removed --------------------------------------------------------------------------------------------
@@ -490,7 +490,7 @@ async def test_entries_that_were_removed_unread_are_named_until_somebody_has_see
         pair.primary("XTRIM", stream, "MAXLEN", 0 if how == "XTRIM all" else 3)
 
     (finding,) = await of_setting(own, orders, "unread entries")
-    assert (finding.severity, finding.found) == (LOSES, f"removed by somebody (XTRIM, XDEL) ({stream})")
+    assert (finding.severity, finding.found) == (LOSES, f"removed externally (XTRIM, XDEL) ({stream})")
     run(finding.fix)
     assert await said_of(own, orders) == []
     if how == "XTRIM all":
@@ -555,7 +555,7 @@ async def test_sentinels_that_are_away_are_named_and_so_is_a_replica_that_only_t
     found = {(one.subject, one.setting): one for one in await audited(settings, topic)}
     assert found[f"replica {name}", "settings"].severity is UNSEEN
     (finding,) = [one for one in found.values() if one.setting == "replicas online"]
-    assert (finding.severity, finding.found) == (LOSES, f"0 ({name} is away)")
+    assert (finding.severity, finding.found) == (LOSES, f"0 ({name} is disconnected)")
 
 
 async def test_a_cluster_that_lacks_a_part_of_the_data_is_named_and_its_topics_are_unseen(
@@ -583,7 +583,7 @@ async def test_an_audit_names_a_slot_whose_move_was_broken_off(whole: RedisServe
     """S2: with its keys the topic is elsewhere."""
     settings = read_settings(whole.cluster_url, {"lanes": 1})
     topic = await declare(settings, "g")
-    key = TopicKeys(topic).facts
+    key = TopicKeys(topic).config
     source, _ = holder(whole, key)
     target = next(node for node in primaries(whole) if node is not source)
     with whole.client(source) as here, whole.client(target) as there:

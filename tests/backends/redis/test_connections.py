@@ -12,7 +12,7 @@ import anyio.lowlevel
 import pytest
 
 from reliamq_redis.settings import RedisSettings, read_settings
-from reliamq_redis.wire.errors import FAILURES
+from reliamq_redis.wire.errors import CLIENT_ERRORS
 from reliamq_redis.wire.servers import Servers, open_servers
 from tests.support.servers.redis import RedisServers
 
@@ -51,7 +51,7 @@ async def test_an_answer_to_a_handshake_that_was_broken_off_is_nobodys(
         await anyio.sleep(0.1)
         servers.primary.pause()
         try:
-            with pytest.raises(FAILURES):
+            with pytest.raises(CLIENT_ERRORS):
                 await opened.call(key, "GET", key)
             asking = asyncio.create_task(opened.call(key, "GET", key))
             await anyio.sleep(0.3)

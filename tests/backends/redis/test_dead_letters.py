@@ -186,7 +186,7 @@ async def test_many_groups_of_one_worker_bury_at_the_same_time(settings: RedisSe
 async def test_what_the_replica_does_not_have_is_not_confirmed_and_is_one_when_it_is_told_again(
     servers: RedisServers, settings: RedisSettings, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("reliamq_redis.catalog.dead_letters.ANSWER_SECONDS", 3.0)  # a busy machine answers late
+    monkeypatch.setattr("reliamq_redis.catalog.dead_letters.REPLY_MARGIN_SECONDS", 3.0)  # a busy machine answers late
     record = record_of(topic, "one")
     async with open_dead_letters(settings) as dead_letters:
         servers.replica.pause()

@@ -34,7 +34,7 @@ from reliamq.spi import (
     ProcessedId,
 )
 from reliamq_redis.catalog.names import lease_of, lock_of
-from reliamq_redis.leases import steps
+from reliamq_redis.leases import client as lease_client
 from reliamq_redis.leases.store import RedisLeaseStore
 from reliamq_redis.scripts import Script, script
 from tests.core.idempotency.test_lease_model import Leases, names, seconds
@@ -121,7 +121,7 @@ class LeasesOnRedis(Leases):
     def call(self, function: Any, *arguments: Any, **named: Any) -> Any:
         async def awaited() -> Any:
             assert isinstance(self.store, RedisLeaseStore)
-            await self.store._steps._pipes.servers.call(self.clock, "SET", self.clock, self.now)
+            await self.store._client._pool.servers.call(self.clock, "SET", self.clock, self.now)
             return await function(*arguments, **named)
 
         return self.loop.call(awaited)
@@ -129,16 +129,16 @@ class LeasesOnRedis(Leases):
     @rule(name=names, seconds=seconds)
     def lose_the_answer(self, name: str, seconds: int) -> None:
         said, token = self.call(self.take_and_lose, lease_of(self.identity(name)), timedelta(seconds=seconds))
-        if said == steps.GRANTED:
+        if said == lease_client.GRANTED:
             self.granted(name, LeaseGrant(self.identity(name), token, seconds), seconds)
             self.lost.add(name)
 
     async def take_and_lose(self, key: str, lease: timedelta) -> tuple[bytes, Any]:
         assert isinstance(self.store, RedisLeaseStore)
-        lost = self.store._steps._lost.get(key, ())
+        lost = self.store._client._in_doubt.get(key, ())
         claim = str(uuid.uuid4())
-        answer = await self.store._steps._grant(key, lease, claim, *lost)
-        self.store._steps._note_lost(key, claim)
+        answer = await self.store._client._grant(key, lease, claim, *lost)
+        self.store._client._record_in_doubt(key, claim)
         return answer
 
     def teardown(self) -> None:
@@ -153,7 +153,7 @@ def test_any_order_of_holders_late_holders_and_time(servers: RedisServers, monke
         text = script(name.lower()).text
         assert "redis.call('TIME')" in text
         told = text.replace("redis.call('TIME')", f"{{redis.call('GET', '{clock}'), 0}}")
-        monkeypatch.setattr(steps, name, Script(name.lower(), told))
+        monkeypatch.setattr(lease_client, name, Script(name.lower(), told))
 
     run_state_machine_as_test(  # type: ignore[no-untyped-call]
         lambda: LeasesOnRedis(servers.url, clock),

@@ -6,7 +6,7 @@ import pytest
 from redis.exceptions import ResponseError
 
 from reliamq.spi import RejectionReason
-from reliamq_redis.wire.errors import is_elsewhere, is_forbidden, why_refused
+from reliamq_redis.wire.errors import is_permission_error, may_have_moved, rejection_reason
 
 REDIS_6 = "@user_script: 19: -"
 CALL = "Error running script (call to f_0123abcd): @user_script:4: @user_script: 4: -"
@@ -19,9 +19,11 @@ def test_a_script_that_was_refused_for_now_judges_no_message(before: str) -> Non
         "READONLY You can't write against a read only replica.",
     ):
         error = ResponseError(before + words)
-        assert is_elsewhere(error)
-        assert why_refused(error) is RejectionReason.UNAVAILABLE
+        assert may_have_moved(error)
+        assert rejection_reason(error) is RejectionReason.UNAVAILABLE
     full = ResponseError(before + "OOM command not allowed when used memory > 'maxmemory'.")
-    assert why_refused(full) is RejectionReason.STORAGE_FULL
-    assert why_refused(ResponseError(before + "WRONGTYPE Operation against a key")) is RejectionReason.INVALID
-    assert is_forbidden(ResponseError(before + "The user executing the script can't run this command or subcommand"))
+    assert rejection_reason(full) is RejectionReason.STORAGE_FULL
+    assert rejection_reason(ResponseError(before + "WRONGTYPE Operation against a key")) is RejectionReason.INVALID
+    assert is_permission_error(
+        ResponseError(before + "The user executing the script can't run this command or subcommand")
+    )

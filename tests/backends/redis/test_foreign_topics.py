@@ -150,7 +150,7 @@ async def test_on_a_cluster_a_long_retry_comes_again_without_a_new_entry(
 ) -> None:
     """C6"""
     monkeypatch.setattr("reliamq.parts.shares.LONG", timedelta(seconds=0.1))
-    monkeypatch.setattr("reliamq_redis.consuming.share.LOOK_SECONDS", 0.1)
+    monkeypatch.setattr("reliamq_redis.consuming.share.MAX_POLL_SECONDS", 0.1)
     app, seen = make_app(on_redis(servers), tmp_path, url=servers.cluster_url), list[tuple[int, int]]()
     invoices = app.topic(name.format(stream), Invoice, foreign=Plain(), key=lambda _: "all")
 

@@ -13,7 +13,7 @@ from reliamq import Reliamq
 from reliamq.settings import Settings
 from reliamq.spi import Confirmation, Durability, DurabilityError
 from reliamq_redis.catalog.dead_letters import open_dead_letters
-from reliamq_redis.leases.opening import RedisLeases
+from reliamq_redis.leases.provider import RedisLeases
 from reliamq_redis.settings import RedisSettings, read_settings
 from tests.backends.redis.steps import LEASE, declare, message, outcome_of, publishing, record_of, soon
 from tests.support.servers.cluster import free_ports
@@ -51,7 +51,7 @@ async def test_a_server_without_wait_serves_whoever_asks_for_no_replicas(
 
 async def test_an_application_that_needs_replicas_does_not_start_on_a_server_without_wait(url: str) -> None:
     app = Reliamq(Settings(broker=url))
-    with pytest.raises(DurabilityError, match="WAIT is not known to the server"):
+    with pytest.raises(DurabilityError, match="WAIT is not supported"):
         async with app:
             pass
 

@@ -42,7 +42,7 @@ async def test_what_the_replica_does_not_have_is_not_confirmed_and_says_what_was
     servers: RedisServers, settings: RedisSettings, topic: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """P1: and the message is stored once, however often somebody waited for it."""
-    monkeypatch.setattr("reliamq_redis.publisher.ANSWER_SECONDS", 3.0)  # a busy machine is late
+    monkeypatch.setattr("reliamq_redis.publisher.REPLY_MARGIN_SECONDS", 3.0)  # a busy machine is late
     async with open_publisher(settings) as publisher:
         await publisher.send([message(topic, "before")], deadline=soon())
         servers.replica.pause()
@@ -63,7 +63,7 @@ async def test_while_replicas_are_away_what_is_repeated_is_not_stored_each_time(
 ) -> None:
     """P1 P2: an outbox repeats a message until it is confirmed, and would fill the server."""
     # An answer that came too late would end the connection, and a new one does not know what its replicas lack
-    monkeypatch.setattr("reliamq_redis.publisher.ANSWER_SECONDS", 3.0)
+    monkeypatch.setattr("reliamq_redis.publisher.REPLY_MARGIN_SECONDS", 3.0)
     one = message(topic, "one")
     async with open_publisher(settings) as publisher:
         servers.replica.pause()
@@ -402,7 +402,7 @@ async def test_who_publishes_already_hears_that_a_topic_was_declared_anew(
     servers: RedisServers, settings: RedisSettings, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """P1: with more than before, as the audit advises."""
-    monkeypatch.setattr("reliamq_redis.catalog.topics.KEPT_SECONDS", 0.5)
+    monkeypatch.setattr("reliamq_redis.catalog.topics.CACHE_REFRESH_SECONDS", 0.5)
     topic = await declare(settings, "g", durability=Durability.DEVELOPMENT)
     async with open_publisher(settings) as publisher:
 
@@ -411,7 +411,7 @@ async def test_who_publishes_already_hears_that_a_topic_was_declared_anew(
 
         assert isinstance(await outcome(20), Confirmation)
         with servers.client(servers.primary) as primary:
-            primary.delete(TopicKeys(topic).facts)
+            primary.delete(TopicKeys(topic).config)
         assert not await declare_again(settings, topic)
         servers.replica.pause()
         try:

@@ -23,8 +23,8 @@ from reliamq.spi import (
     TopicSpec,
 )
 from reliamq_redis.backend import RedisBackend
-from reliamq_redis.catalog.names import ShareKeys, TopicKeys, foreign_facts, stream_of
-from reliamq_redis.consuming.lease import NEW, ShareLease, ShareLost
+from reliamq_redis.catalog.names import ShareKeys, TopicKeys, external_config_name, stream_of
+from reliamq_redis.consuming.lease import NEW_ENTRIES, ShareLease, ShareLost
 from reliamq_redis.consuming.subscription import open_subscription
 from reliamq_redis.consuming.window import Changes
 from reliamq_redis.publisher import open_publisher
@@ -102,22 +102,22 @@ async def test_an_old_acknowledgement_does_not_remove_a_new_entry_with_the_same_
 
     async with open_servers(settings) as servers:
         lease = ShareLease(servers, keys, "member", 60, "invoices")
-        assert await lease.take()
+        assert await lease.acquire()
         broker.snapshot()
         broker.server("XADD", "invoices", "1-0", "number", "lost")
-        await lease.fetch(NEW, 10)
+        await lease.fetch(NEW_ENTRIES, 10)
 
         await anyio.to_thread.run_sync(broker.restore)
         broker.server("XADD", "invoices", "1-0", "number", "new")
         with suppress(ShareLost):
-            await lease.fetch(NEW, 10)
+            await lease.fetch(NEW_ENTRIES, 10)
         with suppress(ShareLost):
-            await lease.write(Changes(finished=["1-0"]))
+            await lease.write(Changes(acknowledged=["1-0"]))
 
         lease = ShareLease(servers, keys, "member", 60, "invoices")
-        assert await lease.take()
+        assert await lease.acquire()
         _, pending, _ = await lease.fetch("0-0", 10)
-        _, unread, _ = await lease.fetch(NEW, 10)
+        _, unread, _ = await lease.fetch(NEW_ENTRIES, 10)
 
     assert [fields for _, fields in (*pending, *unread)] == [[b"number", b"new"]]
 
@@ -183,7 +183,7 @@ async def test_a_worker_consumes_all_streams_of_a_topic_that_came_back_with_more
 
         # What a process with lanes=2 leaves if it declares the wiped topic before this worker does
         broker.server("XGROUP CREATE", stream_of(topic, 1), "g", "0", "MKSTREAM")
-        broker.server("HSET", TopicKeys(topic).facts, "lanes", 2)
+        broker.server("HSET", TopicKeys(topic).config, "lanes", 2)
 
         texts = [f"new {number}" for number in range(20)]
         await publish(settings, topic, texts)
@@ -222,5 +222,5 @@ async def test_a_worker_declares_a_wiped_external_topic_again(broker: Restorable
         await eventually(lambda: member.joined)
 
         broker.server("FLUSHALL")
-        await eventually(lambda: bool(broker.server("EXISTS", TopicKeys(foreign_facts("invoices")).facts)), 20)
+        await eventually(lambda: bool(broker.server("EXISTS", TopicKeys(external_config_name("invoices")).config)), 20)
         tasks.cancel_scope.cancel()

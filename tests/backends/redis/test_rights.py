@@ -30,7 +30,7 @@ from reliamq.spi import (
 )
 from reliamq_redis.catalog.dead_letters import open_dead_letters
 from reliamq_redis.consuming.subscription import open_subscription
-from reliamq_redis.leases.opening import RedisLeases
+from reliamq_redis.leases.provider import RedisLeases
 from reliamq_redis.publisher import open_publisher
 from reliamq_redis.settings import RedisSettings, read_settings
 from reliamq_redis.status import open_status

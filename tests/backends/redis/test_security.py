@@ -158,7 +158,7 @@ async def test_a_wrong_password_is_said_and_not_shown(servers: RedisServers, log
     )
     for settings in (plain(servers, password=WRONG), encrypted):
         error = await refusal(settings, ConfigurationError)
-        assert f"refuses user '{USER}': wrong user name or password" in str(error)
+        assert f"authentication failed for user '{USER}': wrong user name or password" in str(error)
         assert WRONG not in all_texts(error) + log.text
 
 
@@ -167,7 +167,7 @@ async def test_sentinels_and_nodes_of_a_cluster_that_refuse_a_password_say_so_ea
 ) -> None:
     wrong = quote(PASSWORD, safe=""), WRONG
     error = await refusal(read_settings(servers.cluster_url.replace(*wrong), {}), ConfigurationError)
-    assert str(error).count(f"refuses user '{USER}': wrong user name or password") == 3
+    assert str(error).count(f"authentication failed for user '{USER}': wrong user name or password") == 3
     for settings in (
         read_settings(servers.sentinel_url.replace(*wrong), {}),
         read_settings(servers.sentinel_url, {"sentinel_username": USER, "sentinel_password": WRONG}),
@@ -182,7 +182,9 @@ async def test_sentinels_may_ask_for_another_password_than_the_servers(servers: 
     wrong = servers.sentinel_url.replace(quote(PASSWORD, safe=""), WRONG)
     settings = read_settings(wrong, {"sentinel_username": USER, "sentinel_password": PASSWORD})
     error = await refusal(settings, ConfigurationError)
-    assert f"refuses user '{USER}': wrong user name or password" in str(error), "the primary, which they have told"
+    assert f"authentication failed for user '{USER}': wrong user name or password" in str(error), (
+        "the primary, which they have told"
+    )
 
 
 async def test_nobody_there_and_no_such_host_are_said() -> None:
@@ -194,10 +196,10 @@ async def test_nobody_there_and_no_such_host_are_said() -> None:
 
 async def test_a_url_that_takes_a_server_for_another_kind_is_said(servers: RedisServers) -> None:
     cases = {
-        plain(servers, rest="/99").url: "it has no database 99",
-        servers.url.replace("://", "+cluster://"): "it is no node of a Cluster; write redis://",
-        servers.url.replace("://", "+sentinel://") + "/x": "it is no Sentinel; write redis://",
-        servers.sentinel_url + "x": "it watches no primary of the name 'reliamqx'",
+        plain(servers, rest="/99").url: "the server has no database 99",
+        servers.url.replace("://", "+cluster://"): "the server is not a Cluster node; write redis://",
+        servers.url.replace("://", "+sentinel://") + "/x": "the server is not a Sentinel; write redis://",
+        servers.sentinel_url + "x": "the Sentinel does not monitor a primary named 'reliamqx'",
     }
     for url, fault in cases.items():
         assert fault in str(await refusal(read_settings(url, {}), ConfigurationError))
@@ -209,7 +211,7 @@ async def test_a_node_of_a_cluster_that_is_asked_for_anothers_key_says_how_to_wr
     ports = [servers.ports[node].plain for node in servers.cluster_nodes[:2]]
     for port in ports:
         settings = read_settings(servers.url.replace(str(servers.ports[servers.primary].plain), str(port)), {})
-        with pytest.raises(ConfigurationError, match=r"it is a node of a Cluster; write redis\+cluster://"):
+        with pytest.raises(ConfigurationError, match=r"the server is a Cluster node; write redis\+cluster://"):
             for _ in range(50):
                 await declare(settings, "g")
 
@@ -223,7 +225,7 @@ async def test_a_server_that_never_answers_is_given_up_by_the_time_that_is_set()
     port = server.sockets[0].getsockname()[1]
     async with server:
         settings = read_settings(f"redis://127.0.0.1:{port}?request_timeout_seconds=1", {})
-        assert "it does not answer in time" in str(await refusal(settings))
+        assert "the connection timed out" in str(await refusal(settings))
 
 
 async def test_a_topic_whose_name_another_program_uses_is_refused_at_once(
@@ -231,7 +233,7 @@ async def test_a_topic_whose_name_another_program_uses_is_refused_at_once(
 ) -> None:
     """The key of this topic is the first stream of another one."""
     async with open_storage(settings) as storage:
-        with pytest.raises(ConfigurationError, match="a key of that name is another program's"):
+        with pytest.raises(ConfigurationError, match="a key of that name exists with a different type"):
             await storage.declare([TopicSpec(f"{topic}/0", ())])
 
 
@@ -259,7 +261,7 @@ def limited(servers: RedisServers, *rules: str) -> Iterator[tuple[RedisSettings,
 def refused(settings: RedisSettings, outcome: Outcome) -> None:
     assert isinstance(outcome, Rejection)
     assert outcome.reason is RejectionReason.REFUSED
-    assert f"user '{settings.username}' may not do that: " in outcome.detail
+    assert f"user '{settings.username}' lacks a permission: " in outcome.detail
     assert "ACL SETUSER" in outcome.detail
 
 
@@ -323,7 +325,7 @@ async def test_a_worker_that_may_not_read_a_topic_says_so_and_does_not_spin(
     with limited(servers, "+@all", keys) as (theirs, permit):
         async with open_subscription(theirs, topic, "g", LEASE) as member:
             told = await ask_for(2, lambda: member.receive(1, max_bytes=1, wait=timedelta(seconds=1)))
-            assert all(f"user '{theirs.username}' may not do that: " in str(error) for error in told)
+            assert all(f"user '{theirs.username}' lacks a permission: " in str(error) for error in told)
             # Repeated failures are logged at debug level.
             failures = [record for record in log.records if record.name.startswith("reliamq")]
             assert 0 < len(told) <= len(failures) < 30

@@ -22,7 +22,7 @@ from sqlalchemy import text
 from reliamq import Rejected, Reliamq, Unconfirmed
 from reliamq.database import open_engine
 from reliamq.spi import Confirmation, Durability
-from reliamq_redis.catalog.dead_letters import ORDER, open_dead_letters
+from reliamq_redis.catalog.dead_letters import DEAD_LETTER_INDEX, open_dead_letters
 from reliamq_redis.catalog.names import stream_of
 from reliamq_redis.publisher import open_publisher
 from reliamq_redis.settings import RedisSettings, read_settings
@@ -295,7 +295,7 @@ async def test_dead_letters_follow_a_replica_that_takes_over(whole: RedisServers
     async with open_dead_letters(settings) as dead_letters:
         (outcome,) = await dead_letters.add([record_of(topic, "before")], deadline=soon())
         assert isinstance(outcome, Confirmation)
-        await take_over(whole, holder(whole, ORDER)[1])
+        await take_over(whole, holder(whole, DEAD_LETTER_INDEX)[1])
         with anyio.fail_after(20):
             while True:
                 (outcome,) = await dead_letters.add([record_of(topic, "after")], deadline=soon())

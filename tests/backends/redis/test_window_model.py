@@ -30,12 +30,12 @@ from reliamq_redis.consuming.window import Changes, Grant, StreamWindow, order_o
 from reliamq_redis.scripts import Script, script
 from reliamq_redis.wire.records import (
     attempts_in,
+    decode_fast,
     fields_of,
+    format_attempts,
+    internal_fields,
     message_of,
-    own_fields,
-    read_attempts,
-    text_of,
-    usual_message,
+    parse_attempts,
 )
 from tests.support.partition_model import Share
 from tests.support.servers.redis import RedisServers, ValkeyServers
@@ -98,12 +98,12 @@ class Stream(Share[Message]):
 
     def run_write(self, token: int, changes: Changes, *, last: bool) -> bool:
         keys = self.keys
-        attempts = [part for name, one in changes.attempts.items() for part in (name, text_of(one))]
-        away = [part for name, _, fields in changes.away for part in (name, FOR_EVER, len(fields), *fields)]
+        attempts = [part for name, one in changes.attempts.items() for part in (name, format_attempts(one))]
+        away = [part for name, _, fields in changes.postponed for part in (name, FOR_EVER, len(fields), *fields)]
         arguments = [
             *(token, 0 if last else FOR_EVER, 0),
-            *(len(changes.finished), *changes.finished),
-            *(len(changes.forgotten), *changes.forgotten),
+            *(len(changes.acknowledged), *changes.acknowledged),
+            *(len(changes.cleared), *changes.cleared),
             *(len(changes.attempts), *attempts),
             *away,
         ]
@@ -156,12 +156,12 @@ class Stream(Share[Message]):
         self.token, is_new, died, position, suspect, attempts, _ = answer
         assert self.token
         assert not is_new
-        known = {n.decode(): read_attempts(t.decode()) for n, t in zip(attempts[::2], attempts[1::2], strict=True)}
+        known = {n.decode(): parse_attempts(t.decode()) for n, t in zip(attempts[::2], attempts[1::2], strict=True)}
         self.reached = position.decode()
         grant = Grant(False, self.reached, bool(died), suspect.decode(), known, (WALL_AHEAD, WALL_AHEAD))
         self.window = StreamWindow("g", grant, prefetch=PREFETCH)
-        self.take_in(self.pending("0-0"), came_back=True)
-        self.window.all_came()
+        self.add_fetched(self.pending("0-0"), was_pending=True)
+        self.window.finish_recovery()
 
     def pending(self, start: str) -> list[Any]:
         entries: list[Any] = []
@@ -174,7 +174,7 @@ class Stream(Share[Message]):
 
     def fetch(self, *, answered: bool = True) -> None:
         """Fetch entries, as a share does."""
-        if not (room := min(self.window.room, FETCHED)):
+        if not (room := min(self.window.capacity, FETCHED)):
             return
         self.bring_forward()
         position, entries, _ = self.run_fetch(self.token, ">", room)
@@ -184,30 +184,32 @@ class Stream(Share[Message]):
             entries = self.pending(self.reached)
         if entries:
             self.reached = entries[-1][0].decode()
-        self.take_in(entries, came_back=False)
+        self.add_fetched(entries, was_pending=False)
 
-    def take_in(self, entries: Sequence[Any], *, came_back: bool) -> None:
+    def add_fetched(self, entries: Sequence[Any], *, was_pending: bool) -> None:
         for name, fields in entries:
-            message, notes = message_of("t", fields), own_fields(fields)
-            if not came_back and usual_message("t", fields):
-                self.window.take_new(message, name.decode())
+            message, notes = message_of("t", fields), internal_fields(fields)
+            if not was_pending and decode_fast("t", fields):
+                self.window.add_new(message, name.decode())
             elif message.only_group is None:
                 carried = attempts_in(notes)
-                self.window.take_in(message, name.decode(), carried, ours=True, came_back=came_back, now=self.now)
+                self.window.add_fetched(
+                    message, name.decode(), carried, rewritable=True, was_pending=was_pending, now=self.now
+                )
             else:
-                self.window.pass_over(name.decode())
+                self.window.skip(name.decode())
 
     def write(self, *, last: bool = False) -> bool:
         """Write the changes, and return whether the answer came.  The command may be lost, or its answer."""
         fate = self.lots.choice(["written"] * 6 + ["command lost", "answer lost"])
         changes = self.window.changes()
         if fate != "command lost":
-            finished = self.model.keys() & {self.message_at(name) for name in changes.finished}
+            finished = self.model.keys() & {self.message_at(name) for name in changes.acknowledged}
             assert all(self.model[identity].finished for identity in finished), "acknowledged before it was handled"
             assert self.run_write(self.token, changes, last=last)
             self.model.store()
         if fate != "written":
-            self.window.not_written(changes)
+            self.window.requeue_changes(changes)
         return fate == "written"
 
     def exchange(self) -> None:
@@ -215,14 +217,14 @@ class Stream(Share[Message]):
         while not self.write():
             pass
 
-    def send_away(self) -> None:
+    def postpone(self) -> None:
         """Let an attempt fail, and its message wait outside the stream."""
         if entry := self.draw(self.lots):
             message, delay = entry.content, self.lots.choice([1.0, 100.0])
             self.back_at[message.id] = self.now + delay
             self.model.retry(message.id, due=AWAY, gives_way=True, counts=True)
             delivery = Delivery(message, "g", "", (), 0, 0, False)
-            self.window.send_away(entry, Retry(delivery, timedelta(seconds=delay), keep_order=False))
+            self.window.postpone(entry, Retry(delivery, timedelta(seconds=delay), keep_order=False))
 
     # --- how a member ends -----------------------------------------------------------------------------------------
 
@@ -271,7 +273,7 @@ def test_whatever_happens_every_message_is_finished_once_in_its_keys_order_with_
             case "fetch":
                 stream.fetch(answered=lots.random() > 0.2)
             case "send away":
-                stream.send_away()
+                stream.postpone()
             case "blip":
                 stream.model.lose(died=False)
                 stream.begin(stream.process)

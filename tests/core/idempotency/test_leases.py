@@ -89,7 +89,7 @@ def database(request: pytest.FixtureRequest, tmp_path: Any) -> str:
 def lock(store: IdempotencyStore) -> DistributedLock:
     """Locks, where the store keeps its leases."""
     if isinstance(store, RedisLeaseStore):
-        return RedisLock(store._steps)
+        return RedisLock(store._client)
     assert isinstance(store, SqlLeaseStore)
     return SqlLock(store._engine)
 
@@ -447,7 +447,7 @@ async def _end(store: IdempotencyStore, one: ProcessedId) -> None:
 
 
 async def change(store: RedisLeaseStore, key: str, *fields: str | int) -> None:
-    await store._steps._pipes.servers.call(key, "HSET", key, *fields)
+    await store._client._pool.servers.call(key, "HSET", key, *fields)
 
 
 class StoreThatGoesAway(MemoryLeaseStore):

@@ -13,9 +13,9 @@ import pytest
 
 from reliamq.spi import Ack, Confirmation, Delivery, Rejection, RejectionReason, Retry, Settlement
 from reliamq_redis.catalog.names import ShareKeys, stream_of
-from reliamq_redis.consuming.membership import SHORTEST_LEASE_SECONDS
+from reliamq_redis.consuming.membership import MIN_LEASE_SECONDS
 from reliamq_redis.consuming.subscription import RedisSubscription, open_subscription
-from reliamq_redis.consuming.window import ROOM_BYTES
+from reliamq_redis.consuming.window import MAX_WINDOW_BYTES
 from reliamq_redis.publisher import open_publisher
 from reliamq_redis.scripts import script
 from reliamq_redis.settings import RedisSettings
@@ -121,7 +121,7 @@ async def test_what_was_once_said_to_be_lost_does_not_come_back_by_a_late_answer
     """
     topic = await declare(settings, "g")
     await publish(settings, topic, "0", "1", "2")
-    async with open_subscription(settings, topic, "g", timedelta(seconds=SHORTEST_LEASE_SECONDS)) as member:
+    async with open_subscription(settings, topic, "g", timedelta(seconds=MIN_LEASE_SECONDS)) as member:
         first, second, third = await take(member, 3)
         await anyio.sleep(0.1)
         servers.primary.pause()
@@ -182,11 +182,11 @@ def forgotten(servers: RedisServers, topic: str) -> Iterator[None]:
             failover.execute()
 
 
-def send_away(delivery: Delivery) -> Settlement:
+def postpone(delivery: Delivery) -> Settlement:
     return Retry(delivery, timedelta(minutes=5), keep_order=False)
 
 
-@pytest.mark.parametrize("settled", [Ack, send_away], ids=["acknowledged", "away"])
+@pytest.mark.parametrize("settled", [Ack, postpone], ids=["acknowledged", "away"])
 async def test_what_a_failover_forgot_of_settlements_comes_again_to_the_same_member(
     servers: RedisServers, settings: RedisSettings, settled: Callable[[Delivery], Settlement]
 ) -> None:
@@ -298,7 +298,7 @@ async def test_what_is_fetched_ahead_is_bounded_in_bytes(servers: RedisServers, 
             assert all(isinstance(one, Confirmation) for one in await publisher.send(large, deadline=soon()))
         held = await take(member, 1, limit=1)
         await anyio.sleep(1)
-        assert pending(servers, topic) <= ROOM_BYTES // size + 20
+        assert pending(servers, topic) <= MAX_WINDOW_BYTES // size + 20
         while len(held) < 60:
             came = await take(member, 1, limit=10)
             await member.settle([Ack(one) for one in came])

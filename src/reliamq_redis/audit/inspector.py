@@ -1,0 +1,61 @@
+"""Sends the audit's read-only commands."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine, Iterable
+from typing import Any, TypeVar
+
+from redis.exceptions import AskError, ClusterDownError, ResponseError, TryAgainError
+
+from reliamq.spi import BrokerUnavailable
+from reliamq_redis.settings import RedisSettings
+from reliamq_redis.wire.errors import may_have_moved
+from reliamq_redis.wire.servers import Address, Servers
+
+__all__ = ["Inspector", "gather_all"]
+
+MAX_CONCURRENT_REQUESTS = 8
+Reply = TypeVar("Reply")
+
+
+class Inspector:
+    """Sends read-only commands to individual servers, with a timeout and limited concurrency."""
+
+    def __init__(self, servers: Servers, settings: RedisSettings) -> None:
+        self._servers = servers
+        self._timeout = settings.request_timeout_seconds
+        self._semaphore = asyncio.Semaphore(MAX_CONCURRENT_REQUESTS)
+
+    async def execute(self, address: Address, *command: Any, **options: Any) -> Any:
+        """Run a command on one server, with redis-py's parsing `options`. Raises one of `CLIENT_ERRORS` on failure."""
+        client: Any = self._servers.client(address)  # execute_command has no annotations
+        async with self._semaphore, asyncio.timeout(self._timeout):
+            return await client.execute_command(*command, **options)
+
+    async def query_server(self, address: Address, *command: Any, **options: Any) -> Any:
+        """Like `execute`, but return None if the server rejects the command, unless the topology has changed."""
+        try:
+            return await self.execute(address, *command, **options)
+        except ResponseError as error:
+            if may_have_moved(error) and not isinstance(error, AskError | ClusterDownError | TryAgainError):
+                self._servers.invalidate()
+                raise
+            return None
+
+    async def query_key(self, key: str, *command: Any, **options: Any) -> Any:
+        """Call `query_server` on a key's primary. Also returns None if the key has no primary."""
+        try:
+            address = await self._servers.primary_for(key)
+        except BrokerUnavailable:
+            return None
+        return await self.query_server(address, *command, **options)
+
+
+async def gather_all(requests: Iterable[Coroutine[Any, Any, Reply]]) -> list[Reply]:
+    """Like `asyncio.gather`, but wait for all requests to finish before raising the first error."""
+    replies = await asyncio.gather(*requests, return_exceptions=True)
+    for reply in replies:
+        if isinstance(reply, BaseException):
+            raise reply
+    return replies  # type: ignore[return-value]  # no exception is among them
