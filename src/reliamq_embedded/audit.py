@@ -1,6 +1,6 @@
-"""Checks whether the broker's file keeps messages safe, and reports what is unsafe as findings (S2).
+"""Audits the broker's file for settings that can lose messages (S2).
 
-Each value is read where it takes effect: from the open connection, the file, or its file system.  Nothing is changed.
+The audit is read-only. Each value is read where it takes effect: on the connection, the file, or its file system.
 """
 
 from __future__ import annotations
@@ -15,54 +15,66 @@ from pathlib import Path
 
 from reliamq.parts.rules import Audit, Rule
 from reliamq.spi import Durability, Severity, TopicSpec
-from reliamq_embedded.opening import APPLICATION_ID, SCHEMA_VERSION
+from reliamq_embedded.connection import APPLICATION_ID, SCHEMA_VERSION
 from reliamq_embedded.settings import Location
 
-__all__ = ["audit_of", "check_file", "check_file_system", "check_missing_file", "check_topic"]
+__all__ = ["check_file", "check_file_system", "check_missing_file", "check_topic", "start_audit"]
 
 MEMORY_FILE_SYSTEMS = frozenset({"tmpfs", "ramfs", "devtmpfs"})
 NETWORK_FILE_SYSTEMS = frozenset(
     {"nfs", "nfs4", "cifs", "smb3", "smbfs", "9p", "afs", "ceph", "glusterfs", "lustre", "fuse.sshfs", "fuse.glusterfs"}
 )
-DECLARE = "Start the application once, or call 'await app.declare()'."
-WHO = "Restart, and find out who changed it."
-ENOUGH = "Declare it with what every user of it needs."
+DECLARE_FIX = "Start the application once, or call 'await app.declare()'."
+RESTART_FIX = "Restart the application, and find out what changed this value."
+REDECLARE_FIX = "Declare the topic with a value that suits all its clients."
+MOVE_FIX = "Move the file to a local disk."
+LOCAL_DISK = "a local disk"
 
-TOPIC = "SELECT retention, max_message_bytes FROM topic WHERE name = ?"
-GROUPS = "SELECT g.name FROM group_ g JOIN topic t ON t.id = g.topic_id WHERE t.name = ?"
+READ_TOPIC = "SELECT retention, max_message_bytes FROM topic WHERE name = ?"
+READ_GROUP_NAMES = "SELECT g.name FROM group_ g JOIN topic t ON t.id = g.topic_id WHERE t.name = ?"
 
-TOPIC_THERE = Rule("topic", "declared", "Publishing to it is rejected as unroutable.", DECLARE, Severity.RISKS)
-FILE_THERE = Rule(
+TOPIC_EXISTS = Rule("topic", "declared", "Publishing to it is rejected as unroutable.", DECLARE_FIX, Severity.RISKS)
+FILE_EXISTS = Rule(
     "file",
-    "there",
-    "If the file existed before, the messages in it are gone.",
+    "present",
+    "If the file existed before, its messages are lost.",
     "Correct the URL or restore the file. In a new project, start the application once to create it.",
     required="an existing file",
 )
 FILE_RULES = (
-    FILE_THERE,
-    Rule("journal_mode", "wal", "A crash can tear a transaction, or readers and writers block one another.", WHO),
-    Rule("synchronous", 2, "A confirmed message can be lost in a power cut.", WHO),
-    Rule("application_id", str(APPLICATION_ID), "The file was turned into another application's.", WHO),
-    Rule("user_version", str(SCHEMA_VERSION), "Another reliamq has changed the schema while this one runs.", WHO),
+    FILE_EXISTS,
+    Rule(
+        "journal_mode", "wal", "A crash can tear a transaction, or readers and writers block each other.", RESTART_FIX
+    ),
+    Rule("synchronous", 2, "A power failure can lose a confirmed message.", RESTART_FIX),
+    Rule("application_id", str(APPLICATION_ID), "Another application has taken over the file.", RESTART_FIX),
+    Rule("user_version", str(SCHEMA_VERSION), "Another reliamq version has changed the schema.", RESTART_FIX),
 )
-DISK = "a local disk"
-MOVE = "Move the file to a local disk."
-FORGETS = "It is memory: a restart of the machine loses every message."
-FAR = "It is reached over a network, where SQLite's locks and shared memory do not hold."
 FILE_SYSTEM_RULES = (
-    Rule("file system", lambda kind: kind not in MEMORY_FILE_SYSTEMS, FORGETS, MOVE, required=DISK),
-    Rule("file system", lambda kind: kind not in NETWORK_FILE_SYSTEMS, FAR, MOVE, required=DISK),
+    Rule(
+        "file system",
+        lambda kind: kind not in MEMORY_FILE_SYSTEMS,
+        "It is stored in memory, so a reboot loses every message.",
+        MOVE_FIX,
+        required=LOCAL_DISK,
+    ),
+    Rule(
+        "file system",
+        lambda kind: kind not in NETWORK_FILE_SYSTEMS,
+        "SQLite's locks and the shared memory of its WAL do not work on a network file system.",
+        MOVE_FIX,
+        required=LOCAL_DISK,
+    ),
     Rule(
         "file system",
         lambda kind: kind != "overlay",
-        "It belongs to a container: the next container begins without the messages.",
+        "It is a container's writable layer, so replacing the container loses every message.",
         "Mount a volume, and put the file there.",
         Severity.RISKS,
         required="a volume",
     ),
 )
-MODE = Rule(
+NOT_WORLD_WRITABLE = Rule(
     "mode",
     lambda mode: mode[8] != "w",
     "Any user of the machine can change or delete messages.",
@@ -72,16 +84,17 @@ MODE = Rule(
 )
 
 
-def audit_of(topics: Sequence[TopicSpec], durability: Durability) -> Audit:
-    """Return a new audit, with a finding for each topic that asks for more than the broker can promise (P1).
+def start_audit(topics: Sequence[TopicSpec], durability: Durability) -> Audit:
+    """Return a new audit, with a finding for each topic that requires more than the broker's `durability` (P1)."""
+    audit = Audit(Durability.FSYNCED)  # findings about the file keep their severity if the topics require less
 
-    durability: what the broker can promise.
-    """
-    audit = Audit(Durability.FSYNCED)  # findings on the file are not milder for topics that ask for less
-    why = "Messages are lost with the machine's disk."
-    fix = "Use a networked broker (kafka://, rabbitmq://, redis://), or require only 'fsynced'."
     if durability is Durability.DEVELOPMENT:
-        why, fix = "Messages are lost with the process.", "Use embedded:// with a file, or a networked broker."
+        why = "Messages are lost when the process exits."
+        fix = "Use embedded:// with a file, or a networked broker."
+    else:
+        why = "Messages are lost if the machine's disk fails."
+        fix = "Use a networked broker (kafka://, rabbitmq://, redis://), or require only 'fsynced'."
+
     for spec in topics:
         if spec.durability > durability:
             rule = Rule("durability", spec.durability.name.lower(), why, fix)
@@ -90,69 +103,85 @@ def audit_of(topics: Sequence[TopicSpec], durability: Durability) -> Audit:
 
 
 def check_topic(audit: Audit, connection: sqlite3.Connection, spec: TopicSpec) -> None:
-    """Add a finding for each value of a topic and its groups that differs from what the application declares."""
-    row = connection.execute(TOPIC, (spec.name,)).fetchone()
+    """Add a finding for each difference between a stored topic and the application's declaration."""
+    row = connection.execute(READ_TOPIC, (spec.name,)).fetchone()
     if row is None:
-        audit.say(TOPIC_THERE, f"topic {spec.name}", "missing")
+        audit.say(TOPIC_EXISTS, f"topic {spec.name}", "missing")
         return
+
     groups = dict.fromkeys((f"group {group.name}" for group in spec.groups), "missing")
-    groups |= {f"group {name}": "declared" for (name,) in connection.execute(GROUPS, (spec.name,)).fetchall()}
+    groups |= {f"group {name}": "declared" for (name,) in connection.execute(READ_GROUP_NAMES, (spec.name,)).fetchall()}
     values = {"retention": timedelta(seconds=row[0]), "max_message_bytes": row[1], **groups}
-    audit.check(_rules_of(spec), {spec.name: values}, kind="topic")
+    audit.check(_topic_rules(spec), {spec.name: values}, kind="topic")
 
 
-def _rules_of(spec: TopicSpec) -> Iterator[Rule]:
-    kept, limit = spec.retention, spec.max_message_bytes
-    later = "A group that is declared later misses what was removed before."
-    larger = "Larger messages are rejected; none that was confirmed is lost."
-    more = "It was declared with more before, and declaring never lowers; nothing is lost."
-    nothing = "Until it is declared it gets nothing; what is published now it gets only within the retention."
-    yield Rule("retention", lambda found: found >= kept, later, ENOUGH, Severity.RISKS, required=str(kept))
-    yield Rule("retention", lambda found: found <= kept, more, ENOUGH, Severity.NOTE, required=str(kept))
-    yield Rule("max_message_bytes", limit, larger, ENOUGH, Severity.NOTE)
-    yield Rule("max_message_bytes", lambda found: found <= limit, more, ENOUGH, Severity.NOTE, required=str(limit))
+def _topic_rules(spec: TopicSpec) -> Iterator[Rule]:
+    retention = spec.retention
+    limit = spec.max_message_bytes
+
+    too_short = "A group that is declared later misses the messages that were already removed."
+    too_small = "Larger messages are rejected; no confirmed message is lost."
+    higher = "The topic was declared with a higher value before, and declaring never lowers it; nothing is lost."
+    undeclared = "The group receives nothing until it is declared, and then only messages within the retention."
+
+    yield Rule(
+        "retention", lambda found: found >= retention, too_short, REDECLARE_FIX, Severity.RISKS, required=str(retention)
+    )
+    yield Rule(
+        "retention", lambda found: found <= retention, higher, REDECLARE_FIX, Severity.NOTE, required=str(retention)
+    )
+    yield Rule("max_message_bytes", limit, too_small, REDECLARE_FIX, Severity.NOTE)
+    yield Rule(
+        "max_message_bytes", lambda found: found <= limit, higher, REDECLARE_FIX, Severity.NOTE, required=str(limit)
+    )
     for group in spec.groups:
-        yield Rule(f"group {group.name}", "declared", nothing, DECLARE)
+        yield Rule(f"group {group.name}", "declared", undeclared, DECLARE_FIX)
 
 
 def check_missing_file(audit: Audit, location: Location, topics: Sequence[TopicSpec]) -> None:
-    """Add the findings that the broker's file and all topics are missing."""
-    audit.say(FILE_THERE, location.path or location.url, "missing")
+    """Report the broker's file and all topics as missing."""
+    audit.say(FILE_EXISTS, location.path or location.url, "missing")
     for spec in topics:
-        audit.say(TOPIC_THERE, f"topic {spec.name}", "missing")
+        audit.say(TOPIC_EXISTS, f"topic {spec.name}", "missing")
 
 
 def check_file(audit: Audit, connection: sqlite3.Connection, path: str) -> None:
-    """Add findings on the open file, its connection, and the files that SQLite and the broker keep beside it."""
+    """Check the open file, its connection, and its WAL, shared-memory and lock files."""
     modes: dict[str, dict[str, object]] = {}
     for name in (path, f"{path}-wal", f"{path}-shm", f"{path}-lock"):
         with suppress(FileNotFoundError):
             modes[name] = {"mode": stat.filemode(os.stat(name).st_mode)}
-    values: dict[str, object] = {"file": "there" if path in modes else "missing"}
+
+    values: dict[str, object] = {"file": "present" if path in modes else "missing"}
     for name in ("journal_mode", "synchronous", "application_id", "user_version"):
         (values[name],) = connection.execute(f"PRAGMA {name}").fetchone()
+
     audit.check(FILE_RULES, {path: values})
-    audit.check([MODE], modes, kind="file")
+    audit.check([NOT_WORLD_WRITABLE], modes, kind="file")
 
 
 def check_file_system(audit: Audit, path: str, mounts: Path = Path("/proc/mounts")) -> None:
-    """Add a finding if the file is not on a local disk, or if the kernel's table of `mounts` cannot be read."""
+    """Add a finding if the file is not on a local disk, or if the mount table cannot be read."""
     try:
-        kind = _kind_of_mount(path, mounts.read_text(encoding="utf-8", errors="surrogateescape"))
+        kind = _file_system_type(path, mounts.read_text(encoding="utf-8", errors="surrogateescape"))
     except OSError as error:
         audit.unseen(path, "file system", "unknown", f"Make sure that it is a local disk ({mounts}: {error.strerror}).")
     else:
         audit.check(FILE_SYSTEM_RULES, {path: {"file system": kind}})
 
 
-def _kind_of_mount(path: str, table: str) -> str:
-    """Return the type of the file system at a path.  table: the text of `/proc/mounts`."""
-    best, kind = "", "unknown"
-    for line in table.splitlines():
+def _file_system_type(path: str, mount_table: str) -> str:
+    """Return the type of the file system that contains `path`, given the text of `/proc/mounts`."""
+    longest_match = ""
+    kind = "unknown"
+    for line in mount_table.splitlines():
         fields = line.split(" ")
         if len(fields) < 3:
             continue
-        point = fields[1].replace("\\040", " ").rstrip("/")
-        if len(point) >= len(best) and (path + "/").startswith(point + "/"):  # of equal points the last counts
-            best, kind = point, fields[2]
+
+        # If a directory is mounted several times, the last mount counts
+        mount_point = fields[1].replace("\\040", " ").rstrip("/")
+        if len(mount_point) >= len(longest_match) and (path + "/").startswith(mount_point + "/"):
+            longest_match = mount_point
+            kind = fields[2]
     return kind

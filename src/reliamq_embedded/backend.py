@@ -1,6 +1,6 @@
 """The embedded broker as a `reliamq.spi.Backend`.
 
-In one process, publishers and subscriptions with the same file and settings share one connection and its transactions.
+Within a process, publishers and subscriptions with the same file and settings share one connection and its commits.
 """
 
 from __future__ import annotations
@@ -48,9 +48,12 @@ MEMORY = Capabilities(
 
 
 class EmbeddedBackend:
-    """Opens publishers and subscriptions of a broker in a file or in memory; see `reliamq.spi.Backend`.
+    """The backend for a broker in a file or in memory; see `reliamq.spi.Backend`.
 
-    clock: returns the time in seconds since 1970; tests pass their own.
+    Args:
+        url: The broker URL.
+        settings: The backend's configuration section.
+        clock: Returns the Unix time. Tests replace it.
     """
 
     name = "embedded"
@@ -70,7 +73,7 @@ class EmbeddedBackend:
     async def storage(self) -> AsyncIterator[Storage]:
         """Open the storage, which declares and audits topics; see `reliamq.spi.Backend.storage`."""
         async with AsyncExitStack() as stack:
-            if not self._database.location.is_missing():  # else declaring topics creates it, and an audit does not
+            if not self._database.location.is_missing():  # only declaring creates the file; an audit must not
                 await stack.enter_async_context(self._database.opened())
             yield EmbeddedStorage(self._database, self.capabilities.durability)
 
@@ -82,13 +85,15 @@ class EmbeddedBackend:
 
     @asynccontextmanager
     async def subscription(self, topic: str, group: str, *, lease: timedelta) -> AsyncIterator[Subscription]:
-        """Join a declared group as a new member; see `reliamq.spi.Backend.subscription`.
+        """Join a declared consumer group; see `reliamq.spi.Backend.subscription`.
 
-        Raises BrokerUnavailable if the group is not declared, ConfigurationError if the lease is not above zero, and
-        one of the two if the file cannot be opened.
+        Raises:
+            BrokerUnavailable: The group is not declared, or the file cannot be opened.
+            ConfigurationError: The lease is not positive, or the file is not a broker's file of this version.
         """
         if lease <= timedelta():
-            raise ConfigurationError(f"group '{group}' on '{topic}': a lease of {lease} is over before it began")
+            raise ConfigurationError(f"group '{group}' on '{topic}': the lease must be greater than zero, not {lease}")
+
         async with self._database.opened():
             member = await join(self._database, topic, group)
             subscription = EmbeddedSubscription(self._database, topic, group, member, lease)
@@ -100,17 +105,17 @@ class EmbeddedBackend:
 
     @asynccontextmanager
     async def dead_letters(self) -> AsyncIterator[DeadLetters]:
-        """Open the dead letters of all topics; see `reliamq.spi.Backend.dead_letters`."""
+        """Open the dead-letter queue; see `reliamq.spi.Backend.dead_letters`."""
         async with self._database.opened():
             yield EmbeddedDeadLetters(self._database)
 
     @asynccontextmanager
     async def status(self) -> AsyncIterator[StatusReader]:
-        """Open a reader that tells how far groups are behind; see `reliamq.spi.TellsStatus.status`."""
+        """Open a reader of consumer lag; see `reliamq.spi.TellsStatus.status`."""
         yield EmbeddedStatus(self._database)
 
     @asynccontextmanager
     async def checkpoints(self) -> AsyncIterator[EmbeddedCheckpoints]:
-        """Open the checkpoints, by which workers detect a restored file."""
+        """Open the checkpoints, which workers use to detect a restored file."""
         async with self._database.opened():
             yield EmbeddedCheckpoints(self._database)

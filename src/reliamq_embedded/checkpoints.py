@@ -1,4 +1,4 @@
-"""Stores the checkpoint of each consumer group, by which workers detect a restored file (S5)."""
+"""Stores each consumer group's checkpoint, which workers use to detect a restored file (S5)."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ CREATE TABLE IF NOT EXISTS checkpoint (
 EXISTS = "SELECT 1 FROM sqlite_master WHERE name = 'checkpoint'"
 READ = "SELECT topic, group_name, value FROM checkpoint"
 WRITE = """
-INSERT INTO checkpoint VALUES (?, ?, ?)
-ON CONFLICT (topic, group_name) DO UPDATE SET value = max(value, excluded.value)"""
+    INSERT INTO checkpoint VALUES (?, ?, ?)
+    ON CONFLICT (topic, group_name) DO UPDATE SET value = max(value, excluded.value)
+"""
 
 
 class EmbeddedCheckpoints:

@@ -1,4 +1,4 @@
-"""Lets asynchronous code read and write a broker's file, while a thread of its own runs the SQL."""
+"""The asynchronous interface to a broker's file. A dedicated thread runs the SQL."""
 
 from __future__ import annotations
 
@@ -25,22 +25,24 @@ T = TypeVar("T")
 
 _mutex = threading.Lock()
 _databases: weakref.WeakValueDictionary[object, Database] = weakref.WeakValueDictionary()
-_inherited: list[Worker] = []  # connections of the parent process: closing one in a forked child could harm the file
+_inherited: list[Worker] = []  # never closed: closing a parent's connection in a forked child could corrupt the file
 
 
 class Database:
-    """Reads and writes one broker's file or memory, for all that use the broker in this process."""
+    """One broker's SQLite database, shared by all its users in this process."""
 
     def __init__(self, location: Location, clock: Callable[[], float]) -> None:
-        self.location, self.clock = location, clock
-        self._worker: Worker | None = None
-        self._users = 0  # running `opened` blocks
-        self._process = os.getpid()
+        self.location = location
+        self.clock = clock
         self.declared: dict[str, TopicSpec] = {}  # by this process, to declare them again after a restore
+
+        self._worker: Worker | None = None
+        self._users = 0  # the number of active `opened` blocks
+        self._process = os.getpid()
 
     @asynccontextmanager
     async def opened(self) -> AsyncIterator[None]:
-        """Keep the broker open inside the `with` block.  Raises ConfigurationError or BrokerUnavailable."""
+        """Keep the database open during the block. Raises `ConfigurationError` or `BrokerUnavailable`."""
         self._enter()
         try:
             await self.read(lambda connection: None)
@@ -55,14 +57,17 @@ class Database:
 
     @property
     def is_missing(self) -> bool:
-        """True if the file neither exists nor is open, so that opening the broker would create it."""
+        """Whether the file neither exists nor is open, so that opening the broker would create it."""
         return self.location.is_missing() and not self.is_open
 
     def _enter(self) -> None:
         if self._process != os.getpid():
             if self._worker is not None:
                 _inherited.append(self._worker)
-            self._worker, self._users, self._process = None, 0, os.getpid()
+            self._worker = None
+            self._users = 0
+            self._process = os.getpid()
+
         if self._worker is None:
             self._worker = Worker(self.location, self.clock)
             if self.location.path is None:
@@ -71,17 +76,19 @@ class Database:
 
     async def _leave(self) -> None:
         self._users -= 1
-        # A broker in memory lives as long as any backend that names it
+        # An in-memory broker lives as long as any backend refers to it
         if self._users or self.location.path is None or self._worker is None:
             return
-        worker, self._worker = self._worker, None
+
+        worker = self._worker
+        self._worker = None
         closed = Job(lambda connection: None)
         worker.stop(closed)
         await asyncio.wait((closed.future,), timeout=self.location.settings.patience_seconds)
 
     async def read(self, function: Callable[[sqlite3.Connection], T]) -> T:
-        """Run a function that only reads, without a transaction, and return its result.  Raises like `write`."""
-        return await self._done(Job(function), None)
+        """Run a read-only function outside a transaction, and return its result. Raises the same errors as `write`."""
+        return await self._run(Job(function), None)
 
     async def write(
         self,
@@ -89,52 +96,58 @@ class Database:
         *,
         wakes: AbstractSet[str] = frozenset(),
         deadline: float | None = None,
-        must_last: bool = True,
+        durable: bool = True,
     ) -> T:
         """Run a function in a transaction that other callers may share, and return its result after the commit.
 
-        function: may be called again after a rollback; only the last call counts.
-        wakes: names of topics in which it makes messages available, so that waiting members look for them.  The
-            function may still add names.
-        deadline: monotonic seconds; None: the setting `patience_seconds` limits the wait.
-        must_last: whether the changes must survive a power cut.
-        Raises StoreFailure if the file cannot be written or the deadline passes, the errors of `opened` if the
-        file had to be opened again, and what `function` raises.
-        Cancelled: the function may still run and be committed.
+        If the caller is cancelled, the function may still run and be committed.
+
+        Args:
+            function: May run again after a rollback; only the last run counts.
+            wakes: The topics whose waiting consumers are woken after the commit. The function may still add to it.
+            deadline: When to stop waiting, on the monotonic clock. The default is after `patience_seconds`.
+            durable: Whether the changes must survive a power failure.
+
+        Raises:
+            StoreFailure: The file cannot be written, or the deadline has passed.
+            Exception: Whatever `function` raises, or `opened` if the file had to be reopened.
         """
-        return await self._done(Job(function, writes=True, wakes=wakes, must_last=must_last), deadline)
+        return await self._run(Job(function, writes=True, wakes=wakes, durable=durable), deadline)
 
     def write_later(self, function: Callable[[sqlite3.Connection], object], *, wakes: frozenset[str]) -> None:
-        """Queue a function that writes, and return at once.  wakes: as in `write`."""
+        """Queue a write without waiting for it."""
         if self._worker is not None:
             self._worker.submit(Job(function, writes=True, wakes=wakes))
 
-    async def _done(self, job: Job[T], deadline: float | None) -> T:
-        url, worker = self.location.url, self._opened_worker()
+    async def _run(self, job: Job[T], deadline: float | None) -> T:
+        url = self.location.url
+        worker = self._opened_worker()
         worker.submit(job)
-        patience = self.location.settings.patience_seconds if deadline is None else deadline - time.monotonic()
-        await asyncio.wait((job.future,), timeout=max(0.0, patience))
+
+        timeout = self.location.settings.patience_seconds if deadline is None else deadline - time.monotonic()
+        await asyncio.wait((job.future,), timeout=max(0.0, timeout))
         if job.future.done():
             if job.error is not None:
                 raise job.error
-            return job.value  # type: ignore[return-value]  # done without an error: it has a value
+            return job.value  # type: ignore[return-value]  # a job that succeeded has a value
+
         if worker.withdraw(job):
-            detail = f"{url}: another process held the file until the deadline; nothing was stored."
+            detail = f"{url}: another process held the write lock until the deadline; nothing was stored."
             raise StoreFailure(url, RejectionReason.UNAVAILABLE, detail)
         raise StoreFailure(url, None, f"{url}: the commit was not finished by the deadline.")
 
-    def news(self, topic: str) -> AbstractContextManager[asyncio.Future[None]]:
-        """Give the `with` block a future that is done when a write may have made messages of the topic available."""
-        return self._opened_worker().news(topic)
+    def watch(self, topic: str) -> AbstractContextManager[asyncio.Future[None]]:
+        """Provide a future that resolves when a write may have made messages of the topic available."""
+        return self._opened_worker().watch(topic)
 
     def _opened_worker(self) -> Worker:
         if self._worker is None or self._process != os.getpid():
-            raise StoreFailure(self.location.url, RejectionReason.UNAVAILABLE, "it is not open in this process")
+            raise StoreFailure(self.location.url, RejectionReason.UNAVAILABLE, "the broker is not open in this process")
         return self._worker
 
 
 def database_at(location: Location, clock: Callable[[], float]) -> Database:
-    """Return the database that callers with the same file, settings and clock, or the same name in memory, share."""
+    """Return the `Database` shared by all callers with the same file, settings and clock, or the same memory name."""
     key = location.name if location.path is None else (location.path, location.settings, clock)
     with _mutex:
         database = _databases.get(key)

@@ -1,6 +1,6 @@
-"""Turns failures of SQLite and of the disk into reliamq's errors and outcomes.
+"""Translates SQLite and disk errors into reliamq's errors and message outcomes.
 
-Each error says whether the messages are certainly not stored or perhaps stored, and names the file, cause and remedy.
+Each error distinguishes "certainly not stored" from "possibly stored", and names the file, the cause and the fix.
 """
 
 from __future__ import annotations
@@ -12,31 +12,33 @@ from reliamq.spi import BrokerUnavailable, ConfigurationError, InDoubt, Outcome,
 
 __all__ = ["StoreFailure", "failure_of", "opening_error"]
 
-_FULL = "the disk or the broker's own limit is full; nothing was stored. Make room, or raise max_bytes."
-_LOCKED = "another program holds the file's write lock; close it, or wait."
+_FULL = "the disk is full or the file has reached its size limit; nothing was stored. Free space, or raise max_bytes."
+_LOCKED = "another process holds the file's write lock; stop it, or wait."
 _REMEDIES: dict[int, str] = {
     sqlite3.SQLITE_BUSY: _LOCKED,
     sqlite3.SQLITE_LOCKED: _LOCKED,
     sqlite3.SQLITE_CANTOPEN: "the file cannot be opened or created; check that its folder exists and is writable.",
-    sqlite3.SQLITE_READONLY: "the file or its folder is read-only; the broker writes both.",
-    sqlite3.SQLITE_PERM: "this user may not write the file; check its owner and mode.",
-    sqlite3.SQLITE_NOTADB: "the file is not a SQLite database; name another one. It was not touched.",
-    sqlite3.SQLITE_CORRUPT: "the file is damaged; keep a copy and restore it (sqlite3 FILE .recover).",
-    sqlite3.SQLITE_IOERR: "reading or writing failed; look at the disk and the system log.",
+    sqlite3.SQLITE_READONLY: "the file or its folder is read-only; the broker needs to write to both.",
+    sqlite3.SQLITE_PERM: "this user has no permission to write the file; check its owner and mode.",
+    sqlite3.SQLITE_NOTADB: "the file is not a SQLite database; use another path. The file was not modified.",
+    sqlite3.SQLITE_CORRUPT: "the file is corrupt; make a copy and recover it (sqlite3 FILE .recover).",
+    sqlite3.SQLITE_IOERR: "an I/O error occurred; check the disk and the system log.",
 }
 
 
 class StoreFailure(BrokerUnavailable):
-    """Raised when the broker's file could not be opened, read or written.
+    """The broker's file could not be opened, read or written.
 
-    reason: why certainly nothing was stored.  None: the messages are perhaps stored.
+    Attributes:
+        reason: Why the write was rejected, or None if it is in doubt.
     """
 
     def __init__(
         self, url: str, reason: RejectionReason | None, detail: str, cause: BaseException | None = None
     ) -> None:
         super().__init__(url, detail)
-        self.reason, self.__cause__ = reason, cause
+        self.reason = reason
+        self.__cause__ = cause
 
     def outcome(self, message_id: str) -> Outcome:
         """Return the failure as the outcome of one message (P2)."""
@@ -46,20 +48,19 @@ class StoreFailure(BrokerUnavailable):
 
 
 def failure_of(error: sqlite3.Error | OSError, url: str, path: str, *, committing: bool) -> StoreFailure:
-    """Return the error that says whether the messages being written are certainly not stored or perhaps stored.
-
-    committing: whether COMMIT itself failed.
-    """
+    """Classify a failed write as rejected or in doubt. `committing` is true if `COMMIT` itself failed."""
     if _is_full(error):
         return StoreFailure(url, RejectionReason.STORAGE_FULL, f"{path}: {_FULL}", error)
-    # After an I/O error in COMMIT nobody knows if the last page reached the disk; any earlier failure is rolled back
+
+    # After an I/O error in COMMIT, the last page may or may not be on disk. Any earlier failure is rolled back.
     if committing and _primary_code(error) != sqlite3.SQLITE_BUSY:
         return StoreFailure(url, None, f"{_text(error, path)} The commit may or may not be on the disk.", error)
+
     return StoreFailure(url, RejectionReason.UNAVAILABLE, _text(error, path), error)
 
 
 def opening_error(error: sqlite3.Error | OSError, url: str, path: str) -> ConfigurationError | StoreFailure:
-    """Return the error for a file that cannot be opened.  If it is a StoreFailure, trying again may help."""
+    """Return the error for a file that cannot be opened: `StoreFailure` if retrying may help."""
     if _primary_code(error) == sqlite3.SQLITE_NOTADB:
         return ConfigurationError(f"{url}: {_text(error, path)}")
     return failure_of(error, url, path, committing=False)

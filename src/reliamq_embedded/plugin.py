@@ -1,4 +1,4 @@
-"""The entry point `embedded` of the group `reliamq.backends`, by which reliamq finds this backend."""
+"""Plugin hooks of the embedded broker: the entry point `embedded` in the group `reliamq.backends`."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from reliamq_embedded.backend import FILE, MEMORY, EmbeddedBackend
 
 @hookimpl
 def reliamq_schemes() -> Mapping[str, Capabilities]:
-    """Return what the broker can do for each URL scheme: `embedded://` is a file, `memory://` is for tests."""
+    """Return the capabilities of each URL scheme: `embedded://` uses a file, and `memory://` is for tests."""
     return {"embedded": FILE, "memory": MEMORY}
 
 
 @hookimpl
 def reliamq_backend(url: str, settings: Mapping[str, object]) -> Backend:
-    """Make the backend for a URL.  settings: the backend's section of the configuration."""
+    """Create the backend for a broker URL, without opening the file."""
     return EmbeddedBackend(url, settings)

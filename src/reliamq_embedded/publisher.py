@@ -1,4 +1,4 @@
-"""Publishes messages: appends them to the logs of their topics, and confirms them after the COMMIT (P1)."""
+"""Appends messages to the logs of their topics, and confirms them after the commit (P1)."""
 
 from __future__ import annotations
 
@@ -12,52 +12,67 @@ from typing import Any
 from reliamq.parts.chains import behind_rejected
 from reliamq.parts.replays import ReplayedMessage
 from reliamq.spi import NOBODY_RECEIVES, Confirmation, Message, Outcome, Rejection, RejectionReason
+from reliamq_embedded.connection import publishing_limit
 from reliamq_embedded.database import Database
 from reliamq_embedded.errors import StoreFailure
-from reliamq_embedded.opening import publishing_limit
-from reliamq_embedded.rows import BEHIND, LARGEST_MESSAGE, LEASED, columns_of, insert_messages, number_in_topic
+from reliamq_embedded.rows import LEASED, MAX_MESSAGE_BYTES, REQUEUED, columns_of, insert_messages, number_in_topic
 from reliamq_embedded.storage import redeclare
 
 __all__ = ["EmbeddedPublisher"]
 
 Row = tuple[Any, ...] | Rejection
-"""The columns of a message, or why it has none."""
+"""A message's column values, or its rejection if it cannot be stored."""
 
 logger = logging.getLogger(__name__)
 
 ALLOCATE = """
-UPDATE topic SET last = last + :count
-WHERE name = :name AND EXISTS (SELECT 1 FROM group_ WHERE topic_id = topic.id)
-RETURNING id, last, max_message_bytes"""
+    UPDATE topic
+    SET last = last + :count
+    WHERE name = :name AND EXISTS (SELECT 1 FROM group_ WHERE topic_id = topic.id)
+    RETURNING id, last, max_message_bytes
+"""
 
-GROUPS = "SELECT g.name, g.id, g.cursor FROM group_ g JOIN topic t ON t.id = g.topic_id WHERE t.name = ?"
+READ_GROUPS = "SELECT g.name, g.id, g.cursor FROM group_ g JOIN topic t ON t.id = g.topic_id WHERE t.name = ?"
 
-KNOWN = """
-SELECT json_group_array(json_array(id, seq, only_group)) FROM message
-WHERE topic_id = :topic AND id IN (SELECT value FROM json_each(:ids))"""
+READ_STORED = """
+    SELECT json_group_array(json_array(id, seq, only_group))
+    FROM message
+    WHERE topic_id = :topic AND id IN (SELECT value FROM json_each(:ids))
+"""
 
-# A delivery that is leased and also has a dead letter was given up: its acknowledgement is on the way and will end it.
+# A leased delivery that already has a dead letter counts as finished, because its acknowledgement is about to follow
 IS_UNFINISHED = f"""
-SELECT EXISTS (
-  SELECT 1 FROM (
-    SELECT state FROM delivery WHERE group_id = :group AND position = :seq
-    UNION ALL SELECT state FROM delivery WHERE group_id = :group AND seq = :seq AND position <> seq)
-  WHERE state <> {LEASED}
-  OR NOT EXISTS (SELECT 1 FROM dead_letter WHERE topic = :topic AND group_name = :name AND id = :id))"""
+    SELECT EXISTS (
+        SELECT 1
+        FROM (
+            SELECT state FROM delivery WHERE group_id = :group AND position = :seq
+            UNION ALL
+            SELECT state FROM delivery WHERE group_id = :group AND seq = :seq AND position <> seq
+        )
+        WHERE state <> {LEASED}
+            OR NOT EXISTS (SELECT 1 FROM dead_letter WHERE topic = :topic AND group_name = :name AND id = :id)
+    )
+"""
 
-FORGET_FINISHED = """
-DELETE FROM message WHERE topic_id = :topic AND id IN (SELECT value FROM json_each(:ids))
-AND NOT EXISTS (SELECT 1 FROM group_ g WHERE g.topic_id = :topic AND g.cursor < message.seq)
-AND NOT EXISTS (
-  SELECT 1 FROM group_ g JOIN delivery d ON d.group_id = g.id AND d.position = message.seq
-  WHERE g.topic_id = :topic)
-AND NOT EXISTS (SELECT 1 FROM delivery d WHERE d.seq = message.seq AND d.position <> d.seq)"""
+DELETE_FINISHED = """
+    DELETE FROM message
+    WHERE topic_id = :topic
+        AND id IN (SELECT value FROM json_each(:ids))
+        AND NOT EXISTS (SELECT 1 FROM group_ g WHERE g.topic_id = :topic AND g.cursor < message.seq)
+        AND NOT EXISTS (
+            SELECT 1
+            FROM group_ g
+            JOIN delivery d ON d.group_id = g.id AND d.position = message.seq
+            WHERE g.topic_id = :topic
+        )
+        AND NOT EXISTS (SELECT 1 FROM delivery d WHERE d.seq = message.seq AND d.position <> d.seq)
+"""
 
-DELIVER_AGAIN = "INSERT INTO delivery (group_id, position, seq, state, due_at) VALUES (?, ?, ?, ?, 0)"
+REDELIVER = "INSERT INTO delivery (group_id, position, seq, state, due_at) VALUES (?, ?, ?, ?, 0)"
 
 
 class EmbeddedPublisher:
-    """Publishes messages to the embedded broker; see `reliamq.spi.Publisher`."""
+    """The `reliamq.spi.Publisher` of the embedded broker."""
 
     gathering_rounds = 1
 
@@ -65,13 +80,16 @@ class EmbeddedPublisher:
         self._database = database
 
     def route(self, message: Message) -> None:
-        """Return None for every message, because all are stored in one place."""
+        """Return None, because all messages take the same route."""
 
     async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
         """Store a batch of messages in one transaction; see `reliamq.spi.Publisher.send`."""
         if not batch:
             return ()
+
         max_bytes = self._database.location.settings.max_bytes
+        rows = [_row_of(message) for message in batch]
+        topics = frozenset([message.topic for message in batch])
 
         def job(connection: sqlite3.Connection) -> list[Outcome]:
             with publishing_limit(connection, max_bytes):
@@ -79,9 +97,8 @@ class EmbeddedPublisher:
                     return _append_to_topic(connection, batch[0].topic, batch, rows, chained)
                 return _append(connection, batch, rows, chained)
 
-        rows, topics = [_row_of(message) for message in batch], frozenset([message.topic for message in batch])
         try:
-            # Cancelled here: the transaction runs to its end all the same; whoever repeats it gets duplicates (P4)
+            # A cancellation does not stop the transaction. If the batch is sent again, it is deduplicated (P4).
             outcomes = await self._database.write(job, wakes=topics, deadline=deadline)
         except StoreFailure as failure:
             if failure.reason is RejectionReason.UNAVAILABLE:
@@ -97,6 +114,7 @@ class EmbeddedPublisher:
             for index, outcome in enumerate(outcomes)
             if isinstance(outcome, Rejection) and outcome.reason is RejectionReason.UNROUTABLE
         }
+
         lost = set[str]()
         for topic in {batch[index].topic for index in unroutable}:
             try:
@@ -107,7 +125,7 @@ class EmbeddedPublisher:
 
         for index, outcome in unroutable.items():
             if batch[index].topic in lost:
-                detail = "the file had lost the topic, which is declared again now"
+                detail = "the topic was missing from the file, and has been declared again"
                 outcomes[index] = Rejection(outcome.message_id, RejectionReason.UNAVAILABLE, detail)
         return outcomes
 
@@ -125,62 +143,75 @@ def _append(
     by_topic: dict[str, list[int]] = {}
     for index, message in enumerate(batch):
         by_topic.setdefault(message.topic, []).append(index)
+
     outcomes: dict[int, Outcome] = {}
     for topic, indexes in by_topic.items():
-        messages, columns = [batch[i] for i in indexes], [rows[i] for i in indexes]
+        messages = [batch[index] for index in indexes]
+        columns = [rows[index] for index in indexes]
         outcomes.update(zip(indexes, _append_to_topic(connection, topic, messages, columns, chained), strict=True))
-    return [outcomes[index] for index in range(len(batch))]  # in the given order (P2)
+
+    return [outcomes[index] for index in range(len(batch))]  # in input order (P2)
 
 
 def _append_to_topic(
     connection: sqlite3.Connection, topic: str, messages: Sequence[Message], rows: Sequence[Row], chained: bool
 ) -> list[Outcome]:
-    refused = {index: row for index, row in enumerate(rows) if isinstance(row, Rejection)}
-    if len(refused) == len(rows):
-        return list(refused.values())
+    rejected = {index: row for index, row in enumerate(rows) if isinstance(row, Rejection)}
+    if len(rejected) == len(rows):
+        return list(rejected.values())
+
     allocated = connection.execute(ALLOCATE, {"name": topic, "count": len(messages)}).fetchone()
     if allocated is None:
-        unroutable = {n: _unroutable(one, "is not declared, or has no group") for n, one in enumerate(messages)}
+        unroutable = {
+            index: _unroutable(message, "is not declared, or has no group") for index, message in enumerate(messages)
+        }
         return list({**unroutable, **(behind_rejected(messages, unroutable) if chained else {})}.values())
+
     topic_id, last, limit = allocated
     first = last - len(messages) + 1
-    refused |= _refusals(connection, topic, messages, min(limit, LARGEST_MESSAGE))
-    if refused and chained:
-        refused |= behind_rejected(messages, refused)
-    numbered = {seq: row for seq, row in enumerate(rows, first) if seq - first not in refused}
+    rejected |= _validate(connection, topic, messages, min(limit, MAX_MESSAGE_BYTES))
+    if rejected and chained:
+        rejected |= behind_rejected(messages, rejected)
+
+    numbered = {seq: row for seq, row in enumerate(rows, first) if seq - first not in rejected}
     if ReplayedMessage in map(type, messages):
-        _forget_finished(connection, topic_id, [messages[seq - first] for seq in numbered])
+        _delete_finished_copies(connection, topic_id, [messages[seq - first] for seq in numbered])
+
     stored = insert_messages(connection, topic_id, numbered)
-    if stored == len(messages):  # else some were refused, or stored before with the same id (P4)
-        return [Confirmation(one.id, str(number)) for number, one in enumerate(messages, number_in_topic(first))]
-    known = _Known(connection, topic, topic_id, messages)
-    return [refused.get(seq - first) or known.confirmation(message, seq) for seq, message in enumerate(messages, first)]
+    if stored == len(messages):
+        return [
+            Confirmation(message.id, str(number)) for number, message in enumerate(messages, number_in_topic(first))
+        ]
+
+    # Some messages were rejected, or are duplicates of stored ones (P4)
+    duplicates = _DuplicateResolver(connection, topic, topic_id, messages)
+    return [
+        rejected.get(seq - first) or duplicates.confirm(message, seq) for seq, message in enumerate(messages, first)
+    ]
 
 
-def _forget_finished(connection: sqlite3.Connection, topic_id: int, messages: Sequence[Message]) -> None:
-    """Remove the earlier copies of replayed messages if every group has finished them, so that they are stored anew."""
+def _delete_finished_copies(connection: sqlite3.Connection, topic_id: int, messages: Sequence[Message]) -> None:
+    """Delete the acknowledged earlier copies of replayed messages, so that the replay is not deduplicated."""
     ids = [message.id for message in messages if isinstance(message, ReplayedMessage)]
-    connection.execute(FORGET_FINISHED, {"topic": topic_id, "ids": json.dumps(ids)})
+    connection.execute(DELETE_FINISHED, {"topic": topic_id, "ids": json.dumps(ids)})
 
 
-def _refusals(
+def _validate(
     connection: sqlite3.Connection, topic: str, messages: Sequence[Message], limit: int
 ) -> dict[int, Rejection]:
-    """Return, by index, a rejection for each message that is too large, or that names a group which is not there.
-
-    limit: the most bytes of a message.
-    """
-    refused: dict[int, Rejection] = {}
+    """Return a rejection, by index, for each message that exceeds `limit` bytes or targets an unknown group."""
+    rejected: dict[int, Rejection] = {}
     if {message.only_group for message in messages} != {None}:
-        groups = {name for name, *_ in connection.execute(GROUPS, (topic,)).fetchall()}
+        groups = {name for name, *_ in connection.execute(READ_GROUPS, (topic,)).fetchall()}
         for index, message in enumerate(messages):
             if message.only_group is not None and message.only_group not in groups:
-                refused[index] = _unroutable(message, f"has no group '{message.only_group}'")
+                rejected[index] = _unroutable(message, f"has no group '{message.only_group}'")
+
     for index, message in enumerate(messages):
         if message.size > limit:
-            detail = f"{message.size} bytes are over the limit of {limit} of topic '{topic}'"
-            refused[index] = Rejection(message.id, RejectionReason.TOO_LARGE, detail)
-    return refused
+            detail = f"{message.size} bytes exceed the limit of {limit} of topic '{topic}'"
+            rejected[index] = Rejection(message.id, RejectionReason.TOO_LARGE, detail)
+    return rejected
 
 
 def _unroutable(message: Message, why: str) -> Rejection:
@@ -188,39 +219,43 @@ def _unroutable(message: Message, why: str) -> Rejection:
     return Rejection(message.id, RejectionReason.UNROUTABLE, detail)
 
 
-class _Known:
-    """Confirms the messages of a batch of which some had been stored before."""
+class _DuplicateResolver:
+    """Confirms the messages of a batch in which some ids were already stored."""
 
     def __init__(self, connection: sqlite3.Connection, topic: str, topic_id: int, messages: Sequence[Message]) -> None:
-        self._connection, self._topic, self._topic_id = connection, topic, topic_id
+        self._connection = connection
+        self._topic = topic
+        self._topic_id = topic_id
+
         ids = json.dumps([message.id for message in messages])
-        (found,) = connection.execute(KNOWN, {"topic": topic_id, "ids": ids}).fetchone()
+        (found,) = connection.execute(READ_STORED, {"topic": topic_id, "ids": ids}).fetchone()
         self._by_id = {message_id: (seq, only_group) for message_id, seq, only_group in json.loads(found)}
 
-    def confirmation(self, message: Message, seq: int) -> Confirmation:
-        """Return the confirmation of a message.  seq: the number in the log that this batch reserved for it.
+    def confirm(self, message: Message, seq: int) -> Confirmation:
+        """Return the confirmation of a message for which this batch allocated `seq`.
 
-        A message that was stored before keeps its older number.  If it replays a dead letter, its group gets it again.
-        After a replay of the outbox, every group gets it again.
+        A duplicate keeps its original sequence number. If it is a replayed dead letter, its group receives it again.
+        If it is an outbox replay, every group receives it again.
         """
         stored, stored_for = self._by_id[message.id]
         if stored != seq and message.only_group is not None:
-            self._deliver_again(message.id, stored, stored_for, message.only_group, seq)
+            self._redeliver(message.id, stored, stored_for, message.only_group, seq)
         elif stored != seq and isinstance(message, ReplayedMessage):
             for group in self._groups:
-                self._deliver_again(message.id, stored, stored_for, group, seq)
+                self._redeliver(message.id, stored, stored_for, group, seq)
         return Confirmation(message.id, str(number_in_topic(stored)), duplicate=stored != seq)
 
     @cached_property
     def _groups(self) -> dict[str, tuple[int, int]]:
-        return {name: (id_, cursor) for name, id_, cursor in self._connection.execute(GROUPS, (self._topic,))}
+        return {name: (id_, cursor) for name, id_, cursor in self._connection.execute(READ_GROUPS, (self._topic,))}
 
-    def _deliver_again(self, message_id: str, seq: int, stored_for: str | None, group: str, position: int) -> None:
-        """Deliver a stored message at the position that its repetition left unused, to keep the batch's order."""
+    def _redeliver(self, message_id: str, seq: int, stored_for: str | None, group: str, position: int) -> None:
+        """Redeliver a stored message at the position allocated to its duplicate, which keeps the batch's order."""
         group_id, cursor = self._groups[group]
         delivery = {"group": group_id, "seq": seq, "topic": self._topic, "name": group, "id": message_id}
         (unfinished,) = self._connection.execute(IS_UNFINISHED, delivery).fetchone()
-        to_come = seq > cursor and stored_for in (None, group)
-        if unfinished or to_come:  # the group gets it anyway
+
+        unread = seq > cursor and stored_for in (None, group)
+        if unfinished or unread:  # the group will receive it anyway
             return
-        self._connection.execute(DELIVER_AGAIN, (group_id, position, seq, BEHIND))
+        self._connection.execute(REDELIVER, (group_id, position, seq, REQUEUED))

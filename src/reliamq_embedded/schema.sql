@@ -1,18 +1,21 @@
--- The broker in one file.  All times are wall-clock seconds of the one machine that has the file.
--- Where that clock is set back, a retry is late by no more than its own delay, because `owner` says when it was set
--- aside.  The leases of workers that crashed shortly before wait so much longer; nothing is lost.
+-- The schema of the embedded broker. SQLite stores the text of each statement, including the comments inside it, so
+-- those are part of the file format.
 --
--- A topic is a log.  Its messages have the numbers topic.id * 2^40 + 1, + 2, …, so a range of `seq` is a piece of one
--- topic's log, without an index for it.  A group has a cursor in the log and one `delivery` row for each message behind
--- the cursor that it has not finished.  So publishing costs the same for any number of groups, a new group costs
--- nothing, and a backlog is the log itself: `delivery` stays as small as what is in flight or set aside.
+-- All times are Unix times from the clock of the machine that has the file. If that clock steps back, a retry is late
+-- by at most its own delay, because `owner` records when it was scheduled. The leases of workers that crashed shortly
+-- before the step last longer by the size of the step; nothing is lost.
 --
--- A chain is the messages of one key behind a group's cursor.  What may be handed out is decided by `delivery.state`:
---   0 waiting  behind another one of its chain
---   1 ready    the chain's first (or without a key), to be handed out from `due_at` on
---   2 leased   handed out to `owner` under the number `claim`, until `due_at`; a chain has one owner at a time
---   3 apart    gave way: outside its chain until `due_at`, then in it again at its new position
---   4 behind   gave way, and the cursor has not yet passed its new position
+-- A topic is a log. Its messages are numbered topic.id * 2^40 + 1, + 2, …, so a range of `seq` is a segment of one
+-- topic's log and needs no index. A consumer group has a cursor in the log, and one `delivery` row for each message
+-- before the cursor that it has not acknowledged. So publishing costs the same for any number of groups, a new group
+-- costs nothing, and the backlog is the log itself: `delivery` holds only messages that are in flight or set aside.
+--
+-- A chain is a group's delivery rows with the same key. `delivery.state` decides which rows can be delivered:
+--   0 WAITING   blocked by an earlier message of its chain
+--   1 READY     first in its chain, or without a key; can be delivered from `due_at` on
+--   2 LEASED    delivered to `owner` under the number `claim`, until `due_at`; a chain has one owner at a time
+--   3 DEFERRED  a non-blocking retry: outside its chain until `due_at`, then rejoins it at its new position
+--   4 REQUEUED  a non-blocking retry or a replay whose new position the cursor has not reached yet; then DEFERRED
 
 CREATE TABLE topic (
   id INTEGER PRIMARY KEY,
@@ -70,7 +73,7 @@ CREATE INDEX delivery_due ON delivery (group_id, state, due_at, position);
 CREATE INDEX delivery_behind ON delivery (group_id, position) WHERE state = 4;
 CREATE INDEX delivery_moved ON delivery (seq) WHERE position <> seq;
 
--- "At this time every group had seen everything up to here."  Retention counts from there.
+-- Retention marks: at time `at`, every group had read the log up to `seq`. The retention counts from that time.
 CREATE TABLE finished (
   topic_id INTEGER NOT NULL,
   at REAL NOT NULL,

@@ -1,4 +1,4 @@
-"""The settings of the embedded broker, and how its URLs are read.  Nothing is opened here."""
+"""Settings and URL parsing of the embedded broker. Nothing here opens the file."""
 
 from __future__ import annotations
 
@@ -16,10 +16,11 @@ __all__ = ["EmbeddedSettings", "Location", "locate"]
 
 
 class EmbeddedSettings(CheckedSettings):
-    """Settings of the embedded broker, from its section of the configuration or the URL's query.
+    """Settings of the embedded broker, from `[backends.embedded]` or the query of the broker URL.
 
-    max_bytes: a new message that would make the file larger than this is rejected.  None: only the disk is a limit.
-    patience_seconds: how long an operation waits while another process has the file locked, before it fails.
+    Attributes:
+        max_bytes: Messages that would grow the file beyond this size are rejected. None means no limit.
+        patience_seconds: The busy timeout: how long an operation waits for another process's write lock.
     """
 
     max_bytes: int | None = Field(default=None, ge=1_000_000)
@@ -28,11 +29,12 @@ class EmbeddedSettings(CheckedSettings):
 
 @dataclass(frozen=True, slots=True)
 class Location:
-    """The place and the settings of a broker.
+    """Where a broker stores its data, and its settings.
 
-    url: the URL without its query.
-    path: the absolute path of the file; None: the broker is in memory.
-    name: tells apart several brokers in memory; it is the last part of `memory://name`.
+    Attributes:
+        url: The URL without its query.
+        path: The absolute path of the file, or None for an in-memory broker.
+        name: The name in `memory://name`, which distinguishes in-memory brokers.
     """
 
     url: str
@@ -46,26 +48,29 @@ class Location:
 
 
 def locate(url: str, settings: Mapping[str, object]) -> Location:
-    """Return the place and the settings of the broker that a URL names.
+    """Parse a broker URL. Its query overrides `settings`, the backend's configuration section.
 
-    settings: the backend's section of the configuration; the URL's query overrides it.
-    Raises ConfigurationError if the URL or a setting is wrong.
+    Raises:
+        ConfigurationError: The URL or a setting is invalid.
     """
     parts = urlsplit(url)
     plain = url.partition("?")[0]
     values = {**settings, **dict(parse_qsl(parts.query, keep_blank_values=True))}
     checked = EmbeddedSettings.checked("the embedded broker", plain, values)
+
     if parts.scheme == "memory":
         if parts.path not in ("", "/"):
-            raise ConfigurationError(f"{plain}: a broker in memory has a name and no path; write memory://name")
+            raise ConfigurationError(f"{plain}: an in-memory broker has a name but no path; write memory://name")
         return Location(plain, None, parts.netloc, checked)
+
     if parts.netloc:
         raise ConfigurationError(
-            f"{plain}: '{parts.netloc}' stands where a host would; write embedded:///{parts.netloc}{parts.path} "
-            "for a relative path, embedded:////folder/file.db for an absolute one"
+            f"{plain}: '{parts.netloc}' would be a host name; write embedded:///{parts.netloc}{parts.path} "
+            "for a relative path, or embedded:////folder/file.db for an absolute one"
         )
+
     # As in SQLAlchemy, embedded:///orders.db is relative, and embedded:////var/lib/orders.db is absolute
     path = unquote(parts.path[1:])
     if not path or path.endswith("/"):
-        raise ConfigurationError(f"{plain}: names no file; write embedded:///file.db")
+        raise ConfigurationError(f"{plain}: the file name is missing; write embedded:///file.db")
     return Location(plain, os.path.realpath(path), "", checked)

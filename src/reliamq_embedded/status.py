@@ -1,4 +1,4 @@
-"""Reports how far behind groups are, based on their cursors and their unfinished deliveries."""
+"""Reports consumer lag, from each group's cursor and delivery rows."""
 
 from __future__ import annotations
 
@@ -9,34 +9,58 @@ from datetime import datetime
 
 from reliamq.spi import GroupStatus, MemberStatus, TopicSpec
 from reliamq_embedded.database import Database
-from reliamq_embedded.rows import APART, BEHIND, LEASED, READY, WAITING
+from reliamq_embedded.rows import DEFERRED, LEASED, READY, REQUEUED, WAITING
 
 __all__ = ["EmbeddedStatus"]
 
-MOST_COUNTED = 10_000
-"""At most this many messages after a group's cursor are counted.  The topic's last sequence number is used to estimate
+MAX_COUNTED = 10_000
+"""At most this many messages after a group's cursor are counted. The topic's last sequence number is used to estimate
 the rest.
 """
 
 STATUS = f"""
-SELECT max(0, t.last - g.cursor - {MOST_COUNTED}),
-  (SELECT count(*) FROM message WHERE seq > g.cursor AND seq <= min(t.last, g.cursor + {MOST_COUNTED})
-   AND coalesce(only_group, g.name) = g.name),
-  (SELECT count(*) FROM delivery WHERE group_id = g.id),
-  (SELECT count(*) FROM delivery WHERE group_id = g.id AND state IN ({WAITING}, {READY}, {APART}, {BEHIND})
-   AND due_at > :now),
-  (SELECT count(*) FROM dead_letter WHERE topic = t.name AND group_name = g.name),
-  (SELECT time FROM message WHERE seq = coalesce(
-    (SELECT seq FROM delivery WHERE group_id = g.id AND NOT (state IN ({APART}, {BEHIND}) AND due_at > :now)
-     ORDER BY position LIMIT 1),
-    (SELECT seq FROM message WHERE seq > g.cursor AND seq <= t.last AND coalesce(only_group, g.name) = g.name
-     ORDER BY seq LIMIT 1))),
-  (SELECT json_group_array(DISTINCT owner) FROM delivery WHERE group_id = g.id AND state = {LEASED} AND due_at > :now)
-FROM group_ g JOIN topic t ON t.id = g.topic_id WHERE t.name = :topic AND g.name = :group"""
+    SELECT
+        max(0, t.last - g.cursor - {MAX_COUNTED}),
+        (
+            SELECT count(*) FROM message
+            WHERE seq > g.cursor AND seq <= min(t.last, g.cursor + {MAX_COUNTED})
+                AND coalesce(only_group, g.name) = g.name
+        ),
+        (SELECT count(*) FROM delivery WHERE group_id = g.id),
+        (
+            SELECT count(*) FROM delivery
+            WHERE group_id = g.id AND state IN ({WAITING}, {READY}, {DEFERRED}, {REQUEUED}) AND due_at > :now
+        ),
+        (SELECT count(*) FROM dead_letter WHERE topic = t.name AND group_name = g.name),
+        (
+            SELECT time FROM message
+            WHERE seq = coalesce(
+                (
+                    SELECT seq FROM delivery
+                    WHERE group_id = g.id AND NOT (state IN ({DEFERRED}, {REQUEUED}) AND due_at > :now)
+                    ORDER BY position
+                    LIMIT 1
+                ),
+                (
+                    SELECT seq FROM message
+                    WHERE seq > g.cursor AND seq <= t.last AND coalesce(only_group, g.name) = g.name
+                    ORDER BY seq
+                    LIMIT 1
+                )
+            )
+        ),
+        (
+            SELECT json_group_array(DISTINCT owner) FROM delivery
+            WHERE group_id = g.id AND state = {LEASED} AND due_at > :now
+        )
+    FROM group_ g
+    JOIN topic t ON t.id = g.topic_id
+    WHERE t.name = :topic AND g.name = :group
+"""
 
 
 class EmbeddedStatus:
-    """Reports how far behind groups are; see `reliamq.spi.StatusReader`."""
+    """The `reliamq.spi.StatusReader` of the embedded broker."""
 
     def __init__(self, database: Database) -> None:
         self._database = database
@@ -59,9 +83,11 @@ def _status(connection: sqlite3.Connection, topic: str, group: str, now: float) 
     row = connection.execute(STATUS, {"topic": topic, "group": group, "now": now}).fetchone()
     if row is None:
         return None
-    beyond, counted, taken, retrying, dead_letters, oldest, owners = row
+
+    estimated, counted, in_progress, retrying, dead_letters, oldest, owners = row
     age = None if oldest is None else max(0.0, now - datetime.fromisoformat(oldest).timestamp())
-    # The database knows of a member only while that member holds a delivery
+
+    # The database knows of a consumer only while it holds a lease
     members = tuple(MemberStatus(f"member {number}") for number in sorted(json.loads(owners)))
-    estimates = frozenset({"members", "unfinished"} if beyond else {"members"})
-    return GroupStatus(topic, group, beyond + counted + taken, age, retrying, dead_letters, members, estimates)
+    estimates = frozenset({"members", "unfinished"} if estimated else {"members"})
+    return GroupStatus(topic, group, estimated + counted + in_progress, age, retrying, dead_letters, members, estimates)

@@ -1,4 +1,4 @@
-"""Declares topics and groups in the broker's file.  Declaring never deletes or weakens anything (S1)."""
+"""Declares and audits topics and consumer groups. Declaring never deletes anything or lowers a limit (S1)."""
 
 from __future__ import annotations
 
@@ -9,7 +9,14 @@ from dataclasses import replace
 
 from reliamq.parts.data_loss import report_data_loss
 from reliamq.spi import Durability, Finding, TopicSpec
-from reliamq_embedded.audit import GROUPS, audit_of, check_file, check_file_system, check_missing_file, check_topic
+from reliamq_embedded.audit import (
+    READ_GROUP_NAMES,
+    check_file,
+    check_file_system,
+    check_missing_file,
+    check_topic,
+    start_audit,
+)
 from reliamq_embedded.database import Database
 from reliamq_embedded.rows import TOPIC_SHIFT
 
@@ -18,46 +25,56 @@ __all__ = ["EmbeddedStorage", "redeclare"]
 logger = logging.getLogger(__name__)
 
 CREATE_TOPIC = """
-INSERT INTO topic (id, name, last, retention, max_message_bytes)
-SELECT id, :name, id << :shift, :retention, :limit FROM (SELECT coalesce(max(id), 0) + 1 AS id FROM topic)
-WHERE true ON CONFLICT (name) DO NOTHING"""
+    INSERT INTO topic (id, name, last, retention, max_message_bytes)
+    SELECT id, :name, id << :shift, :retention, :limit
+    FROM (SELECT coalesce(max(id), 0) + 1 AS id FROM topic)
+    WHERE true
+    ON CONFLICT (name) DO NOTHING
+"""
 
 RAISE_LIMITS = """
-UPDATE topic SET retention = max(retention, :retention), max_message_bytes = max(max_message_bytes, :limit)
-WHERE name = :name"""
+    UPDATE topic
+    SET retention = max(retention, :retention), max_message_bytes = max(max_message_bytes, :limit)
+    WHERE name = :name
+"""
 
 CREATE_GROUP = """
-INSERT INTO group_ (topic_id, name, cursor)
-SELECT id, :group, iif(:earliest, id << :shift, last) FROM topic WHERE name = :name
-ON CONFLICT (topic_id, name) DO NOTHING"""
+    INSERT INTO group_ (topic_id, name, cursor)
+    SELECT id, :group, iif(:earliest, id << :shift, last)
+    FROM topic
+    WHERE name = :name
+    ON CONFLICT (topic_id, name) DO NOTHING
+"""
 
 
 class EmbeddedStorage:
-    """Declares and audits the topics of the embedded broker; see `reliamq.spi.Storage`."""
+    """The `reliamq.spi.Storage` of the embedded broker."""
 
     def __init__(self, database: Database, durability: Durability) -> None:
-        self._database, self._durability = database, durability
+        self._database = database
+        self._durability = durability
 
     async def declare(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
-        """Create what is missing, and raise limits that are too low; see `reliamq.spi.Storage.declare`."""
+        """Create missing topics and groups, and raise limits that are too low; see `reliamq.spi.Storage.declare`."""
 
         def job(connection: sqlite3.Connection) -> list[Finding]:
-            audit = audit_of(topics, self._durability)
+            audit = start_audit(topics, self._durability)
             for spec in topics:
                 _create(connection, spec)
                 check_topic(audit, connection, spec)
             return audit.findings
 
         async with self._database.opened():
-            # Cancelled here: all of them are created, or none
+            # Even after a cancellation, either all topics are created or none
             findings = await self._database.write(job, wakes=frozenset(spec.name for spec in topics))
 
         self._database.declared.update((spec.name, spec) for spec in topics)
         return findings
 
     async def audit(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
-        """Return a finding for each thing that is unsafe; see `reliamq.spi.Storage.audit`."""
-        location, audit = self._database.location, audit_of(topics, self._durability)
+        """Check the file and the topics; see `reliamq.spi.Storage.audit`."""
+        location = self._database.location
+        audit = start_audit(topics, self._durability)
 
         def job(connection: sqlite3.Connection) -> None:
             for spec in topics:
@@ -81,7 +98,7 @@ async def redeclare(database: Database, topic: str) -> bool:
         return False
 
     def job(connection: sqlite3.Connection) -> bool:
-        existing = {name for (name,) in connection.execute(GROUPS, (topic,))}
+        existing = {name for (name,) in connection.execute(READ_GROUP_NAMES, (topic,))}
         if all(group.name in existing for group in spec.groups):
             return False
 

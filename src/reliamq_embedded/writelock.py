@@ -1,8 +1,8 @@
-"""A lock with which the processes of one machine take turns in writing to a broker's file.
+"""An inter-process lock that serializes writes to a broker's file.
 
-SQLite lets one connection write at a time.  The others sleep and try again, so a connection that writes often can
-starve them.  Processes that wait for this lock sleep in the kernel, which wakes them when the lock is free.  Only
-reliamq's processes use the lock, on the file `<path>-lock`; SQLite's own lock keeps other programs off.
+SQLite allows one writer at a time. The others sleep and retry, so a busy writer can starve them. With this lock they
+block in the kernel, which wakes them as soon as it is free. It is an `flock` on `<path>-lock`, which only reliamq uses;
+SQLite's own lock still excludes other applications.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ __all__ = ["WriteLock"]
 
 
 class WriteLock:
-    """Lets one process at a time write to a broker's file.  Only one thread of each process may use it."""
+    """Lets one process at a time write to a broker's file. Only one thread of each process may use it."""
 
     def __init__(self, path: str | None) -> None:
         self._path = None if path is None or fcntl is None else f"{path}-lock"
@@ -30,29 +30,32 @@ class WriteLock:
 
     @contextmanager
     def held(self) -> Iterator[None]:
-        """Wait for the lock without a time limit, and hold it inside the `with` block.
+        """Hold the lock during the block, waiting for it without a timeout.
 
-        Raises OSError if the lock's file cannot be made.
+        Raises:
+            OSError: The lock file cannot be created.
         """
         if self._path is None:
             yield
             return
+
         if self._file < 0:
             try:
                 self._file = os.open(self._path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
-            except PermissionError:  # another user made it, and may let this one only read it, which is enough
+            except PermissionError:  # another user created it; read access is enough for flock
                 self._file = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
+
         file = self._file
-        fcntl.flock(file, fcntl.LOCK_EX)  # ends with the process, too
+        fcntl.flock(file, fcntl.LOCK_EX)  # the kernel releases it if the process dies
         try:
             yield
         finally:
-            if file == self._file:  # else it was closed meanwhile, which frees the lock
+            if file == self._file:  # otherwise it was closed in the meantime, which released the lock
                 fcntl.flock(file, fcntl.LOCK_UN)
 
     def close(self) -> None:
         if self._file >= 0:
-            os.close(self._file)  # not deleted: another process may be about to lock it
+            os.close(self._file)  # the file is not deleted, because another process may be about to lock it
         self._file = -1
 
 
@@ -63,5 +66,5 @@ def _close_all() -> None:
 
 _locks: weakref.WeakSet[WriteLock] = weakref.WeakSet()
 if fcntl is not None:
-    # A forked child shares its parent's lock, and would keep it after the parent's death.
+    # A forked child inherits its parent's lock, and would keep holding it after the parent exits.
     os.register_at_fork(after_in_child=_close_all)

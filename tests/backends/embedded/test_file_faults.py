@@ -24,7 +24,7 @@ from reliamq.spi import (
     RejectionReason,
     Retry,
 )
-from reliamq_embedded import opening
+from reliamq_embedded import connection as embedded_connection
 from reliamq_embedded.backend import EmbeddedBackend
 from reliamq_embedded.errors import failure_of
 
@@ -122,7 +122,7 @@ async def test_a_group_goes_on_when_there_is_no_room_to_set_more_messages_aside(
     file_url: str, clock: Clock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All wait behind one that is retried later; noting that of each takes room."""
-    monkeypatch.setattr(opening, "_RESERVE_BYTES", 100_000)
+    monkeypatch.setattr(embedded_connection, "_RESERVE_BYTES", 100_000)
     backend = EmbeddedBackend(file_url, {"max_bytes": 1_000_000}, clock=clock)
     await declare(backend)
     async with backend.publisher() as publisher, backend.subscription("orders", "g", lease=LEASE) as member:
@@ -186,7 +186,7 @@ async def test_a_damaged_file_is_told_as_damaged(tmp_path: Path) -> None:
     await declare(backend)
     whole = path.read_bytes()
     path.write_bytes(whole[:4096] + b"\xff" * (len(whole) - 4096))
-    with pytest.raises(BrokerUnavailable, match=r"broker\.db.*damaged"):
+    with pytest.raises(BrokerUnavailable, match=r"broker\.db.*is corrupt"):
         await declare(backend)
 
 

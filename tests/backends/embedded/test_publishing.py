@@ -241,7 +241,7 @@ async def test_a_foreign_program_that_never_lets_go_is_an_error_that_says_so(tmp
     foreign = sqlite3.connect(tmp_path / "broker.db", isolation_level=None)
     async with backend.publisher() as publisher:
         foreign.execute("BEGIN IMMEDIATE")
-        with pytest.raises(BrokerUnavailable, match="another program holds"):
+        with pytest.raises(BrokerUnavailable, match="another process holds"):
             await publisher.send([message()], deadline=soon())
         foreign.execute("ROLLBACK")
         await publish(publisher, message())

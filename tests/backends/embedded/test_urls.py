@@ -47,8 +47,8 @@ async def test_three_slashes_are_relative_and_four_are_absolute(
     ("url", "settings", "named"),
     [
         ("embedded://orders.db", {}, r"embedded:///orders\.db"),
-        ("embedded:///", {}, "names no file"),
-        ("embedded:///folder/", {}, "names no file"),
+        ("embedded:///", {}, "file name is missing"),
+        ("embedded:///folder/", {}, "file name is missing"),
         ("memory://name/path", {}, "memory://name"),
         ("embedded:///a.db?max_bytes=many", {}, "max_bytes"),
         ("embedded:///a.db?max_bytes=7", {}, "max_bytes"),

@@ -1,4 +1,4 @@
-"""Opens the broker's file so that each commit survives a power cut, and creates its tables if the file is new."""
+"""Opens the broker's file with durable commits, and creates the schema if the file is new."""
 
 from __future__ import annotations
 
@@ -13,49 +13,53 @@ from reliamq.spi import BrokerUnavailable, ConfigurationError
 from reliamq_embedded.errors import opening_error
 from reliamq_embedded.settings import Location
 
-__all__ = ["APPLICATION_ID", "SCHEMA_VERSION", "connect", "publishing_limit", "refuse_others"]
+__all__ = ["APPLICATION_ID", "SCHEMA_VERSION", "connect", "publishing_limit", "reject_incompatible_file"]
 
-APPLICATION_ID = 0x524D5131  # "RMQ1", where SQLite files say whose they are
+APPLICATION_ID = 0x524D5131  # "RMQ1", for PRAGMA application_id
 SCHEMA_VERSION = 1
-OLDEST_SQLITE = (3, 35, 0)  # UPDATE … RETURNING
+MIN_SQLITE_VERSION = (3, 35, 0)  # for UPDATE … RETURNING
 
-_PAGE_BYTES = 8192  # measured: a third faster than 4096 for rows of a few hundred bytes
-_CACHE_KIBIBYTES = 8_192  # messages are written and read at the ends of the tables, so more brings nothing
-_CHECKPOINT_PAGES = 4_000  # 32 MB of WAL: fewer, longer checkpoints
-_RESERVE_BYTES = 4 << 20  # for a full broker: delivering and settling take space before they free any
-_SCRATCH_TABLES = (  # in memory, for this connection alone: sets that one statement hands to the next
+_PAGE_BYTES = 8192  # measured to be a third faster than 4096 for rows of a few hundred bytes
+_CACHE_KIBIBYTES = 8_192  # reads and writes are at the ends of the tables, so a larger cache does not help
+_CHECKPOINT_PAGES = 4_000  # 32 MB of WAL, for fewer but longer checkpoints
+_RESERVE_BYTES = 4 << 20  # lets a full broker drain: claiming and settling use space before they free any
+_SCRATCH_TABLES = (  # in-memory temporary tables that pass rows from one statement to the next
     "touched (chain BLOB PRIMARY KEY, first INTEGER) WITHOUT ROWID",
     "returned (position INTEGER PRIMARY KEY, place INTEGER, due_at REAL, counts INTEGER, reason TEXT)",
 )
 
 
-def refuse_others(location: Location) -> None:
-    """Raise ConfigurationError if another program or a newer reliamq made the file, and leave that file as it is."""
+def reject_incompatible_file(location: Location) -> None:
+    """Raise `ConfigurationError` if the file belongs to another application or a newer reliamq, without touching it."""
     if location.path is None or location.is_missing():
         return
+
     try:
-        # A usual connection would create files beside it, and write to it when closing.  If Python itself read the
-        # file, this process would lose its locks on it.
+        # A normal connection would create the WAL files and write to the file when it closes. Reading the header with
+        # Python is not an option either, because closing any descriptor drops this process's POSIX locks on the file.
         with closing(sqlite3.connect(f"{Path(location.path).as_uri()}?immutable=1", uri=True)) as connection:
             _check_owner(connection, location.url, location.path)
     except sqlite3.Error as error:
         failure = opening_error(error, location.url, location.path)
-        if isinstance(failure, ConfigurationError):  # else another process may be writing: opening the file will tell
+        if isinstance(failure, ConfigurationError):  # other errors may be due to a concurrent write; `connect` decides
             raise failure from error
 
 
 def connect(location: Location) -> sqlite3.Connection:
-    """Open the broker's file, and create its tables if it is new.
+    """Open the broker's file, and create the schema if it is new.
 
-    Call this in the thread that will use the connection, while you hold the file's `WriteLock`.
-    Raises ConfigurationError if another program or a newer reliamq made the file, or if SQLite is too old.  Raises
-    BrokerUnavailable if the file cannot be opened or written.
+    Call this in the thread that will use the connection, while holding the file's `WriteLock`.
+
+    Raises:
+        ConfigurationError: The file belongs to another application or a newer reliamq, or SQLite is too old.
+        BrokerUnavailable: The file cannot be opened or written.
     """
     path = location.path or ":memory:"
     _check_library(location.url)
+
     try:
-        patience = location.settings.patience_seconds
-        connection = sqlite3.connect(path, isolation_level=None, timeout=patience, cached_statements=256)
+        timeout = location.settings.patience_seconds
+        connection = sqlite3.connect(path, isolation_level=None, timeout=timeout, cached_statements=256)
         try:
             _prepare(connection, location, path)
         except BaseException:
@@ -67,24 +71,27 @@ def connect(location: Location) -> sqlite3.Connection:
 
 
 def _check_library(url: str) -> None:
-    if sqlite3.sqlite_version_info < OLDEST_SQLITE:
+    if sqlite3.sqlite_version_info < MIN_SQLITE_VERSION:
         raise ConfigurationError(
-            f"{url}: Python's SQLite is {sqlite3.sqlite_version}, the embedded broker needs "
-            f"{'.'.join(map(str, OLDEST_SQLITE))} or newer; use a newer Python build, or another broker"
+            f"{url}: Python's SQLite is {sqlite3.sqlite_version}, but the embedded broker needs "
+            f"{'.'.join(map(str, MIN_SQLITE_VERSION))} or newer; use a newer Python build, or another broker"
         )
 
 
 def _prepare(connection: sqlite3.Connection, location: Location, path: str) -> None:
-    new = _check_owner(connection, location.url, path)
+    is_new = _check_owner(connection, location.url, path)
+
     connection.execute(f"PRAGMA page_size = {_PAGE_BYTES}")
     if location.path is not None:
         _make_durable(connection, location.url, path)
     connection.execute(f"PRAGMA cache_size = -{_CACHE_KIBIBYTES}")
     connection.execute("PRAGMA temp_store = MEMORY")
-    if new:
-        _create(connection)
+
+    if is_new:
+        _create_schema(connection)
         if location.path is not None:
-            _sync_folder(os.path.dirname(location.path))  # fsync of the new file does not store its name
+            _sync_folder(os.path.dirname(location.path))  # an fsync of the file does not persist its directory entry
+
     for table in _SCRATCH_TABLES:
         connection.execute(f"CREATE TEMP TABLE {table}")
     if location.settings.max_bytes is not None:
@@ -92,45 +99,48 @@ def _prepare(connection: sqlite3.Connection, location: Location, path: str) -> N
 
 
 def _check_owner(connection: sqlite3.Connection, url: str, path: str) -> bool:
-    """Return whether the file is new.  Raises ConfigurationError if another program or a newer reliamq made it."""
+    """Return whether the file is new. Raises `ConfigurationError` if it is not a broker's file of this version."""
     (application_id,) = connection.execute("PRAGMA application_id").fetchone()
     (version,) = connection.execute("PRAGMA user_version").fetchone()
     if application_id == APPLICATION_ID:
         if version != SCHEMA_VERSION:
             raise ConfigurationError(
-                f"{url}: {path} has schema version {version}, this reliamq knows {SCHEMA_VERSION}; "
-                "it was written by a newer reliamq: update this one. The file was not touched."
+                f"{url}: {path} has schema version {version}, but this reliamq supports {SCHEMA_VERSION}; "
+                "it was written by a newer reliamq, so upgrade this one. The file was not modified."
             )
         return False
+
     (tables,) = connection.execute("SELECT count(*) FROM sqlite_master").fetchone()
     if application_id or version or tables:
         raise ConfigurationError(
             f"{url}: {path} is a SQLite database of another application ({tables} tables and indexes); "
-            "give the broker a file of its own. The file was not touched."
+            "give the broker a file of its own. The file was not modified."
         )
     return True
 
 
 def _make_durable(connection: sqlite3.Connection, url: str, path: str) -> None:
-    """Make each COMMIT survive a power cut (P1).  Raises BrokerUnavailable if the file system does not support that."""
+    """Make every commit survive a power failure (P1). Raises `BrokerUnavailable` if the file system cannot."""
     (mode,) = connection.execute("PRAGMA journal_mode = WAL").fetchone()
     connection.execute("PRAGMA synchronous = FULL")
-    connection.execute("PRAGMA fullfsync = ON")  # macOS: fsync alone stops at the drive's cache
+    connection.execute("PRAGMA fullfsync = ON")  # on macOS, a plain fsync does not flush the drive's cache
     connection.execute("PRAGMA checkpoint_fullfsync = ON")
     connection.execute(f"PRAGMA wal_autocheckpoint = {_CHECKPOINT_PAGES}")
+
     (synchronous,) = connection.execute("PRAGMA synchronous").fetchone()
     if mode != "wal" or synchronous != 2:
         raise BrokerUnavailable(
             url,
-            f"{path}: SQLite keeps journal_mode={mode}, synchronous={synchronous} instead of wal, 2; "
-            "the file system does not support it, put the file on a local disk",
+            f"{path}: SQLite reports journal_mode={mode}, synchronous={synchronous} instead of wal, 2; "
+            "the file system does not support these settings, so put the file on a local disk",
         )
 
 
 def _sync_folder(folder: str) -> None:
-    """Make the names of the files in a folder survive a power cut."""
-    if not hasattr(os, "O_DIRECTORY"):  # on Windows, which writes names through
+    """Fsync a folder, so that its entries survive a power failure."""
+    if not hasattr(os, "O_DIRECTORY"):  # Windows, which does not need it
         return
+
     descriptor = os.open(folder, os.O_DIRECTORY)
     try:
         os.fsync(descriptor)
@@ -145,10 +155,11 @@ def _limit_pages(connection: sqlite3.Connection, limit: int) -> None:
 
 @contextmanager
 def publishing_limit(connection: sqlite3.Connection, max_bytes: int | None) -> Iterator[None]:
-    """Let the file grow to `max_bytes` and no further inside the `with` block.  None: there is no limit."""
+    """Limit the file to `max_bytes` during the block, which keeps the reserve free for consumers."""
     if max_bytes is None:
         yield
         return
+
     _limit_pages(connection, max_bytes)
     try:
         yield
@@ -156,7 +167,7 @@ def publishing_limit(connection: sqlite3.Connection, max_bytes: int | None) -> I
         _limit_pages(connection, max_bytes + _RESERVE_BYTES)
 
 
-def _create(connection: sqlite3.Connection) -> None:
+def _create_schema(connection: sqlite3.Connection) -> None:
     schema = resources.files(__package__).joinpath("schema.sql").read_text(encoding="utf-8")
     connection.executescript(  # if it fails, `connect` closes the connection, which rolls back
         f"BEGIN IMMEDIATE;\n{schema}\n"
