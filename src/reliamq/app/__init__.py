@@ -1,8 +1,24 @@
-"""The application object connects settings, broker, publisher, workers and relay.
+"""The application object, which wires together settings, brokers, databases, workers and the relay.
 
-The packages that it uses make sure that no message is lost or applied twice.
+The delivery guarantees are implemented in the packages below this one. Only the names in `__all__` are public; the
+others are for reliamq's own commands and integrations.
 """
 
-from reliamq.app.application import Reliamq as Reliamq
-from reliamq.monitoring.status import Status as Status
+from reliamq.app.application import (
+    Reliamq as Reliamq,
+    broker_optional as broker_optional,
+    databases_of as databases_of,
+    sessions_of as sessions_of,
+)
+from reliamq.app.environment import Environment as Environment
+from reliamq.app.guards import (
+    CLEAN_INTERVAL as CLEAN_INTERVAL,
+    MAX_IDLE_TIMEOUT as MAX_IDLE_TIMEOUT,
+    THREAD_IDLE_MARGIN as THREAD_IDLE_MARGIN,
+)
+from reliamq.app.registry import Registry as Registry
+from reliamq.app.transactions import Sessions as Sessions, sync_transaction as sync_transaction
+from reliamq.monitoring import Status as Status
 from reliamq.stores.pauses import Paused as Paused
+
+__all__ = ["Paused", "Reliamq", "Status"]

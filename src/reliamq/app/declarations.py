@@ -1,4 +1,4 @@
-"""The part of an application that users call while their modules are imported.  It reads no setting."""
+"""The part of an application that users call at import time. It reads no settings."""
 
 from __future__ import annotations
 
@@ -12,15 +12,13 @@ from zoneinfo import ZoneInfo
 
 from pydantic import BaseModel
 
-from reliamq.app.guards import OwnStores
 from reliamq.app.registry import Registry
 from reliamq.consuming import Middleware
-from reliamq.handlers import Backoff, Batch, Effects, Handler, Outage, Rate
+from reliamq.handlers import Backoff, Batch, CircuitBreaker, Effects, Handler, RateLimit
 from reliamq.handlers.functions import label_of
+from reliamq.handlers.handler import HandlerFactory
 from reliamq.schedules import Missed, Schedule, Times, effects_for, taking_the_run
-from reliamq.settings import Tenant
 from reliamq.spi import ConfigurationError, Durability, GroupSpec
-from reliamq.tenancy.context import TenantHandler
 from reliamq.topics import DEFAULT_MAX_MESSAGE_BYTES, DEFAULT_RETENTION, CloudEvents, Plain, Topic, Unknown
 from reliamq.topics.typed import A, B, C, D, E, Key, TopicOptions
 
@@ -52,18 +50,15 @@ def _explaining_missing_effects(method: Callable[P, R]) -> Callable[P, R]:
 
 
 class Declarations(ABC):
-    """Takes the topics, handlers, schedules, provided values and middleware of a `reliamq.Reliamq`."""
+    """Registers the topics, handlers, schedules, provided values and middleware of a `reliamq.Reliamq`."""
 
-    def __init__(self, stores: OwnStores) -> None:
-        self._stores, self._registry = stores, Registry()
+    def __init__(self, handler_factory: HandlerFactory) -> None:
+        self._handler_factory = handler_factory
+        self._registry = Registry()
 
     @abstractmethod
     def _bind(self, topic: Topic[Any]) -> None:
         """Let a topic publish through this application."""
-
-    def _adapted(self, function: Callable[..., Any], effects: Effects) -> Callable[..., Any]:
-        """Return what workers call in place of a user's function.  The application of a framework may wrap it."""
-        return function
 
     @property
     def topics(self) -> Mapping[str, Topic[Any]]:
@@ -77,12 +72,12 @@ class Declarations(ABC):
 
     @property
     def schedules(self) -> Mapping[str, Schedule]:
-        """The application's schedules by the names of their topics."""
+        """The application's schedules by topic name."""
         return self._registry.schedules
 
     @property
     def provided(self) -> Sequence[type]:
-        """The types for which `provide` has given a value."""
+        """The types that were registered with `provide`."""
         return list(self._registry.providers)
 
     # The overloads are for type checkers; see reliamq.topics.typed
@@ -118,7 +113,7 @@ class Declarations(ABC):
         broker: str | None = None,
         sensitive: bool = False,
     ) -> Topic[Any]:
-        """Make a topic of this application.  The parameters are those of `reliamq.topics.Topic`."""
+        """Create a topic and add it to this application. The parameters are those of `reliamq.topics.Topic`."""
         topic = Topic(
             name,
             *models,
@@ -137,7 +132,7 @@ class Declarations(ABC):
         return topic
 
     def include(self, *topics: Topic[Any]) -> None:
-        """Add topics that were made with `Topic(...)`, in modules that do not import the application."""
+        """Add topics that were created with `Topic(...)`, in modules that do not import the application."""
         self._registry.include(*topics)
         for topic in topics:
             self._bind(topic)
@@ -153,40 +148,46 @@ class Declarations(ABC):
         timeout: timedelta = DEFAULT_TIMEOUT,
         retry: Backoff | None = None,
         batch: Batch | None = None,
-        outage: Outage | None = None,
-        rate: Rate | None = None,
+        outage: CircuitBreaker | None = None,
+        rate: RateLimit | None = None,
     ) -> Callable[[Callable[P, R]], Callable[P, R]]:
-        """Register the decorated function, unchanged, as the handler of one kind of message for a group.
+        """Register the decorated function as a group's handler for one message type, and return it unchanged.
 
-        group: the named subscriber.  Each group gets every message, and its workers share them.
-        effects: where the handler's effects are, which decides how reliamq keeps them from happening twice (I1–I3):
-            `"transaction"`: in the database; they commit together with the processed id.
-            `"lease"`: outside the database; a lease keeps other workers away, a fencing token shows which is newest.
-            `"repeatable"`: anywhere; running the handler twice is harmless.
-        concurrency: how many messages one process handles at once.  Messages of one key are handled one by one (C3).
-            If the group has several handlers for the topic, the largest number counts for all of them together.
-            Fewer run while all 15 connections to the database (SQLite: 1) or all 64 threads are in use.
-        timeout: how long the function may take (C7).  A plain `def` runs in a thread, which cannot be stopped: it
-            may run on beside the next message of its key, and with `"repeatable"` beside the next attempt too.
-        retry: when a failed message is tried again, and when it is given up (C6); None means `Backoff()`.
-        batch: how many messages a function gets that takes a list of models; None means `Batch()`.  A function
-            that takes one model, with `"transaction"`, is called for so many messages before one commit.
-        outage: which errors mean that another system is down, so that the handler pauses; None: no error does.
-        rate: how often the function may be called, by all workers together; None: as often as messages come.
-        Raises HandlerSignatureError if the function cannot be a handler, for example because a parameter cannot be
-        filled, ConfigurationError if an option is wrong, and DuplicateHandler if the group has such a handler already.
+        Args:
+            topic: The topic to consume.
+            group: The consumer group. Each group receives every message, and its workers divide them up.
+            effects: Where the handler's effects are, which decides how duplicates are prevented (I1–I3).
+                `"transaction"`: in the database, where they commit together with the processed id.
+                `"lease"`: outside the database; a lease excludes other workers, and a fencing token identifies the
+                latest attempt. `"repeatable"`: anywhere, because the handler is idempotent.
+            concurrency: How many messages one process handles at once. Messages with the same key are handled in order
+                (C3). If the group has several handlers for the topic, the largest value applies to all of them
+                together. Fewer run while all 15 database connections (SQLite: 1) or all 64 threads are in use.
+            timeout: How long the function may take (C7). A plain `def` runs in a thread, which cannot be stopped: it
+                may overlap with the next message of its key, and with `"repeatable"` also with the next attempt.
+            retry: When a failed message is retried, and when it is dead-lettered (C6). The default is `Backoff()`.
+            batch: How many messages a function receives that takes a list of models; the default is `Batch()`. A
+                function that takes one model, with `"transaction"`, is called for this many messages per commit.
+            outage: A circuit breaker, which pauses the handler on errors that mean another system is down.
+            rate: A rate limit on calls of the function, across all workers.
+
+        Raises:
+            HandlerSignatureError: The function cannot be a handler, for example because a parameter cannot be filled.
+            ConfigurationError: An option is invalid.
+            DuplicateHandler: The group already has a handler for this message type.
         """
         self.include(topic)
 
         def register(function: Callable[P, R]) -> Callable[P, R]:
-            handler = self._read(
-                self._adapted(function, effects),
+            handler = self._handler_factory.create(
+                function,
                 topic=topic,
                 group=group,
                 effects=effects,
                 concurrency=concurrency,
                 timeout=timeout,
                 retry=Backoff() if retry is None else retry,
+                provided=list(self._registry.providers),
                 batch=batch,
                 outage=outage,
                 rate=rate,
@@ -208,32 +209,48 @@ class Declarations(ABC):
         retry: Backoff | None = None,
         broker: str | None = None,
     ) -> Callable[[Callable[P, R]], Callable[P, R]]:
-        """Run the decorated function, unchanged, at the times of a cron expression, in one of the workers.
+        """Run the decorated function on a cron schedule, in one of the workers, and return it unchanged.
 
-        Each run is a message that goes through the outbox, so a relay must run.  The function may take the
-        `reliamq.ScheduledRun`, and whatever else a handler may take.
-        expression: minute, hour, day, month and weekday, such as `"0 3 * * *"`; a sixth field in front is the second.
-        zone: the time zone of the expression, such as `"Europe/Berlin"`.  The clock is the database's (O8).
-        missed: which of the runs are made up for that were due during a slow run, or while no worker ran:
-            the `"latest"`, `"all"`, or with `"skip"` none that is more than a minute late.
-        name: the topic and the group are called `schedule.NAME`; None: the function's name.
-        effects: None means `"transaction"` if the function takes a session, and otherwise `"lease"`.
-        timeout, retry: as in `handler`.  broker: as in `topic`.
-        Raises ConfigurationError if an option is wrong or the name is taken, and HandlerSignatureError.
+        Each run is a message that goes through the outbox, so a relay must be running. The function may take the
+        `reliamq.ScheduledRun`, and anything else that a handler may take.
+
+        Args:
+            expression: Minute, hour, day, month and weekday, such as `"0 3 * * *"`. An optional sixth field in front
+                is the second.
+            zone: The time zone of the expression, such as `"Europe/Berlin"`. The database's clock is used (O8).
+            missed: Which runs to catch up on if they were due during a slow run or while no worker was running: the
+                `"latest"`, `"all"`, or with `"skip"` none that is more than a minute late.
+            name: The topic and the group are named `schedule.NAME`. The default is the function's name.
+            effects: The default is `"transaction"` if the function takes a session, and otherwise `"lease"`.
+            timeout: See `handler`.
+            retry: See `handler`.
+            broker: See `topic`.
+
+        Raises:
+            ConfigurationError: An option is invalid, or the name is taken.
+            HandlerSignatureError: The function cannot be a handler.
         """
         times = Times(expression, zone)
 
         def register(function: Callable[P, R]) -> Callable[P, R]:
-            label_of(function)  # it refuses whatever is no function, and has no name
+            label_of(function)  # rejects anything that is not a function, and so has no name
             schedule = Schedule(function.__name__ if name is None else name, times, missed, broker)
-            topic, chosen = schedule.topic, effects_for(function) if effects is None else effects
+            topic = schedule.topic
+            chosen_effects = effects_for(function) if effects is None else effects
             if topic.name in self.topics:
                 raise ConfigurationError(f"there is a topic '{topic.name}' already; give the schedule another name=…")
-            called = taking_the_run(self._adapted(function, chosen), schedule)
-            backoff = Backoff() if retry is None else retry
-            handler = self._read(
-                called, topic=topic, group=topic.name, effects=chosen, concurrency=1, timeout=timeout, retry=backoff
+
+            handler = self._handler_factory.create(
+                taking_the_run(function, schedule),
+                topic=topic,
+                group=topic.name,
+                effects=chosen_effects,
+                concurrency=1,
+                timeout=timeout,
+                retry=Backoff() if retry is None else retry,
+                provided=list(self._registry.providers),
             )
+
             self.include(topic)
             self._registry.add(handler)
             self._registry.schedules[topic.name] = schedule
@@ -241,26 +258,24 @@ class Declarations(ABC):
 
         return register
 
-    def _read(self, function: Callable[..., Any], **options: Any) -> Handler:
-        """Make a handler of this application.  options: those of `reliamq.handlers.Handler.read`."""
-        kind, of_message = (Handler, ()) if self._stores.tenants is None else (TenantHandler, (Tenant,))
-        provided, has_session = (*self._registry.providers, *of_message), self._stores.transactions is None
-        return kind.read(function, provided=provided, has_session=has_session, **options)
-
     def provide(self, kind: type[T], value: Provided[T], *, replace: bool = False) -> None:
-        """Give `value` to each handler parameter of type `kind`.  Call this before you register such handlers.
+        """Inject a value into every handler parameter of a type. Call this before you register such handlers.
 
-        value: an object of that type, or a function, async or not, that makes one when a worker starts.  It may also be
-            an (async) context manager: a worker enters it at its start, to get the object, and leaves it at its end.
-        replace: whether the value takes the place of an earlier one, for workers that start from now on.
-        Raises ConfigurationError if the type is provided twice without `replace`.
+        Args:
+            kind: The type of the parameters.
+            value: An instance of that type, or a sync or async function that creates one when a worker starts. It may
+                also be a sync or async context manager, which a worker enters at startup and exits at shutdown.
+            replace: Replace an earlier value, for workers that start from now on.
+
+        Raises:
+            ConfigurationError: The type is already provided, and `replace` is False.
         """
         self._registry.provide(kind, value, replace=replace)
 
     def middleware(self, middleware: Middleware) -> Middleware:
         """Run `async def middleware(delivery, call_next)` around every attempt to handle a message.
 
-        It must await `call_next()` once, to run the next middleware or the handler.  The first one is the outermost.
+        It must await `call_next()` once, to run the next middleware or the handler. The first one is the outermost.
         """
         self._registry.add_middleware(middleware)
         return middleware

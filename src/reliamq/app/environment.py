@@ -1,24 +1,37 @@
-"""Says where an application runs.  Nothing is read from the environment or from files before somebody needs it."""
+"""The settings, backend and clock with which an application runs. They are loaded on first use."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from reliamq.app.registry import Registry
-from reliamq.backends import open_backend
-from reliamq.brokers import Brokers, check_names
+from reliamq.brokers import check_broker_names, create_backend
 from reliamq.runtime.clock import Clock
 from reliamq.settings import Settings, masked
-from reliamq.spi import Backend, ConfigurationError, TopicSpec
+from reliamq.spi import Backend, TopicSpec
+from reliamq.stores import Databases, SingleDatabase
+from reliamq.tenancy import Tenants
 from reliamq.topics import Topic
 
-__all__ = ["Environment"]
+if TYPE_CHECKING:
+    from sqlalchemy import Table
+
+__all__ = ["Environment", "create_databases"]
 
 
 class Environment:
-    """Holds the settings, the backend and the clock of an application.  None: the usual one, made at its first use."""
+    """The settings, backend and clock of an application. The test harness substitutes its own.
+
+    Args:
+        settings: By default, they are read from environment variables and files.
+        backend: Serves every topic, whichever broker the topic names. By default, the settings name the brokers.
+        clock: By default, the system's clock.
+
+    Attributes:
+        hears_pauses: Whether workers poll the database for paused groups.
+    """
 
     hears_pauses = True
 
@@ -27,11 +40,12 @@ class Environment:
     ) -> None:
         if settings is not None:
             self.settings = settings
-        self.backend, self.clock = backend, clock or Clock()
-        self._has_one_backend = backend is not None  # it gets every topic, whatever broker the topic names
+        self.backend = backend
+        self.clock = clock or Clock()
+        self._has_explicit_backend = backend is not None
 
     def __str__(self) -> str:
-        """Return the broker's URL without secrets, as far as it is known without reading the settings."""
+        """Return the broker's URL without secrets, as far as it is known without loading the settings."""
         if self.backend is not None:
             return masked(self.backend.url)
         if "settings" not in vars(self):
@@ -45,26 +59,27 @@ class Environment:
     def backend_for(
         self, settings: Settings, topics: Mapping[str, Topic[Any]], specs: Callable[[], Sequence[TopicSpec]]
     ) -> Backend:
-        """Return the backend, and make it at the first call.  The arguments are what the application has now."""
+        """Return the backend. The first call creates it with `reliamq.brokers.create_backend`."""
         if self.backend is None:
             self.check_brokers(settings, topics)
-            self.backend = Brokers.of(settings, topics, specs) if settings.brokers else _only_backend(settings)
+            self.backend = create_backend(settings, topics, specs)
         return self.backend
 
     def check_brokers(self, settings: Settings, topics: Mapping[str, Topic[Any]]) -> None:
-        """Raise ConfigurationError if a topic has no broker here."""
-        if not self._has_one_backend:
-            check_names(topics.values(), settings)
+        """Raise ConfigurationError if the broker of a topic is not configured."""
+        if not self._has_explicit_backend:
+            check_broker_names(topics.values(), settings)
 
     def changed(self, registry: Registry) -> Registry:
-        """Return what a worker runs here.  A test replaces provided values, and adds middleware."""
+        """Return the registry for a worker. The test harness replaces provided values and adds middleware."""
         return registry
 
 
-def _only_backend(settings: Settings) -> Backend:
-    if settings.broker is None:
-        raise ConfigurationError(
-            "no broker is configured; set RELIAMQ_BROKER or 'broker' in reliamq.toml in this folder, such as "
-            "embedded:///broker.db or kafka://host:9092"
-        )
-    return open_backend(settings.broker, settings.backends)
+def create_databases(settings: Settings, tenants: Tenants | None, extra_tables: Sequence[Table]) -> Databases:
+    """Return the databases of an application with or without tenants. This does not connect."""
+    if tenants is None:
+        return SingleDatabase(settings, extra_tables)
+
+    from reliamq.tenancy.databases import TenantDatabases  # it loads SQLAlchemy
+
+    return TenantDatabases(tenants, settings, extra_tables)

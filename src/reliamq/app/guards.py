@@ -1,8 +1,8 @@
-"""Opens the guards, which keep effects from happening twice.  Only guards that the handlers need are opened."""
+"""Opens the idempotency guards that an application's handlers need."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
 from datetime import timedelta
@@ -15,117 +15,141 @@ from reliamq.handlers import Handler
 from reliamq.handlers.repeatable import RepeatableGuard
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, EffectGuard, IdempotencyStore
-from reliamq.stores.leases import check_place, database_of, open_lease_store
-from reliamq.stores.rate_limits import check_rates
+from reliamq.stores import Databases, Inbox, require_database
+from reliamq.stores.leases import open_lease_store, require_lease_store
+from reliamq.stores.rate_limits import check_rate_limits
 from reliamq.telemetry import otel
-from reliamq.tenancy.listing import Tenants
 
 if TYPE_CHECKING:  # reliamq.idempotency loads SQLAlchemy, which an application without a store does not need
-    from reliamq.idempotency import TransactionGuard
     from reliamq.idempotency.cleaning import Cleanable
-    from reliamq.tenancy.directory import TenantDirectory
-    from reliamq.tenancy.guards import TenantTransactions
 
-__all__ = ["OwnStores", "check_effects", "open_guards"]
+__all__ = ["Guards"]
 
-PATIENCE, FOR_THREADS, LONGEST_IDLE = timedelta(seconds=90), timedelta(minutes=15), timedelta(days=20)
-"""How much longer than a handler its transaction may stand still on PostgreSQL, and the most that can be set there.
-Threads have more time, because they run on after their timeout and may still commit.
-"""
-CLEAN_EVERY = timedelta(minutes=1)
+IDLE_MARGIN = timedelta(seconds=90)
+"""How much longer than a handler's timeout its transaction may be idle before PostgreSQL ends it."""
+THREAD_IDLE_MARGIN = timedelta(minutes=15)
+"""The margin for threads, which keep running after their timeout and may still commit."""
+MAX_IDLE_TIMEOUT = timedelta(days=20)
+"""Keeps the idle timeout below PostgreSQL's maximum."""
+CLEAN_INTERVAL = timedelta(minutes=1)
 
 
 @dataclass(frozen=True, slots=True)
-class OwnStores:
-    """Holds the stores that the user has given in place of those that the settings name; see `Reliamq`."""
+class Guards:
+    """Selects, validates and opens the guard for each value of `effects`.
 
-    leases: IdempotencyStore | None = None
-    transactions: Callable[[], AbstractAsyncContextManager[EffectGuard]] | None = None
-    tenants: Tenants | None = None
-
-
-def check_effects(settings: Settings, handlers: Sequence[Handler], own: OwnStores) -> None:
-    """Raise ConfigurationError if the settings name no store for the handlers, or keep processed ids too briefly."""
-    check_rates(settings, handlers, has_tenants=own.tenants is not None)
-    longest = [handler.retry.longest() for handler in handlers if handler.effects != "repeatable"]
-    if not longest:
-        return
-    from reliamq.idempotency import check_window
-
-    effects = {handler.effects for handler in handlers}
-    if "transaction" in effects and own.transactions is None and own.tenants is None:
-        database_of(settings, 'effects="transaction"')
-    if "lease" in effects and own.leases is None:
-        check_place(settings, 'effects="lease"')
-    # A message can come again by a retry, as a replayed dead letter (I5), or as a sent row that is replayed (O7)
-    worker, keep = settings.worker, settings.outbox.keep
-    check_window(worker.processed_window, max(longest), worker.replay_horizon)
-    needed = keep + max(longest) + worker.replay_horizon
-    if keep and worker.processed_window < needed:
-        raise ConfigurationError(
-            f"worker.processed_window is {worker.processed_window}, but sent rows may be sent again for {keep} "
-            f"(outbox.keep), their retries may take {max(longest)} and dead letters may be replayed for "
-            f"{worker.replay_horizon} after that: a message could take effect twice. Set it to at least {needed}, or "
-            "keep sent rows for less"
-        )
-
-
-@asynccontextmanager
-async def open_guards(
-    settings: Settings, handlers: Sequence[Handler], own: OwnStores, sites: TenantDirectory | None = None
-) -> AsyncIterator[Mapping[str, EffectGuard]]:
-    """Open the guards that the handlers need, and yield a mapping from their values of `effects` to the guards.
-
-    sites: those of the tenants, if the application has tenants.
+    Attributes:
+        settings: The application's settings.
+        handlers: Its handlers.
+        databases: Its databases.
+        lease_store: The user's replacement for the configured lease store, or None.
+        transactions: Opens the user's replacement for the SQLAlchemy inbox, or None.
     """
-    check_effects(settings, handlers, own)
-    effects = {handler.effects for handler in handlers}
-    guards: dict[str, EffectGuard] = {"repeatable": RepeatableGuard()}
-    async with AsyncExitStack() as stack:
+
+    settings: Settings
+    handlers: Sequence[Handler]
+    databases: Databases
+    lease_store: IdempotencyStore | None
+    transactions: Callable[[], AbstractAsyncContextManager[EffectGuard]] | None
+
+    def check(self) -> None:
+        """Raise ConfigurationError if a store that the handlers need is missing, or processed ids expire too early."""
+        check_rate_limits(self.settings, self.handlers, has_tenants=self.databases.has_tenants)
+
+        effects = {handler.effects for handler in self.handlers}
+        if "transaction" in effects and self.transactions is None and not self.databases.has_outbox:
+            require_database(self.settings, 'effects="transaction"')
+        if "lease" in effects and self.lease_store is None:
+            require_lease_store(self.settings, 'effects="lease"')
+
+        retry_periods = [handler.retry.longest() for handler in self.handlers if handler.effects != "repeatable"]
+        if retry_periods:
+            self._check_processed_window(max(retry_periods))
+
+    @asynccontextmanager
+    async def open(self) -> AsyncIterator[Mapping[str, EffectGuard]]:
+        """Yield the guards by their value of `effects`, and delete expired processed ids in the background (I5)."""
+        self.check()
+
+        effects = {handler.effects for handler in self.handlers}
+        guards: dict[str, EffectGuard] = {"repeatable": RepeatableGuard()}
         if effects == {"repeatable"}:
             yield guards
             return
+
         from reliamq.idempotency import LeaseGuard, run_cleaning
-        from reliamq.tenancy.guards import TenantLeases
 
-        marked: list[Cleanable] = []
-        if "transaction" in effects and own.transactions is not None:
-            guards["transaction"] = await stack.enter_async_context(own.transactions())
-        elif "transaction" in effects:
-            guards["transaction"] = guard = await _transaction_guard(settings, handlers, sites, stack)
-            marked.append(guard)
-        if "lease" in effects:
-            store = own.leases or await stack.enter_async_context(open_lease_store(settings))
-            worker = settings.worker
-            lease_guard = LeaseGuard(store, lease=worker.lease, keep=worker.processed_window)
-            leases = await stack.enter_async_context(lease_guard)
-            guards["lease"] = leases if sites is None else TenantLeases(leases)
-            marked.append(store)
-        tasks = await stack.enter_async_context(anyio.create_task_group())
-        stack.callback(tasks.cancel_scope.cancel)
-        with otel.quiet():  # it removes processed ids that were kept long enough (I5)
-            tasks.start_soon(partial(run_cleaning, marked, every=CLEAN_EVERY, stop=anyio.Event()))
-        yield guards
+        async with AsyncExitStack() as stack:
+            to_clean: list[Cleanable] = []
 
+            if "transaction" in effects and self.transactions is not None:
+                guards["transaction"] = await stack.enter_async_context(self.transactions())
+            elif "transaction" in effects:
+                inbox = await stack.enter_async_context(self._open_inbox())
+                guards["transaction"] = inbox
+                to_clean.append(inbox)
 
-async def _transaction_guard(
-    settings: Settings, handlers: Sequence[Handler], sites: TenantDirectory | None, stack: AsyncExitStack
-) -> TransactionGuard | TenantTransactions:
-    from reliamq.database import open_engine, open_sync_engine
-    from reliamq.idempotency import TransactionGuard
-    from reliamq.tenancy.guards import TenantTransactions
+            if "lease" in effects:
+                store = self.lease_store or await stack.enter_async_context(open_lease_store(self.settings))
+                worker = self.settings.worker
+                leases = LeaseGuard(store, lease=worker.lease, keep=worker.processed_window)
+                guards["lease"] = self.databases.scope_leases(await stack.enter_async_context(leases))
+                to_clean.append(store)
 
-    in_threads = any(handler.effects == "transaction" and not handler.is_async for handler in handlers)
-    longest = max(handler.timeout for handler in handlers if handler.effects == "transaction")
-    idle, worker = min(longest, LONGEST_IDLE) + (FOR_THREADS if in_threads else PATIENCE), settings.worker
-    make = partial(TransactionGuard, keep=worker.processed_window, wait=worker.lease, idle=idle, tables=settings.tables)
-    if sites is not None:
-        guard = TenantTransactions(sites, make, in_threads=in_threads)
-        stack.push_async_callback(guard.close)
-        return guard
-    url = database_of(settings, 'effects="transaction"')
-    pool_size = settings.database_pool_size
-    engine = await stack.enter_async_context(open_engine(url, stays_busy=True, pool_size=pool_size))
-    if not in_threads:
-        return make(engine, None)
-    return make(engine, stack.enter_context(open_sync_engine(url, stays_busy=True, pool_size=pool_size)))
+            tasks = await stack.enter_async_context(anyio.create_task_group())
+            stack.callback(tasks.cancel_scope.cancel)
+            with otel.quiet():
+                tasks.start_soon(partial(run_cleaning, to_clean, every=CLEAN_INTERVAL, stop=anyio.Event()))
+
+            yield guards
+
+    def use_a_database(self, handlers: Iterable[Handler]) -> bool:
+        """Return whether any of these handlers keeps processed ids or leases in one of the application's databases."""
+        effects = {handler.effects for handler in handlers}
+        return "transaction" in effects or ("lease" in effects and self._has_leases_in_database)
+
+    def need_main_database(self, handlers: Iterable[Handler]) -> bool:
+        """Return whether any of these handlers cannot run without the database in the settings."""
+        needs = {
+            "transaction": self.databases.is_in_main_database,  # a tenant with its own database must not wait for it
+            "lease": self._has_leases_in_database,
+            "repeatable": False,
+        }
+        return any(needs[handler.effects] or handler.rate is not None for handler in handlers)
+
+    @property
+    def _has_leases_in_database(self) -> bool:
+        return self.lease_store is None and self.settings.leases is None
+
+    def _check_processed_window(self, retry_period: timedelta) -> None:
+        from reliamq.idempotency import check_window
+
+        # A message can come back as a retry, as a replayed dead letter (I5), or as a replayed outbox row (O7)
+        worker = self.settings.worker
+        check_window(worker.processed_window, retry_period, worker.replay_horizon)
+
+        keep = self.settings.outbox.keep
+        needed = keep + retry_period + worker.replay_horizon
+        if keep and worker.processed_window < needed:
+            raise ConfigurationError(
+                f"worker.processed_window is {worker.processed_window}, but sent rows may be sent again for {keep} "
+                f"(outbox.keep), their retries may take {retry_period} and dead letters may be replayed for "
+                f"{worker.replay_horizon} after that: a message could take effect twice. Set it to at least {needed}, "
+                "or reduce outbox.keep"
+            )
+
+    def _open_inbox(self) -> AbstractAsyncContextManager[Inbox]:
+        from reliamq.idempotency import TransactionGuard
+
+        handlers = [handler for handler in self.handlers if handler.effects == "transaction"]
+        in_threads = any(not handler.is_async for handler in handlers)
+        timeout = max(handler.timeout for handler in handlers)
+
+        create_guard = partial(
+            TransactionGuard,
+            keep=self.settings.worker.processed_window,
+            wait=self.settings.worker.lease,
+            idle=min(timeout, MAX_IDLE_TIMEOUT) + (THREAD_IDLE_MARGIN if in_threads else IDLE_MARGIN),
+            tables=self.settings.tables,
+        )
+        return self.databases.open_inbox(create_guard, in_threads=in_threads)

@@ -1,4 +1,4 @@
-"""A lifespan is the user's own context manager, which is open for as long as the application is open."""
+"""Validates the lifespan: the user's context manager, which stays entered while the application is open."""
 
 from __future__ import annotations
 
@@ -9,24 +9,24 @@ from typing import Any
 from reliamq.spi import ConfigurationError
 from reliamq.spi.arguments import need, shown
 
-__all__ = ["check_lifespan", "lifespan_of"]
+__all__ = ["call_lifespan", "check_lifespan"]
 
 
 def check_lifespan(lifespan: Any) -> None:
-    """Raise ConfigurationError if a value is neither None nor a function that can be the lifespan of an application."""
+    """Raise ConfigurationError unless `lifespan` is None or could return a context manager."""
     need(lifespan is None or callable(lifespan), "lifespan", "a function decorated with @asynccontextmanager", lifespan)
     if inspect.isasyncgenfunction(lifespan) or inspect.iscoroutinefunction(lifespan):
-        raise _undecorated(lifespan)
+        raise ConfigurationError(_describe_requirement(lifespan))
 
 
-def lifespan_of(lifespan: Any, app: object) -> AbstractAsyncContextManager[object]:
-    """Return the context manager that a lifespan function makes.  Raises ConfigurationError if it makes none."""
-    made = lifespan(app)
-    if isinstance(made, AbstractAsyncContextManager):
-        return made
-    raise ConfigurationError(f"{_undecorated(lifespan)}, not {shown(made)}")
+def call_lifespan(lifespan: Any, app: object) -> AbstractAsyncContextManager[object]:
+    """Return the lifespan's context manager. Raises ConfigurationError if the function returns anything else."""
+    result = lifespan(app)
+    if not isinstance(result, AbstractAsyncContextManager):
+        raise ConfigurationError(f"{_describe_requirement(lifespan)}, not {shown(result)}")
+    return result
 
 
-def _undecorated(lifespan: Any) -> ConfigurationError:
+def _describe_requirement(lifespan: Any) -> str:
     name = getattr(lifespan, "__qualname__", repr(lifespan))
-    return ConfigurationError(f"lifespan {name} must be decorated with @asynccontextmanager and yield once")
+    return f"lifespan {name} must be decorated with @asynccontextmanager and yield once"

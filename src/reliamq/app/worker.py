@@ -1,208 +1,213 @@
-"""Runs the handlers of an application, with one member for each group on each topic."""
+"""Runs the handlers of an application, with one consumer for each topic and group."""
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack
-from dataclasses import dataclass, field
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
-from typing import TYPE_CHECKING
 
 import anyio
 
-from reliamq.app.checkpoints import monitoring_checkpoints
-from reliamq.app.guards import OwnStores, open_guards
+from reliamq.app.environment import Environment
+from reliamq.app.extensions import Extension, WorkerContext, listeners_of
+from reliamq.app.guards import Guards
 from reliamq.app.registry import GroupKey, Registry
-from reliamq.brokers import backend_of
-from reliamq.brokers.availability import open_when_available
-from reliamq.brokers.external import is_joined, joining
-from reliamq.brokers.open_files import check_open_file_limit
+from reliamq.brokers import brokers_of, check_open_file_limit, is_external, open_when_available, with_external_topics
 from reliamq.consuming import Consumer, Pipeline
 from reliamq.consuming.crash_isolation import CrashIsolation
 from reliamq.consuming.hung_threads import HungThreads
 from reliamq.consuming.observer import Observer
 from reliamq.consuming.pause_state import PauseState
 from reliamq.consuming.rate_limiter import RateLimitStore
-from reliamq.monitoring.health import HealthMonitor
-from reliamq.monitoring.reachability import DatabaseMonitor
-from reliamq.runtime.clock import Clock
-from reliamq.runtime.tasks import background_tasks
-from reliamq.schedules.runner import keeping_schedules
+from reliamq.monitoring import (
+    DatabaseMonitor,
+    HealthMonitor,
+    monitoring_checkpoints,
+    observe_dead_letters,
+    observe_subscription,
+)
 from reliamq.settings import Settings
-from reliamq.spi import Backend, DeadLetters, EffectGuard, return_topic
-from reliamq.stores.pauses import hearing_pauses
+from reliamq.spi import Backend, DeadLetters, EffectGuard, Subscription, return_topic
+from reliamq.stores import Databases
 from reliamq.stores.rate_limits import open_rate_limit_store
 from reliamq.telemetry import otel
 from reliamq.telemetry.health import STUCK_SECONDS, Pulse
-from reliamq.tenancy.context import for_its_tenant
-
-if TYPE_CHECKING:  # it loads SQLAlchemy
-    from reliamq.tenancy.directory import TenantDirectory
 
 __all__ = ["Worker"]
 
 logger = logging.getLogger("reliamq")
 
 
-@dataclass
 class Worker:
-    """Handles messages until `stop` is set.  hears_pauses: whether it asks the database for paused groups."""
+    """Handles messages until `stop` is set. See `reliamq.Reliamq.run_worker`.
 
-    settings: Settings
-    backend: Backend
-    registry: Registry
-    stores: OwnStores
-    stop: anyio.Event
-    clock: Clock
-    hears_pauses: bool = True
-    _suspects: CrashIsolation = field(default_factory=CrashIsolation)
-    _threads: HungThreads = field(default_factory=HungThreads)
-    _database: DatabaseMonitor | None = None
-    _sites: TenantDirectory | None = None
-    _timetable: RateLimitStore | None = None
-    _switches: Mapping[str, PauseState] = field(default_factory=dict)
+    A *source* is a topic on the broker and a group. Handlers normally have one source. Those of an external topic also
+    consume from its return topic.
+    """
 
-    async def run(self, vitals: HealthMonitor) -> None:
-        """Open what the handlers need, and run all members; see `reliamq.Reliamq.run_worker`."""
-        backend = joining(self.backend, self.registry.topics.values())
-        sources = {(name, key[1]): key for key in self.registry.handlers for name in self._sources_of(key[0])}
-        pulses = {source: self._pulse(source, key) for source, key in sources.items()}
-        check_open_file_limit(backend, [topic for topic, _ in sources])
+    def __init__(
+        self,
+        *,
+        settings: Settings,
+        environment: Environment,
+        backend: Backend,
+        databases: Databases,
+        registry: Registry,
+        guards: Guards,
+        extensions: Sequence[Extension],
+        stop: anyio.Event,
+    ) -> None:
+        self._settings = settings
+        self._environment = environment
+        self._backend = with_external_topics(backend, registry.topics.values())
+        self._brokers = brokers_of(self._backend)
+        self._databases = databases
+        self._registry = registry
+        self._guards = guards
+        self._extensions = extensions
+        self._stop = stop
+
+        self._listeners = listeners_of(extensions)
+        self._crash_isolation = CrashIsolation()
+        self._hung_threads = HungThreads()
+        self._database_monitor = DatabaseMonitor()
+        self._pause_states = {group: PauseState() for _, group in registry.handlers}
+
+    async def run(self, health: HealthMonitor) -> None:
+        """Open everything that the handlers need, run the consumers, and close the databases."""
+        handlers = self._registry.handlers
+        sources = {source: key for key in handlers for source in self._sources_of(key)}
+        pulses = {source: self._create_pulse(source, key) for source, key in sources.items()}
+        check_open_file_limit(self._backend, [topic for topic, _ in sources])
+
         async with AsyncExitStack() as stack:
-            vitals.expect(list(pulses.values()))
-            providers = await stack.enter_async_context(self.registry.open_providers())  # this may block for a while
-            await stack.enter_async_context(vitals.running(list(pulses.values()), self.stop))
-            self._sites = await self._follow_tenants(stack)
-            with otel.quiet():  # before the guards, whose task group would wrap a ConfigurationError
-                scheduling = keeping_schedules(self.registry, self.settings, self._sites, self.clock)
-                await stack.enter_async_context(scheduling)
-            guarding = partial(open_guards, self.settings, self.registry.all_handlers(), self.stores, self._sites)
-            guards = await stack.enter_async_context(open_when_available(backend, guarding, stop=self.stop))
-            # Open the guards first, because SQLAlchemy's instrumentation skips engines that are made inside `quiet`
+            health.register(list(pulses.values()))
+            providers = await stack.enter_async_context(self._registry.open_providers())  # this may block for a while
+            await stack.enter_async_context(health.running(list(pulses.values()), self._stop))
+
+            await stack.enter_async_context(self._databases)
+            await self._databases.start_refreshing()
+
+            # Before the guards, whose task group would wrap a ConfigurationError in an exception group
+            await self._start_extensions(stack)
+
+            # Outside `quiet`, because SQLAlchemy's instrumentation skips engines that are created inside it
+            opening_guards = open_when_available(self._backend, self._guards.open, stop=self._stop)
+            guards = await stack.enter_async_context(opening_guards)
             stack.enter_context(otel.quiet())
-            timetable = open_rate_limit_store(self.settings, self.registry.all_handlers(), self.clock)
-            self._timetable = await stack.enter_async_context(timetable)
-            dead_letters = await stack.enter_async_context(
-                open_when_available(backend, backend.dead_letters, stop=self.stop)
+
+            rate_limits = await stack.enter_async_context(
+                open_rate_limit_store(self._settings, self._registry.all_handlers(), self._environment.clock)
             )
-            self._switches = await self._follow_pauses(stack)
+            dead_letters = await stack.enter_async_context(self._open_dead_letters())
+
+            with_inbox = {source for source, key in sources.items() if self._guards.use_a_database(handlers[key])}
             monitoring = monitoring_checkpoints(
-                self.settings,
-                backend,
+                self._settings,
+                self._brokers,
                 pulses,
-                groups_with_inbox={source for source, key in sources.items() if self._has_inbox_in_database(key)},
+                groups_with_inbox=with_inbox,
                 transactions=guards.get("transaction"),
             )
             await stack.enter_async_context(monitoring)
-            members = [
-                self._member(backend, source[0], key, pulses[source], guards, providers, dead_letters)
+
+            consumers = [
+                self._create_consumer(source, key, pulses[source], guards, providers, rate_limits, dead_letters)
                 for source, key in sources.items()
             ]
-            self._announce()
-            async with anyio.create_task_group() as working:
-                for member in members:
-                    working.start_soon(member.run, self.stop)
+            self._log_subscriptions()
 
-    async def _follow_tenants(self, stack: AsyncExitStack) -> TenantDirectory | None:
-        """Return the sites of the tenants, which stay up to date until `stack` closes; None: there are no tenants."""
-        if self.stores.tenants is None:
-            return None
-        from reliamq.tenancy.directory import open_directory
+            async with anyio.create_task_group() as tasks:
+                for consumer in consumers:
+                    tasks.start_soon(consumer.run, self._stop)
 
-        sites = await stack.enter_async_context(open_directory(self.stores.tenants, self.settings))
+    def _sources_of(self, key: GroupKey) -> Sequence[GroupKey]:
+        topic, group = key
+        if is_external(self._backend, self._registry.topics[topic]):
+            return [key, (return_topic(topic), group)]
+        return [key]
+
+    def _create_pulse(self, source: GroupKey, key: GroupKey) -> Pulse:
+        topic, group = source
+        timeout = max(handler.timeout for handler in self._registry.handlers[key])
+        return Pulse(f"topic '{topic}', group '{group}'", STUCK_SECONDS + timeout.total_seconds())
+
+    async def _start_extensions(self, stack: AsyncExitStack) -> None:
+        context = WorkerContext(
+            self._settings, self._environment, self._databases, self._pause_states, self._database_monitor
+        )
         with otel.quiet():
-            await stack.enter_async_context(background_tasks(sites.keep_current()))
-        return sites
+            for extension in self._extensions:
+                await stack.enter_async_context(extension.running(context))
 
-    async def _follow_pauses(self, stack: AsyncExitStack) -> Mapping[str, PauseState]:
-        """Return a switch for each group, which says until `stack` closes whether the group is paused."""
-        switches = {group: PauseState() for _, group in self.registry.handlers}
-        if self.hears_pauses and self.settings.database is not None:
-            monitor = DatabaseMonitor(self.settings.database)
-            await stack.enter_async_context(hearing_pauses(self.settings, switches, monitor.note_answer))
+    @asynccontextmanager
+    async def _open_dead_letters(self) -> AsyncIterator[DeadLetters]:
+        async with open_when_available(self._backend, self._backend.dead_letters, stop=self._stop) as dead_letters:
+            yield observe_dead_letters(dead_letters, self._listeners)
 
-            if not self.settings.database.startswith("sqlite"):  # a file is no closer to any other worker
-                await stack.enter_async_context(monitor.running())
-                self._database = monitor
-        return switches
+    @asynccontextmanager
+    async def _open_subscription(self, topic: str, group: str) -> AsyncIterator[Subscription]:
+        subscribe = partial(self._backend.subscription, topic, group, lease=self._settings.worker.lease)
+        async with open_when_available(self._backend, subscribe, stop=self._stop) as subscription:
+            yield observe_subscription(subscription, self._listeners)
 
-    def _lacks_database(self, key: GroupKey) -> bool:
-        """Return whether a handler of a topic and group needs the database, and this worker cannot reach it."""
-        if self._database is None or not self._database.is_unreachable:
-            return False
-
-        # A tenant with a database of its own must not wait for the one in the settings
-        sites = () if self._sites is None else self._sites.current.values()
-        has_transactions = all(site.tenant.database in (None, self.settings.database) for site in sites)
-        has_leases = self.stores.leases is None and self.settings.leases is None
-        needs = {"transaction": has_transactions, "lease": has_leases, "repeatable": False}
-
-        return any(needs[handler.effects] or handler.rate is not None for handler in self.registry.handlers[key])
-
-    def _has_inbox_in_database(self, key: GroupKey) -> bool:
-        """Return whether a handler of a topic and group keeps processed ids or leases in the application's database."""
-        effects = {handler.effects for handler in self.registry.handlers[key]}
-        has_leases = self.stores.leases is None and self.settings.leases is None
-        return "transaction" in effects or ("lease" in effects and has_leases)
-
-    def _sources_of(self, topic: str) -> Sequence[str]:
-        """Return the topics on the broker from which the messages of a topic come."""
-        return [topic, return_topic(topic)] if is_joined(self.backend, self.registry.topics[topic]) else [topic]
-
-    def _announce(self) -> None:
-        """Log what the worker consumes, and which types each group passes over (C14)."""
-        groups = ", ".join(f"'{topic}' for '{group}'" for topic, group in self.registry.handlers)
-        logger.info("consuming from %s: %s", self.backend.url, groups)
-        for (topic, group), handlers in self.registry.handlers.items():
-            wanted = {handler.message_type for handler in handlers}
-            if others := [name for name in self.registry.topics[topic].reader.by_type if name not in wanted]:
-                logger.info("topic '%s': group '%s' has no handler for %s, and passes them over", topic, group, others)
-
-    def _pulse(self, source: GroupKey, key: GroupKey) -> Pulse:
-        longest = max(handler.timeout for handler in self.registry.handlers[key])
-        return Pulse("topic '{}', group '{}'".format(*source), STUCK_SECONDS + longest.total_seconds())
-
-    def _member(
+    def _create_consumer(
         self,
-        backend: Backend,
-        source: str,
+        source: GroupKey,
         key: GroupKey,
         pulse: Pulse,
         guards: Mapping[str, EffectGuard],
         providers: Mapping[type, object],
+        rate_limits: RateLimitStore | None,
         dead_letters: DeadLetters,
     ) -> Consumer:
-        """Return a member of a group.  source: the topic on the broker.  key: the topic and group of its handlers."""
-        topic, group = self.registry.topics[key[0]], key[1]
-        continues = self.settings.traces == "continue"
-        system = backend_of(backend, source).name
-        observer = Observer(system, source, group, topic.reader.by_type, pulse, continues=continues)
-        outermost = [] if self._sites is None else [partial(for_its_tenant, self._sites)]
+        """Return the consumer of `source`, for the handlers that are registered under `key`."""
+        source_topic, group = source
+        topic = self._registry.topics[key[0]]
+
+        system = self._brokers.backend_for(source_topic).name
+        continues = self._settings.traces == "continue"
+        observer = Observer(system, source_topic, group, topic.reader.by_type, pulse, continues=continues)
+
         pipeline = Pipeline(
             topic,
             group,
-            self.registry.handlers[key],
+            self._registry.handlers[key],
             guards=guards,
             providers=providers,
-            middleware=[*outermost, *self.registry.middleware],
+            middleware=self._registry.middleware,
+            scope=self._databases.scope,
             note_error=observer.failed,
             note_waiting=pulse.made_progress,  # neither a restart nor another worker would shorten the wait
-            timetable=self._timetable,
-            unknown_patience=self.settings.worker.unknown_patience,
-            is_foreign=is_joined(backend, topic),
-            clock=self.clock,
+            timetable=rate_limits,
+            unknown_patience=self._settings.worker.unknown_patience,
+            is_foreign=is_external(self._backend, topic),
+            clock=self._environment.clock,
         )
-        subscribe = partial(backend.subscription, source, group, lease=self.settings.worker.lease)
+
         return Consumer(
-            open_when_available(backend, subscribe, stop=self.stop),
+            self._open_subscription(source_topic, group),
             dead_letters,
             pipeline,
-            concurrency=self.registry.concurrency(key),
-            settings=self.settings.worker,
-            suspects=self._suspects,
-            threads=self._threads,
+            concurrency=self._registry.concurrency(key),
+            settings=self._settings.worker,
+            suspects=self._crash_isolation,
+            threads=self._hung_threads,
             observer=observer,
             lacks_database=partial(self._lacks_database, key),
-            switch=self._switches[group],
+            switch=self._pause_states[group],
         )
+
+    def _lacks_database(self, key: GroupKey) -> bool:
+        return self._database_monitor.is_unreachable and self._guards.need_main_database(self._registry.handlers[key])
+
+    def _log_subscriptions(self) -> None:
+        """Log what the worker consumes, and which message types each group skips (C14)."""
+        groups = ", ".join(f"'{topic}' for '{group}'" for topic, group in self._registry.handlers)
+        logger.info("consuming from %s: %s", self._backend.url, groups)
+
+        for (topic, group), handlers in self._registry.handlers.items():
+            handled = {handler.message_type for handler in handlers}
+            if skipped := [name for name in self._registry.topics[topic].reader.by_type if name not in handled]:
+                logger.info("topic '%s': group '%s' has no handler for %s, and skips them", topic, group, skipped)

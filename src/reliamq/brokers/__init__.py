@@ -1,9 +1,25 @@
-"""Lets one application use several brokers.  A broker that is away stops only its own topics.
+"""Connects an application to one broker or to several, behind the common interface `Brokers`.
 
-`Brokers` is a backend that passes each topic on to the backend of the topic's broker.  An application has it
-only if the setting `brokers` is not empty.
+With a single broker, startup waits for it. With several (the setting `brokers`), each connects in the background, and
+an unavailable broker only stops its own topics.
 """
 
-from reliamq.brokers.broker import Broker as Broker
-from reliamq.brokers.multi import Brokers as Brokers, backend_of as backend_of, each_backend as each_backend
-from reliamq.brokers.routes import check_names as check_names
+from reliamq.brokers.availability import (
+    open_when_available as open_when_available,
+    retry_until_available as retry_until_available,
+)
+from reliamq.brokers.contract import Brokers as Brokers, Instrument as Instrument, TopicPublisher as TopicPublisher
+from reliamq.brokers.deferred import DeferredLocks as DeferredLocks, DeferredPublisher as DeferredPublisher
+from reliamq.brokers.durability import (
+    required_durability as required_durability,
+    verify_durability as verify_durability,
+)
+from reliamq.brokers.external import (
+    is_external as is_external,
+    specs_for as specs_for,
+    with_external_topics as with_external_topics,
+)
+from reliamq.brokers.factory import brokers_of as brokers_of, create_backend as create_backend
+from reliamq.brokers.open_files import check_open_file_limit as check_open_file_limit
+from reliamq.brokers.routes import check_broker_names as check_broker_names
+from reliamq.brokers.status import open_group_reader as open_group_reader

@@ -1,4 +1,7 @@
-"""Waits for a networked broker that cannot be reached for a moment, or that is catching up after a restart."""
+"""Waits for a networked broker that is temporarily unreachable, or is catching up after a restart.
+
+The processes of a deployment start in any order, and must not exit because a broker restarts.
+"""
 
 from __future__ import annotations
 
@@ -13,44 +16,56 @@ import anyio
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.spi import Backend, BrokerUnavailable, DurabilityError
 
-__all__ = ["open_when_available", "retry_until_available"]
+__all__ = ["is_transient", "open_when_available", "retry_until_available"]
 
 logger = logging.getLogger("reliamq.app")
 T = TypeVar("T")
 
 
+def is_transient(error: Exception | None) -> bool:
+    """Return whether the error means that a broker is unreachable or still catching up."""
+    return isinstance(error, BrokerUnavailable) or (isinstance(error, DurabilityError) and error.passing)
+
+
 async def retry_until_available(
     backend: Backend,
-    attempt: Callable[[], Awaitable[T]],
+    operation: Callable[[], Awaitable[T]],
     *,
-    patience: float = math.inf,
+    max_wait: float = math.inf,
     stop: anyio.Event | None = None,
 ) -> T:
-    """Return the result of `attempt`, which is called again while a networked broker is away or catching up.
+    """Return the result of an operation, and retry it while a networked broker is unavailable.
 
-    patience: how many seconds to wait at most.  stop: an event that ends the waiting early.
-    Raises BrokerUnavailable or DurabilityError when the waiting ends, or at once if waiting would not help.
+    Args:
+        backend: The broker. If it is not networked, nothing is retried.
+        operation: Called for each attempt.
+        max_wait: The seconds after which a failed attempt is no longer retried.
+        stop: Ends the retries early.
+
+    Raises:
+        BrokerUnavailable: The last attempt could not reach the broker.
+        DurabilityError: The last attempt failed the audit. A permanent failure is raised at once.
     """
     stop = stop or anyio.Event()
-    ends = anyio.current_time() + (patience if backend.capabilities.networked else 0)
-    pause = RetryDelay(first=0.2, ceiling=5.0)
-    # The processes of a deployment start in any order, and must not end because a broker restarts
+    deadline = anyio.current_time() + (max_wait if backend.capabilities.networked else 0)
+    delay = RetryDelay(first=0.2, ceiling=5.0)
+
     while True:
         try:
-            return await attempt()
+            return await operation()
         except (BrokerUnavailable, DurabilityError) as error:
-            passing = isinstance(error, BrokerUnavailable) or error.passing
-            if not passing or anyio.current_time() >= ends or stop.is_set():
+            if not is_transient(error) or anyio.current_time() >= deadline or stop.is_set():
                 raise
             logger.warning("waiting for the broker, trying again: %s", error)
-        with anyio.move_on_after(pause.longer()):
+
+        with anyio.move_on_after(delay.longer()):
             await stop.wait()
 
 
 @asynccontextmanager
 async def open_when_available(
-    backend: Backend, make: Callable[[], AbstractAsyncContextManager[T]], *, stop: anyio.Event
+    backend: Backend, connect: Callable[[], AbstractAsyncContextManager[T]], *, stop: anyio.Event
 ) -> AsyncIterator[T]:
-    """Enter a context manager of the broker as soon as the broker is there.  make: makes one for each attempt."""
+    """Enter the context manager from `connect` as soon as the broker is available. Each attempt gets a new one."""
     async with AsyncExitStack() as stack:
-        yield await retry_until_available(backend, lambda: stack.enter_async_context(make()), stop=stop)
+        yield await retry_until_available(backend, lambda: stack.enter_async_context(connect()), stop=stop)

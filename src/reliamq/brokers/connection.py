@@ -1,4 +1,4 @@
-"""Opens a part of a broker, such as a publisher, in a task of its own, so that nobody has to wait for that broker."""
+"""Connects a client, such as a publisher, in a background task, so that an unavailable broker blocks nothing else."""
 
 from __future__ import annotations
 
@@ -10,107 +10,131 @@ from typing import Any, Generic, TypeVar
 
 import anyio
 
+from reliamq.brokers.availability import is_transient
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.tasks import end_tasks, run_shielded
-from reliamq.spi import Backend, BrokerUnavailable, DurabilityError
+from reliamq.settings import Settings
+from reliamq.spi import Backend, BrokerUnavailable
 
-__all__ = ["BackgroundConnection", "closing_all", "try_all"]
+__all__ = ["BackgroundConnection", "closing_all", "connecting_at_startup", "wait_for_first_attempts"]
 
 logger = logging.getLogger("reliamq.app")
 T = TypeVar("T")
-REFUSED_SECONDS = 10.0
-"""The pause after a fault that people must mend, because an audit is work for the broker."""
+
+PERMANENT_ERROR_DELAY_SECONDS = 10.0
+"""The retry delay after an error that an operator must fix. It is long because each audit loads the broker."""
+MIN_STARTUP_WAIT_SECONDS = 5.0
+"""Audits get this long even with a shorter `start_deadline`, which never interrupts a single broker's audit either."""
 
 
 class BackgroundConnection(Generic[T]):
-    """Tries to open a part of a broker until that succeeds, and keeps the part open until `close`.
+    """Retries opening a client until that succeeds, and keeps it open until `close`.
 
-    label: names the broker for people.  opening: makes the part's context manager, once for each attempt.
-    part: None until it is open.  fault: why the last attempt failed.  opened: is set when the part is open.
+    Args:
+        label: Names the server in logs and errors.
+        backend: The broker.
+        connect: Returns the client's context manager, once per attempt.
+
+    Attributes:
+        client: The client, or None until it is open.
+        error: The error of the last attempt, or None.
+        opened: Set when the client is open.
     """
 
-    def __init__(self, label: str, backend: Backend, opening: Callable[[], AbstractAsyncContextManager[T]]) -> None:
-        self._label, self._backend, self._opening = label, backend, opening
-        self.part: T | None = None
-        self.fault: Exception | None = None
-        self.opened, self._tried, self._closing = asyncio.Event(), asyncio.Event(), asyncio.Event()
+    def __init__(self, label: str, backend: Backend, connect: Callable[[], AbstractAsyncContextManager[T]]) -> None:
+        self._label = label
+        self._backend = backend
+        self._connect = connect
+        self._attempted = asyncio.Event()
+        self._closing = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
-    def begin(self) -> None:
-        """Begin to open the part, unless that has begun already."""
+        self.client: T | None = None
+        self.error: Exception | None = None
+        self.opened = asyncio.Event()
+
+    def start(self) -> None:
+        """Start connecting. Further calls have no effect."""
         self._task = self._task or asyncio.create_task(self._keep_open(), name=self._label)
 
-    async def try_once(self) -> None:
-        """Wait until the first attempt to open the part has ended, whatever came of it."""
-        self.begin()
-        await self._tried.wait()
+    async def wait_for_first_attempt(self) -> None:
+        """Start connecting, and wait until the first attempt has succeeded or failed."""
+        self.start()
+        await self._attempted.wait()
 
-    def now(self) -> T:
-        """Return the part.  Raises BrokerUnavailable if it is not open yet, and its own error if it broke."""
+    def require(self) -> T:
+        """Return the client. Raises BrokerUnavailable if it is not open yet, or the error with which it crashed."""
         if self._task is not None and self._task.done() and not self._task.cancelled():
             self._task.result()
-        if self.part is None:
-            why = self.fault.detail if isinstance(self.fault, BrokerUnavailable) else self.fault
-            detail = f"{self._label} cannot be used yet: {why or 'it has not answered'}"
-            raise BrokerUnavailable(self._backend.url, detail) from self.fault
-        return self.part
 
-    def lasting_fault(self) -> Exception | None:
-        """Return why the part is not open, unless waiting will probably mend that."""
-        fault = self.fault
-        passes = isinstance(fault, BrokerUnavailable) or (isinstance(fault, DurabilityError) and fault.passing)
-        return None if passes and self._backend.capabilities.networked else fault
+        if self.client is None:
+            reason = self.error.detail if isinstance(self.error, BrokerUnavailable) else self.error
+            detail = f"{self._label} cannot be used yet: {reason or 'it has not answered'}"
+            raise BrokerUnavailable(self._backend.url, detail) from self.error
+        return self.client
+
+    def permanent_error(self) -> Exception | None:
+        """Return the last error if a retry is unlikely to fix it."""
+        return None if is_transient(self.error) and self._backend.capabilities.networked else self.error
 
     async def close(self) -> None:
-        """Close the part, or stop trying to open it."""
+        """Close the client, or stop connecting."""
         self._closing.set()
-        if self._task is not None:
-            await (end_tasks([self._task]) if self.part is None else self._task)
+        if self._task is None:
+            return
+
+        if self.client is None:
+            await end_tasks([self._task])
+        else:
+            await self._task
 
     async def _keep_open(self) -> None:
-        # One task enters and leaves the context, because a backend may have a task group in it
+        # The same task enters and exits the context, because a backend may have a task group in it
         async with AsyncExitStack() as stack:
-            pause = RetryDelay(first=0.2, ceiling=2.0)
-            while not await self._open(stack):
-                seconds = pause.longer() if self.lasting_fault() is None else REFUSED_SECONDS
+            delay = RetryDelay(first=0.2, ceiling=2.0)
+            while not await self._attempt(stack):
+                seconds = delay.longer() if self.permanent_error() is None else PERMANENT_ERROR_DELAY_SECONDS
                 await anyio.sleep(seconds)
+
             await self._closing.wait()
 
-    async def _open(self, stack: AsyncExitStack) -> bool:
-        before = self._kind_of_fault()
+    async def _attempt(self, stack: AsyncExitStack) -> bool:
+        previous_kind = self._error_kind()
         try:
-            self.part, self.fault = await stack.enter_async_context(self._opening()), None
+            self.client = await stack.enter_async_context(self._connect())
+            self.error = None
             self.opened.set()
-        except Exception as error:  # whatever is wrong with this broker, the others go on
-            self.fault = error
-        self._tried.set()
-        if self._kind_of_fault() != before:
-            self._log()
-        return self.fault is None
+        except Exception as error:  # one broker's failure must not affect the others
+            self.error = error
 
-    def _kind_of_fault(self) -> tuple[type, bool]:
-        return type(self.fault), self.lasting_fault() is None
+        self._attempted.set()
+        if self._error_kind() != previous_kind:
+            self._log_state()
+        return self.error is None
 
-    def _log(self) -> None:
-        if self.fault is None:
+    def _error_kind(self) -> tuple[type, bool]:
+        return type(self.error), self.permanent_error() is None
+
+    def _log_state(self) -> None:
+        if self.error is None:
             logger.info("%s can be used now", self._label)
         else:
-            level = logging.WARNING if self.lasting_fault() is None else logging.ERROR
-            logger.log(level, "%s cannot be used: %s", self._label, self.fault)
+            level = logging.WARNING if self.permanent_error() is None else logging.ERROR
+            logger.log(level, "%s cannot be used: %s", self._label, self.error)
 
 
-async def try_all(parts: Collection[BackgroundConnection[Any]], seconds: float) -> None:
-    """Try to open all parts at the same time, and wait up to `seconds` for the first attempts."""
+async def wait_for_first_attempts(connections: Collection[BackgroundConnection[Any]], seconds: float) -> None:
+    """Start all connections, and wait up to `seconds` for their first attempts."""
     with anyio.move_on_after(seconds):
-        await asyncio.gather(*(one.try_once() for one in parts))
+        await asyncio.gather(*(connection.wait_for_first_attempt() for connection in connections))
 
 
 @asynccontextmanager
-async def closing_all(parts: Collection[BackgroundConnection[Any]]) -> AsyncIterator[None]:
-    """Close all parts at the same time when the `with` block ends, even if it is cancelled."""
+async def closing_all(connections: Collection[BackgroundConnection[Any]]) -> AsyncIterator[None]:
+    """Close all connections concurrently when the block ends, even if it is cancelled."""
 
     async def close() -> None:
-        for error in await asyncio.gather(*(one.close() for one in parts), return_exceptions=True):
+        for error in await asyncio.gather(*(connection.close() for connection in connections), return_exceptions=True):
             if error is not None:
                 raise error
 
@@ -118,3 +142,19 @@ async def closing_all(parts: Collection[BackgroundConnection[Any]]) -> AsyncIter
         yield
     finally:
         await run_shielded(close())
+
+
+@asynccontextmanager
+async def connecting_at_startup(
+    connections: Collection[BackgroundConnection[Any]], settings: Settings
+) -> AsyncIterator[None]:
+    """Wait for the first attempts and raise any permanent error. Keep retrying the other errors during the block."""
+    seconds = max(settings.start_deadline.total_seconds(), MIN_STARTUP_WAIT_SECONDS)
+
+    async with closing_all(connections):
+        await wait_for_first_attempts(connections, seconds)
+        for connection in connections:
+            if (error := connection.permanent_error()) is not None:
+                raise error
+
+        yield

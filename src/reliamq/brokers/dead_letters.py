@@ -1,4 +1,4 @@
-"""Keeps each dead letter on the broker of its topic.  A broker is connected only when it is needed."""
+"""Dead letters across several brokers. Each stays on the broker of its topic, and brokers are connected on demand."""
 
 from __future__ import annotations
 
@@ -16,8 +16,9 @@ from reliamq.spi import BrokerUnavailable, ConfigurationError, DeadLetterRecord,
 __all__ = ["open_dead_letters"]
 
 logger = logging.getLogger("reliamq.app")
+
 NO_TOPICS = (
-    "the application has several brokers and no topics, so it does not know where to look for dead letters; "
+    "the application has several brokers and no topics, so it cannot locate dead letters; "
     "use an application that has the topics"
 )
 
@@ -25,84 +26,98 @@ NO_TOPICS = (
 @asynccontextmanager
 async def open_dead_letters(routes: Routes) -> AsyncIterator[DeadLetters]:
     """Open the dead letters of all brokers, without waiting for any broker."""
-    stores = {name: broker.late(broker.backend.dead_letters) for name, broker in routes.brokers.items()}
+    stores = {name: broker.connection(broker.backend.dead_letters) for name, broker in routes.brokers.items()}
     async with closing_all(stores.values()):
-        yield _DeadLetters(routes, stores)
+        yield _RoutingDeadLetters(routes, stores)
 
 
 @dataclass(frozen=True, slots=True)
-class _DeadLetters:
-    """The `reliamq.spi.DeadLetters` of several brokers.  stores: those of each broker, by its name."""
+class _RoutingDeadLetters:
+    """The `reliamq.spi.DeadLetters` of several brokers.
+
+    Reads skip an unavailable broker with a warning, and raise only if all brokers are unavailable.
+    """
 
     routes: Routes
-    stores: Mapping[str, BackgroundConnection[DeadLetters]]
+    stores: Mapping[str, BackgroundConnection[DeadLetters]]  # by broker name
 
     async def add(self, records: Sequence[DeadLetterRecord], *, deadline: float) -> Sequence[Outcome]:
         outcomes = {}
-        for name, own in self._by_broker(records).items():
-            outcomes[name] = iter(await (await self._store(name)).add(own, deadline=deadline))
-        return [next(outcomes[self.routes.of(one.message.topic).name]) for one in records]
+        for broker, part in self._split_by_broker(records).items():
+            store = await self._connect(broker)
+            outcomes[broker] = iter(await store.add(part, deadline=deadline))
+
+        return [next(outcomes[self.routes.require(record.message.topic).name]) for record in records]
 
     async def remove(self, records: Sequence[DeadLetterRecord], *, progress: Callable[[int], None] = unheard) -> int:
-        by_broker = self._by_broker(records).items()
-        return sum([await remove_from(await self._store(name), own, progress) for name, own in by_broker])
+        removed = 0
+        for broker, part in self._split_by_broker(records).items():
+            removed += await remove_from(await self._connect(broker), part, progress)
+        return removed
 
     async def scan(
         self, *, topic: str | None = None, group: str | None = None
     ) -> AsyncGenerator[Sequence[DeadLetterRecord], None]:
-        """Scan one broker after another.  A broker that is away is left out with a warning, unless all are away."""
-        topics, away = self._brokers_of(topic), dict[str, BrokerUnavailable]()
-        brokers = dict.fromkeys(topics.values())
+        broker_by_topic = self._broker_by_topic(topic)
+        brokers = dict.fromkeys(broker_by_topic.values())
         for broker in brokers:
-            self.stores[broker].begin()
+            self.stores[broker].start()
+
+        errors: dict[str, BrokerUnavailable] = {}
         for broker in brokers:
             try:
-                async with aclosing(scan_of(await self._store(broker), topic, group)) as pages:
+                async with aclosing(scan_of(await self._connect(broker), topic, group)) as pages:
                     async for page in pages:
-                        if own := [one for one in page if topics.get(one.message.topic) == broker]:
-                            yield own
+                        records = [record for record in page if broker_by_topic.get(record.message.topic) == broker]
+                        if records:
+                            yield records
             except BrokerUnavailable as error:
-                away[broker] = error
-        _tell(away, of_all=len(away) == len(brokers))
+                errors[broker] = error
+
+        _report_unavailable(errors, all_failed=len(errors) == len(brokers))
 
     async def find(
         self, *, topic: str | None = None, group: str | None = None, message_id: str | None = None, limit: int = 100
     ) -> Sequence[DeadLetterRecord]:
-        """Return the oldest dead letters.  A broker that is away is left out with a warning, unless all are away."""
         if not self.routes.topics:
             raise ConfigurationError(NO_TOPICS)
-        topics = self._brokers_of(topic)
-        brokers = dict.fromkeys(topics.values())
-        await asyncio.gather(*(self.stores[name].try_once() for name in brokers))
+
+        broker_by_topic = self._broker_by_topic(topic)
+        brokers = dict.fromkeys(broker_by_topic.values())
+        await asyncio.gather(*(self.stores[broker].wait_for_first_attempt() for broker in brokers))
+
         found: list[DeadLetterRecord] = []
-        away: dict[str, BrokerUnavailable] = {}
-        for name, broker in topics.items():
+        errors: dict[str, BrokerUnavailable] = {}
+        for name, broker in broker_by_topic.items():
+            if broker in errors:
+                continue
             try:
-                if broker not in away:
-                    store = self.stores[broker].now()
-                    found += await store.find(topic=name, group=group, message_id=message_id, limit=limit)
+                store = self.stores[broker].require()
+                found += await store.find(topic=name, group=group, message_id=message_id, limit=limit)
             except BrokerUnavailable as error:
-                away[broker] = error
-        _tell(away, of_all=len(away) == len(brokers))
-        return sorted(found, key=lambda one: one.died_at)[:limit]
+                errors[broker] = error
 
-    def _brokers_of(self, topic: str | None) -> Mapping[str, str]:
-        """Return the broker of a topic, or of each topic.  Only that broker can replay or remove its dead letters."""
-        return {name: self.routes.of(name).name for name in (self.routes.topics if topic is None else [topic])}
+        _report_unavailable(errors, all_failed=len(errors) == len(brokers))
+        return sorted(found, key=lambda record: record.died_at)[:limit]
 
-    async def _store(self, broker: str) -> DeadLetters:
-        await self.stores[broker].try_once()
-        return self.stores[broker].now()
+    def _broker_by_topic(self, topic: str | None) -> Mapping[str, str]:
+        """Return the broker of one topic, or of every topic. Only that broker can replay or remove its dead letters."""
+        names = self.routes.topics if topic is None else [topic]
+        return {name: self.routes.require(name).name for name in names}
 
-    def _by_broker(self, records: Sequence[DeadLetterRecord]) -> Mapping[str, Sequence[DeadLetterRecord]]:
-        found: dict[str, list[DeadLetterRecord]] = {}
-        for one in records:
-            found.setdefault(self.routes.of(one.message.topic).name, []).append(one)
-        return found
+    async def _connect(self, broker: str) -> DeadLetters:
+        await self.stores[broker].wait_for_first_attempt()
+        return self.stores[broker].require()
+
+    def _split_by_broker(self, records: Sequence[DeadLetterRecord]) -> Mapping[str, Sequence[DeadLetterRecord]]:
+        parts: dict[str, list[DeadLetterRecord]] = {}
+        for record in records:
+            parts.setdefault(self.routes.require(record.message.topic).name, []).append(record)
+        return parts
 
 
-def _tell(away: Mapping[str, BrokerUnavailable], *, of_all: bool) -> None:
-    for name, error in away.items():
-        if of_all:
+def _report_unavailable(errors: Mapping[str, BrokerUnavailable], *, all_failed: bool) -> None:
+    for broker, error in errors.items():
+        if all_failed:
             raise error
-        logger.warning("the dead letters on broker '%s' are left out: %s", name, error)
+        logger.warning("skipping the dead letters on broker '%s': %s", broker, error)

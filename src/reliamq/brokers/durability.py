@@ -1,50 +1,92 @@
-"""Decides how durable the broker must be, and refuses one that is not before it gets a message (S3)."""
+"""Determines how durable a broker must be, and rejects a weaker one before it receives a message (S3)."""
 
 from __future__ import annotations
 
+import logging
+import os
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
-from reliamq.brokers.findings import log_findings
 from reliamq.settings import Settings
-from reliamq.spi import Backend, Capabilities, Durability, DurabilityError, Finding, Severity, TopicSpec
+from reliamq.spi import WORKER_NUMBER, Backend, Capabilities, Durability, DurabilityError, Finding, Severity, TopicSpec
 
-__all__ = ["default_durability", "on_broker", "required_on", "verify_durability"]
+__all__ = ["default_durability", "label_findings", "required_durability", "verify_durability"]
+
+logger = logging.getLogger("reliamq")
 
 
 def default_durability(capabilities: Capabilities) -> Durability:
-    """Return what a broker must offer if the settings do not say it."""
+    """Return the durability that a broker must offer if the settings specify none."""
     if capabilities.default_durability is not None:
         return capabilities.default_durability
     return Durability.REPLICATED if capabilities.networked else capabilities.durability
 
 
-def required_on(backend: Backend, settings: Settings) -> Durability:
-    """Return what a broker must offer."""
+def required_durability(backend: Backend, settings: Settings) -> Durability:
+    """Return the durability that a broker must offer."""
     return default_durability(backend.capabilities) if settings.durability is None else settings.durability
 
 
 async def verify_durability(
     backend: Backend, specs: Sequence[TopicSpec], required: Durability, *, name: str | None = None
 ) -> None:
-    """Declare the topics and audit the broker.  Raises DurabilityError if it can lose messages, and must not.
+    """Declare the topics, audit the broker and log the findings.
 
-    name: the broker's, if the application has several.
+    Args:
+        backend: The broker.
+        specs: Its topics.
+        required: The durability that it must offer.
+        name: Its name, if the application has several brokers.
+
+    Raises:
+        DurabilityError: The broker is less durable than required.
     """
     async with backend.storage() as storage:
         found = [*await storage.declare(specs), *await storage.audit(specs)]
+
         capabilities = backend.capabilities
         if not specs and default_durability(capabilities) < required <= capabilities.durability:
-            # A relay without topics publishes too, and this broker offers such a durability only on request
+            # A relay without topics publishes too, and this broker offers such durability only on request
             probed = await storage.audit([TopicSpec("reliamq.durability", durability=required)])
             found += [finding for finding in probed if finding.severity is Severity.LOSES]
-    findings = dict.fromkeys(found if name is None else on_broker(name, found))
-    losing = [one for one in findings if one.severity is Severity.LOSES]
-    if losing and required > Durability.DEVELOPMENT:
-        raise DurabilityError(losing)
-    log_findings(list(findings), required, "this broker" if name is None else f"broker '{name}'")
+
+    findings = list(dict.fromkeys(found if name is None else label_findings(name, found)))
+    unsafe = [finding for finding in findings if finding.severity is Severity.LOSES]
+    if unsafe and required > Durability.DEVELOPMENT:
+        raise DurabilityError(unsafe)
+
+    if os.environ.get(WORKER_NUMBER, "0") == "0":  # only the first of several worker processes logs
+        _log_findings(findings)
+        if required is Durability.DEVELOPMENT:
+            broker = "this broker" if name is None else f"broker '{name}'"
+            logger.warning("durability = development: messages on %s can be lost", broker)
 
 
-def on_broker(name: str, findings: Iterable[Finding]) -> Sequence[Finding]:
-    """Return the findings with the name of their broker, for an application that has several."""
-    return [replace(one, subject=f"broker '{name}', {one.subject}") for one in findings]
+def label_findings(broker: str, findings: Iterable[Finding]) -> Sequence[Finding]:
+    """Prefix the subject of each finding with the name of its broker."""
+    return [replace(finding, subject=f"broker '{broker}', {finding.subject}") for finding in findings]
+
+
+def _log_findings(findings: Sequence[Finding]) -> None:
+    for finding in findings:
+        if finding.promise == "C13":  # the user cannot fix an external topic, but must know its limits
+            logger.log(logging.INFO if finding.severity is Severity.NOTE else logging.WARNING, "%s", finding)
+
+    _log_summary([finding for finding in findings if finding.promise != "C13"])
+
+
+def _log_summary(findings: Sequence[Finding]) -> None:
+    """Log one line with the number of findings and the first one that needs action."""
+    counts = Counter(str(finding.severity) for finding in findings)
+    summary = ", ".join(f"{count} {severity}" for severity, count in counts.items())
+    hint = "why, and what to do: reliamq audit MODULE:APP"
+
+    for finding in findings:
+        if finding.severity is not Severity.NOTE or "MODULE:APP" in finding.fix:  # a reliamq command fixes it
+            example = f"{finding.subject}: {finding.setting} is {finding.found}, required {finding.required}"
+            logger.warning("the audit of the broker found %s, such as %s; %s", summary, example, hint)
+            return
+
+    if findings:
+        logger.info("the audit of the broker found %s; %s", summary, hint)

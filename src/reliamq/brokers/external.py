@@ -1,7 +1,7 @@
-"""Fits the topics of other programs to a backend (C13).
+"""Adapts a backend to external topics, which other programs own (C13).
 
-A backend that joins such a topic also gets the topic's return topic.  On a broker that only reliamq uses, such as the
-embedded one, the topic is like any other, so that an application runs there for its tests.
+Each external topic with groups also needs a return topic. On a broker that only reliamq uses, such as the embedded one,
+an external topic is treated like any other, so that the application can run there in tests.
 """
 
 from __future__ import annotations
@@ -11,35 +11,44 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
-from reliamq.brokers import backend_of
+from reliamq.brokers.factory import brokers_of
 from reliamq.spi import Backend, GroupSpec, JoinsForeign, NotSupported, TopicSpec, return_topic
 from reliamq.topics import Topic
 
-__all__ = ["is_joined", "joining", "specs_on"]
+__all__ = ["is_external", "specs_for", "with_external_topics"]
 
 
-def is_joined(backend: Backend, topic: Topic[Any]) -> bool:
-    """Return whether the backend treats a topic as another program's.  Raises NotSupported if it must and cannot."""
-    backend = backend_of(backend, topic.name)
+def is_external(backend: Backend, topic: Topic[Any]) -> bool:
+    """Return whether the topic's broker treats it as external. Raises NotSupported if it should but cannot."""
+    backend = brokers_of(backend).backend_for(topic.name)
     if topic.foreign is None or backend.capabilities.only_own_topics:
         return False
+
     if not isinstance(backend, JoinsForeign):
         raise NotSupported(
-            f"topic '{topic.name}' is foreign, and backend '{backend.name}' cannot use topics of other programs"
+            f"topic '{topic.name}' is external, and backend '{backend.name}' does not support external topics"
         )
     return True
 
 
-def joining(backend: Backend, topics: Iterable[Topic[Any]]) -> Backend:
-    """Return the backend to publish and subscribe with, which knows the topics that belong to other programs."""
-    foreign = {topic.name: how for topic in topics if is_joined(backend, topic) and (how := topic.reader.for_backend())}
-    return backend.with_foreign(foreign) if foreign and isinstance(backend, JoinsForeign) else backend
+def with_external_topics(backend: Backend, topics: Iterable[Topic[Any]]) -> Backend:
+    """Return the backend to publish and subscribe with, configured for the external topics among `topics`."""
+    external = {}
+    for topic in topics:
+        if is_external(backend, topic) and (layout := topic.reader.for_backend()):
+            external[topic.name] = layout
+
+    if external and isinstance(backend, JoinsForeign):
+        return backend.with_foreign(external)
+    return backend
 
 
-def specs_on(backend: Backend, topic: Topic[Any], spec: TopicSpec) -> Sequence[TopicSpec]:
-    """Return what a backend must have for a topic.  spec: what it must have if the topic is reliamq's own."""
-    if not is_joined(backend, topic):
+def specs_for(backend: Backend, topic: Topic[Any], spec: TopicSpec) -> Sequence[TopicSpec]:
+    """Return what a backend must have for a topic, given the `spec` that applies if reliamq owns the topic."""
+    if not is_external(backend, topic):
         return [spec]
-    groups = tuple(GroupSpec(group.name) for group in spec.groups)
-    returning = replace(spec, name=return_topic(spec.name), groups=groups, retention=timedelta(0), keyed=True)
-    return [replace(spec, foreign=topic.reader.for_backend(), keyed=True), *([returning] if groups else [])]
+
+    specs = [replace(spec, foreign=topic.reader.for_backend(), keyed=True)]
+    if groups := tuple(GroupSpec(group.name) for group in spec.groups):
+        specs.append(replace(spec, name=return_topic(spec.name), groups=groups, retention=timedelta(0), keyed=True))
+    return specs

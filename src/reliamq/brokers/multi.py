@@ -2,29 +2,37 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from typing import Any
 
+import anyio
+
 from reliamq.backends import open_backend
-from reliamq.brokers.broker import Broker, Shelter
 from reliamq.brokers.connection import closing_all
+from reliamq.brokers.contract import Instrument, PublisherOpener
 from reliamq.brokers.dead_letters import open_dead_letters
-from reliamq.brokers.durability import default_durability, required_on, verify_durability
-from reliamq.brokers.relaying import Observed, open_sender
-from reliamq.brokers.routes import Routes
-from reliamq.brokers.storage import Storages
-from reliamq.brokers.subscription import LateSubscription
+from reliamq.brokers.durability import default_durability, required_durability, verify_durability
+from reliamq.brokers.publishing import open_routing_publisher
+from reliamq.brokers.relay import open_batch_router
+from reliamq.brokers.routes import Broker, DurabilityCheck, Routes
+from reliamq.brokers.status import BrokerStatus, open_group_reader
+from reliamq.brokers.storage import RoutingStorage
+from reliamq.brokers.subscription import DeferredSubscription
 from reliamq.settings import Settings, masked
 from reliamq.spi import (
     Backend,
+    BrokerUnavailable,
     Capabilities,
     DeadLetters,
     Foreign,
     JoinsForeign,
+    NotPermitted,
+    NotSupported,
     Publisher,
     Storage,
     Subscription,
@@ -32,14 +40,14 @@ from reliamq.spi import (
 )
 from reliamq.topics import Topic
 
-__all__ = ["Brokers", "backend_of", "each_backend"]
+__all__ = ["MultiBroker"]
 
 
-class Brokers:
-    """A `reliamq.spi.Backend` that passes each topic on to the backend of its broker.
+class MultiBroker:
+    """Routes each topic to the backend of its broker. It is both a `reliamq.spi.Backend` and `Brokers`.
 
-    Its parts open although a broker is away.  `name`, `url` and `capabilities` sum up the brokers in use; for
-    anything about one topic, ask `backend_of`.
+    Publishers, subscriptions and dead letters open even while a broker is unavailable. `name`, `url` and `capabilities`
+    summarize the brokers in use; for those of one topic, use `backend_for`.
     """
 
     name: str
@@ -47,76 +55,123 @@ class Brokers:
     capabilities: Capabilities
 
     def __init__(self, routes: Routes) -> None:
-        self.routes, in_use = routes, routes.in_use()
-        self.name = "+".join(dict.fromkeys(one.backend.name for one in in_use))
-        self.url = ", ".join(f"{masked(one.backend.url)} ({one.name})" for one in in_use)
-        self.capabilities = _weakest([one.backend.capabilities for one in in_use])
+        in_use = routes.in_use()
+
+        self.routes = routes
+        self.name = "+".join(dict.fromkeys(broker.backend.name for broker in in_use))
+        self.url = ", ".join(f"{masked(broker.backend.url)} ({broker.name})" for broker in in_use)
+        self.capabilities = _common_capabilities([broker.backend.capabilities for broker in in_use])
 
     @classmethod
-    def of(
-        cls, settings: Settings, topics: Mapping[str, Topic[Any]], specs: Callable[[], Sequence[TopicSpec]]
-    ) -> Brokers:
-        """Make the backends of all brokers in the settings.  specs: returns what the brokers must have."""
+    def from_settings(
+        cls, settings: Settings, topics: Mapping[str, Topic[Any]], get_specs: Callable[[], Sequence[TopicSpec]]
+    ) -> MultiBroker:
+        """Create the backends of all brokers in the settings. See `reliamq.brokers.create_backend`."""
 
-        async def check(name: str) -> None:
+        async def verify(name: str) -> None:
             broker = routes.brokers[name]
-            own = routes.specs_of(broker, specs())
-            await verify_durability(broker.backend, own, required_on(broker.backend, settings), name=name)
+            specs = routes.specs_of(broker, get_specs())
+            await verify_durability(broker.backend, specs, required_durability(broker.backend, settings), name=name)
 
-        backends = {name: open_backend(url, settings.backends) for name, url in settings.broker_urls.items()}
-        brokers = {name: Broker(name, one, Shelter(partial(check, name))) for name, one in backends.items()}
+        brokers = {
+            name: Broker(name, open_backend(url, settings.backends), DurabilityCheck(partial(verify, name)))
+            for name, url in settings.broker_urls.items()
+        }
         routes = Routes(brokers, topics)
         return cls(routes)
 
-    def with_foreign(self, topics: Mapping[str, Foreign]) -> Brokers:
-        """Return brokers that know the topics of other programs; see `reliamq.spi.JoinsForeign.with_foreign`."""
+    # --- Backend ---------------------------------------------------------------------------------------------------
 
-        def joining(broker: Broker) -> Broker:
-            own = {name: how for name, how in topics.items() if self.routes.of(name) is broker}
-            if not own or not isinstance(broker.backend, JoinsForeign):
+    def with_foreign(self, topics: Mapping[str, Foreign]) -> MultiBroker:
+        """See `reliamq.spi.JoinsForeign.with_foreign`."""
+
+        def configure(broker: Broker) -> Broker:
+            external = {name: layout for name, layout in topics.items() if self.routes.require(name) is broker}
+            if not external or not isinstance(broker.backend, JoinsForeign):
                 return broker
-            return replace(broker, backend=broker.backend.with_foreign(own))
+            return replace(broker, backend=broker.backend.with_foreign(external))
 
-        return Brokers(replace(self.routes, brokers={name: joining(one) for name, one in self.routes.brokers.items()}))
+        brokers = {name: configure(broker) for name, broker in self.routes.brokers.items()}
+        return MultiBroker(replace(self.routes, brokers=brokers))
 
     def storage(self) -> AbstractAsyncContextManager[Storage]:
         """Open a storage that declares and audits each topic on its broker."""
-        return nullcontext(Storages(self.routes))
+        return nullcontext(RoutingStorage(self.routes))
 
-    def publisher(self, observed: Observed = lambda sender, system: sender) -> AbstractAsyncContextManager[Publisher]:
-        """Open a publisher for a relay, whose batches mix the topics of all brokers."""
-        return open_sender(self.routes, observed)
+    def publisher(self) -> AbstractAsyncContextManager[Publisher]:
+        """Open a publisher whose batches may mix the topics of all brokers."""
+        return open_batch_router(self.routes, lambda publisher, system: publisher)
 
     @asynccontextmanager
     async def subscription(self, topic: str, group: str, *, lease: timedelta) -> AsyncIterator[Subscription]:
-        """Open a subscription that joins its group as soon as the topic's broker is there."""
-        late = self.routes.of(topic).subscription(topic, group, lease)
-        async with closing_all([late]):
-            late.begin()
-            yield LateSubscription(late, lease)
+        """Open a subscription that joins its group as soon as the topic's broker is available."""
+        broker = self.routes.require(topic)
+        connection = broker.audited_connection(partial(broker.backend.subscription, topic, group, lease=lease))
+
+        async with closing_all([connection]):
+            connection.start()
+            yield DeferredSubscription(connection, lease)
 
     def dead_letters(self) -> AbstractAsyncContextManager[DeadLetters]:
         """Open the dead letters of the application's topics, each on the broker of its topic."""
         return open_dead_letters(self.routes)
 
+    # --- Brokers ---------------------------------------------------------------------------------------------------
 
-def backend_of(backend: Backend, topic: str) -> Backend:
-    """Return the backend that has a topic.  With one broker, and for an unknown topic, that is `backend` itself."""
-    broker = backend.routes.find(topic) if isinstance(backend, Brokers) else None
-    return backend if broker is None else broker.backend
+    def backend_for(self, topic: str) -> Backend:
+        broker = self.routes.find(topic)
+        return self if broker is None else broker.backend
+
+    def backends(self) -> Sequence[Backend]:
+        return [broker.backend for broker in self.routes.in_use()]
+
+    def split(self, specs: Sequence[TopicSpec]) -> Mapping[str | None, tuple[Backend, Sequence[TopicSpec]]]:
+        return {broker.name: (broker.backend, self.routes.specs_of(broker, specs)) for broker in self.routes.in_use()}
+
+    async def prepare_publisher(
+        self, settings: Settings, audit: Callable[[], Awaitable[None]], instrument: Instrument, *, deferred: bool
+    ) -> PublisherOpener:
+        return partial(open_routing_publisher, self.routes, settings, instrument)
+
+    def open_relay_publisher(self, instrument: Instrument, stop: anyio.Event) -> AbstractAsyncContextManager[Publisher]:
+        return open_batch_router(self.routes, instrument)
+
+    def open_status(
+        self, specs: Sequence[TopicSpec]
+    ) -> AbstractAsyncContextManager[Callable[[], Awaitable[BrokerStatus]]]:
+        return nullcontext(partial(self._read_all, specs))
+
+    async def _read_all(self, specs: Sequence[TopicSpec]) -> BrokerStatus:
+        statuses = await asyncio.gather(*(self._read(broker, specs) for broker in self.routes.in_use()))
+
+        return BrokerStatus(
+            groups=[group for status in statuses for group in status.groups or ()],
+            undeclared=[key for status in statuses for key in status.undeclared],
+            errors={name: error for status in statuses for name, error in status.errors.items()},
+        )
+
+    async def _read(self, broker: Broker, all_specs: Sequence[TopicSpec]) -> BrokerStatus:
+        specs = self.routes.specs_of(broker, all_specs)
+        try:
+            async with open_group_reader(broker.backend, specs) as read_groups:
+                groups = await read_groups()
+        except (BrokerUnavailable, NotPermitted) as error:
+            return BrokerStatus([], [], {broker.name: error})
+
+        if groups is None:
+            unsupported = NotSupported(f"backend '{broker.backend.name}' does not report consumer lag")
+            return BrokerStatus([], [], {broker.name: unsupported})
+        return BrokerStatus.from_groups(specs, groups)
 
 
-def each_backend(backend: Backend) -> Sequence[Backend]:
-    """Return the backend of each broker that is in use."""
-    return [one.backend for one in backend.routes.in_use()] if isinstance(backend, Brokers) else [backend]
+def _common_capabilities(capabilities: Sequence[Capabilities]) -> Capabilities:
+    """Return what all brokers support. One networked broker is enough to make retries worthwhile."""
+    names = [name for name in Capabilities.__slots__ if isinstance(getattr(capabilities[0], name), bool)]
+    flags: dict[str, Any] = {name: all(getattr(broker, name) for broker in capabilities) for name in names}
+    flags["networked"] = any(broker.networked for broker in capabilities)
 
-
-def _weakest(each: Sequence[Capabilities]) -> Capabilities:
-    """Return what all brokers can do.  One networked broker is enough to make waiting worthwhile."""
-    flags = [name for name in Capabilities.__slots__ if isinstance(getattr(each[0], name), bool)]
-    of_all: dict[str, Any] = {name: all(getattr(one, name) for one in each) for name in flags}
     return Capabilities(
-        min(one.durability for one in each),
-        default_durability=min(map(default_durability, each)),
-        **of_all | {"networked": any(one.networked for one in each)},
+        min(broker.durability for broker in capabilities),
+        default_durability=min(map(default_durability, capabilities)),
+        **flags,
     )

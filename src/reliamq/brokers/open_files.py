@@ -6,7 +6,7 @@ import logging
 import os
 from collections.abc import Iterable
 
-from reliamq.brokers import backend_of
+from reliamq.brokers.factory import brokers_of
 from reliamq.parts.backend import NetworkBackend
 from reliamq.spi import Backend, ConfigurationError
 from reliamq.spi._open_files import RAISE_THE_LIMIT, open_file_limit
@@ -15,7 +15,7 @@ __all__ = ["check_open_file_limit"]
 
 logger = logging.getLogger("reliamq")
 
-RESERVE = 64
+RESERVED_FILES = 64
 """For the connections that do not belong to one subscription: the database, dead letters, the status and others."""
 
 
@@ -30,12 +30,13 @@ def check_open_file_limit(backend: Backend, topics: Iterable[str]) -> None:
         ConfigurationError: The worker will certainly run out of file descriptors.
     """
     limit = open_file_limit()
-    estimates = [count for topic in topics if (count := _connections_per_subscription(backend_of(backend, topic)))]
+    backends = map(brokers_of(backend).backend_for, topics)
+    estimates = [count for count in map(_connections_per_subscription, backends) if count]
     if limit is None or not estimates:
         return
 
     in_use = _count_open_files()
-    needed = in_use + sum(estimates) + RESERVE
+    needed = in_use + sum(estimates) + RESERVED_FILES
     if needed <= limit:
         return
 

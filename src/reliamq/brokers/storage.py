@@ -1,54 +1,52 @@
-"""Declares and audits each topic on its own broker, and on all brokers at the same time."""
+"""Declares and audits each topic on its own broker, on all brokers concurrently."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Iterable, Sequence
 from dataclasses import dataclass
 
-from reliamq.brokers.broker import Broker
-from reliamq.brokers.durability import on_broker
-from reliamq.brokers.routes import Routes
+from reliamq.brokers.durability import label_findings
+from reliamq.brokers.routes import Broker, Routes
 from reliamq.parts.rules import Audit
 from reliamq.spi import BrokerUnavailable, Durability, Finding, NotPermitted, TopicSpec
 
-__all__ = ["Storages"]
+__all__ = ["RoutingStorage"]
 
 
 @dataclass(frozen=True, slots=True)
-class Storages:
-    """A `reliamq.spi.Storage` for several brokers.  Each finding names its broker."""
+class RoutingStorage:
+    """A `reliamq.spi.Storage` for several brokers. Each finding names its broker."""
 
     routes: Routes
 
     async def declare(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
-        """Declare the topics.  If a broker fails, raise its error after the other brokers have their topics."""
-        declaring = [self._declare(one, topics) for one in self.routes.in_use()]
-        return _together(await asyncio.gather(*declaring, return_exceptions=True))
+        """Declare the topics. One broker's error is raised only after the other brokers have finished."""
+        return await _gather_findings(self._declare(broker, topics) for broker in self.routes.in_use())
 
     async def audit(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
-        """Audit the brokers.  A broker that is away or refuses the audit is a finding, so that the others are told."""
-        auditing = [self._audit(one, topics) for one in self.routes.in_use()]
-        return _together(await asyncio.gather(*auditing, return_exceptions=True))
+        """Audit the brokers. A broker that is unavailable or denies access becomes a finding, not an error."""
+        return await _gather_findings(self._audit(broker, topics) for broker in self.routes.in_use())
 
     async def _declare(self, broker: Broker, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
         async with broker.backend.storage() as storage:
-            return on_broker(broker.name, await storage.declare(self.routes.specs_of(broker, topics)))
+            return label_findings(broker.name, await storage.declare(self.routes.specs_of(broker, topics)))
 
     async def _audit(self, broker: Broker, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
         try:
             async with broker.backend.storage() as storage:
-                return on_broker(broker.name, await storage.audit(self.routes.specs_of(broker, topics)))
+                return label_findings(broker.name, await storage.audit(self.routes.specs_of(broker, topics)))
         except (BrokerUnavailable, NotPermitted) as error:
             audit = Audit(Durability.REPLICATED)
-            audit.unseen(str(broker), "durability", f"not told ({error})", "Audit it again when it answers.")
+            audit.unseen(str(broker), "durability", f"unknown ({error})", "Audit it again when it is available.")
             return audit.findings
 
 
-def _together(answers: Sequence[Sequence[Finding] | BaseException]) -> Sequence[Finding]:
+async def _gather_findings(operations: Iterable[Awaitable[Sequence[Finding]]]) -> Sequence[Finding]:
     findings: list[Finding] = []
-    for answer in answers:
-        if isinstance(answer, BaseException):
-            raise answer
-        findings += answer
+    for result in await asyncio.gather(*operations, return_exceptions=True):
+        if isinstance(result, BaseException):
+            raise result
+        findings += result
+
     return findings

@@ -6,7 +6,7 @@ from typing import Annotated, Protocol, runtime_checkable
 
 import typer
 
-from reliamq.brokers import backend_of
+from reliamq.brokers import brokers_of
 from reliamq.cli.application import check_topic, load_shared_app
 from reliamq.cli.arguments import Target
 from reliamq.cli.runner import run_async
@@ -44,7 +44,7 @@ def adopt(target: Target, topic: Annotated[str, typer.Argument(help="Name of the
         fail(f"topic '{topic}' is declared as external, so reliamq deletes nothing from it; remove external= first")
 
     async def adopt_topic() -> None:
-        backend = backend_of(app.backend, topic)
+        backend = brokers_of(app.backend).backend_for(topic)
         async with backend.storage() as storage:
             if not isinstance(storage, Adopting):
                 fail(f"on {backend.name}, reliamq owns every topic; there is nothing to adopt")

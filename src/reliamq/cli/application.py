@@ -17,7 +17,7 @@ from pathlib import Path
 from types import ModuleType
 
 from reliamq.app import Reliamq
-from reliamq.brokers import each_backend
+from reliamq.brokers import brokers_of
 from reliamq.cli.arguments import LogFormat, LogLevel
 from reliamq.cli.terminal import TRACEBACK_VARIABLE, fail, print_notice
 from reliamq.settings import masked
@@ -51,7 +51,9 @@ def load_shared_app(target: str) -> Reliamq:
     app = load_app(target)
     try:
         in_memory = [
-            backend for backend in each_backend(app.backend) if not backend.capabilities.shared_between_processes
+            backend
+            for backend in brokers_of(app.backend).backends()
+            if not backend.capabilities.shared_between_processes
         ]
     except ReliamqError as error:
         fail(str(error))

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 import typer
 from pydantic import TypeAdapter
 
-from reliamq.app import Reliamq
+from reliamq.app import Reliamq, databases_of
 from reliamq.cli.application import check_topic, load_app
 from reliamq.cli.arguments import App, Ids, Json, Limit, Reveal, TenantName, Yes, command_group
 from reliamq.cli.runner import run_async
@@ -31,13 +31,10 @@ from reliamq.operations.failures import ParkedMessages
 from reliamq.runtime.errors import summarize_error
 from reliamq.settings.durations import Duration
 from reliamq.spi import KeptWindow, OutboxStatus, ParkedRow
-from reliamq.stores.database import open_outbox, outbox_in
-from reliamq.tenancy.listing import Tenants
 
 if TYPE_CHECKING:  # these load SQLAlchemy
     from reliamq.outbox import SqlOutboxStore
     from reliamq.outbox.parked import Selection
-    from reliamq.tenancy.database import TenantDatabase
 
 __all__ = ["commands"]
 
@@ -57,8 +54,8 @@ def status(app: App, as_json: Json = False, tenant: TenantName = None) -> None:
     Without --tenant, there is one line per tenant. Exit code 2: a tenant's database is unavailable.
     """
     application = load_app(app)
-    if (tenants := application.tenants) is not None and tenant is None:
-        _print_tenants(run_async(lambda: _count_all_tenants(application, tenants)), as_json)
+    if application.tenants is not None and tenant is None:
+        _print_tenants(run_async(lambda: _count_all_tenants(application)), as_json)
         return
 
     counts = run_async(lambda: _count_outbox(application, tenant))
@@ -70,22 +67,16 @@ async def _count(store: SqlOutboxStore) -> Counts:
 
 
 async def _count_outbox(app: Reliamq, tenant: str | None) -> Counts:
-    async with open_outbox(app.settings, app.tenants, tenant) as store:
-        return await _count(store)
+    async with databases_of(app) as databases:
+        return await _count(databases.outbox(await databases.engine(tenant)))
 
 
-async def _count_all_tenants(app: Reliamq, tenants: Tenants) -> Mapping[str, Counts | Exception]:
-    from reliamq.tenancy.directory import on_each, open_directory
-
-    async def count(database: TenantDatabase) -> Counts:
-        return await _count(outbox_in(await database.engine(), app.settings, has_tenants=True))
-
-    async with open_directory(tenants, app.settings) as directory:
-        await directory.refresh()
-        return await on_each(directory.current.values(), count)
+async def _count_all_tenants(app: Reliamq) -> Mapping[str | None, Counts | Exception]:
+    async with databases_of(app) as databases:
+        return await databases.for_each(lambda engine: _count(databases.outbox(engine)))
 
 
-def _print_tenants(by_tenant: Mapping[str, Counts | Exception], as_json: bool) -> None:
+def _print_tenants(by_tenant: Mapping[str | None, Counts | Exception], as_json: bool) -> None:
     if as_json:
         typer.echo(json.dumps({name: _counts_as_json(counts) for name, counts in by_tenant.items()}))
     else:

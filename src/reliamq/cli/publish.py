@@ -26,8 +26,8 @@ import anyio.to_thread
 import typer
 from pydantic import RootModel
 
-from reliamq.app import Reliamq
-from reliamq.brokers import Brokers
+from reliamq.app import Reliamq, databases_of
+from reliamq.brokers import brokers_of
 from reliamq.cli.application import check_topic, load_shared_app
 from reliamq.cli.arguments import TenantName
 from reliamq.cli.line_checks import parse_line
@@ -36,7 +36,6 @@ from reliamq.cli.terminal import EXIT_ERROR, fail, print_notice
 from reliamq.runtime.tasks import background_tasks
 from reliamq.runtime.text import visible
 from reliamq.spi import ConfigurationError, PublishError, Unconfirmed
-from reliamq.tenancy.listing import list_tenants
 from reliamq.topics import Topic, type_name
 from reliamq.topics.topic import new_message_id
 
@@ -111,7 +110,10 @@ def publish(
 
 
 async def _check_tenant(app: Reliamq, name: str) -> None:
-    if app.tenants is None or name not in await list_tenants(app.tenants, app.settings):
+    async with databases_of(app) as databases:
+        tenants = await databases.tenant_names()
+
+    if name not in tenants:
         raise ConfigurationError(f"--tenant {name}: the application has no such tenant")
 
 
@@ -170,8 +172,9 @@ async def _publish_lines(app: Reliamq, run: _Run, lines: BufferedReader, concurr
 
 async def _check_broker(app: Reliamq, topic: Topic[Any]) -> None:
     """Raise BrokerUnavailable if the topic's broker is down, because an application with several opens regardless."""
-    if isinstance(app.backend, Brokers):
-        async with app.backend.routes.of(topic.name).backend.storage():
+    backend = brokers_of(app.backend).backend_for(topic.name)
+    if backend is not app.backend:
+        async with backend.storage():
             pass
 
 

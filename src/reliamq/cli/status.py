@@ -14,12 +14,13 @@ from typing import Annotated
 import typer
 from pydantic import TypeAdapter
 
-from reliamq.app import Paused, Reliamq, Status
+from reliamq.app import Paused, Reliamq, Status, databases_of
+from reliamq.brokers import brokers_of
 from reliamq.cli.application import load_shared_app
 from reliamq.cli.arguments import Json, Target
 from reliamq.cli.runner import run_async
 from reliamq.cli.terminal import escape_controls, fail, print_notice
-from reliamq.monitoring.status import asking_all
+from reliamq.monitoring import open_status_reader
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.polling import poll
 from reliamq.settings.durations import Duration
@@ -77,7 +78,7 @@ async def _watch(app: Reliamq, show: Callable[[Status], object], *, clear_screen
         show(snapshot)
 
     async def connect_and_refresh() -> None:
-        async with asking_all(app.backend, app.specs(), app.settings, app.tenants) as read:
+        async with open_status_reader(brokers_of(app.backend), app.specs(), app.settings, databases_of(app)) as read:
             await poll(partial(refresh, read), WATCH_SECONDS)
 
     def report_error(error: Exception) -> None:

@@ -21,7 +21,7 @@ from reliamq.handlers import Effects
 from reliamq.handlers.functions import label_of
 from reliamq.settings import Settings
 from reliamq.spi import EffectGuard, Finding, HandlerSignatureError
-from reliamq.stores.leases import database_of
+from reliamq.stores import require_database
 
 __all__ = ["DjangoReliamq"]
 
@@ -42,29 +42,23 @@ class DjangoReliamq(Reliamq):
     def __init__(self, configuration: Configuration) -> None:
         self.alias, self.modules = configuration.alias, configuration.modules
         super().__init__(configuration.settings, transactions=self._open_guard)
+        self._handler_factory.wrappers.append(_adapt_handler)
 
     @property
     def settings(self) -> Settings:
         """The settings, with the database that Django uses now: while tests run, that is the test database."""
-        around = self._surroundings
-        if (url := database_url(connections[self.alias])) != around.settings.database:
-            around.settings = around.settings.model_copy(update={"database": url})
-        return around.settings
+        environment = self._environment
+        if (url := database_url(connections[self.alias])) != environment.settings.database:
+            environment.settings = environment.settings.model_copy(update={"database": url})
+        return environment.settings
 
     @settings.setter
     def settings(self, settings: Settings) -> None:
-        self._surroundings.settings = settings
-
-    def _adapted(self, function: Callable[..., Any], effects: Effects) -> Callable[..., Any]:
-        if effects != "transaction":
-            return with_fresh_connections(function)
-        if inspect.iscoroutinefunction(function):
-            raise HandlerSignatureError(label_of(function), None, NO_ASYNC_TRANSACTION)
-        return function  # the guard closes connections, outside of the transaction
+        self._environment.settings = settings
 
     async def create_tables(self, *, tenant: str | None = None) -> None:
         """Raise ConfigurationError if `manage.py migrate` has not made the tables that every application needs."""
-        await check_migrated(database_of(self.settings, "a table"), self.settings.tables, self.alias)
+        await check_migrated(require_database(self.settings, "a table"), self.settings.tables, self.alias)
         await super().create_tables(tenant=tenant)  # it checks them, and adds newer tables if it may
 
     async def audit(self) -> Sequence[Finding]:
@@ -74,3 +68,11 @@ class DjangoReliamq(Reliamq):
     def _open_guard(self) -> AbstractAsyncContextManager[EffectGuard]:
         longest = max(handler.timeout for handler in self.handlers if handler.effects == "transaction")
         return open_guard(self.settings, self.alias, longest)
+
+
+def _adapt_handler(function: Callable[..., Any], effects: Effects) -> Callable[..., Any]:
+    if effects != "transaction":
+        return with_fresh_connections(function)
+    if inspect.iscoroutinefunction(function):
+        raise HandlerSignatureError(label_of(function), None, NO_ASYNC_TRANSACTION)
+    return function  # the guard closes connections, outside of the transaction

@@ -19,7 +19,7 @@ from sqlalchemy import Insert, Select, Table, bindparam, select
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.app.guards import CLEAN_EVERY, FOR_THREADS, LONGEST_IDLE
+from reliamq.app import CLEAN_INTERVAL, MAX_IDLE_TIMEOUT, THREAD_IDLE_MARGIN
 from reliamq.database import open_engine
 from reliamq.database.replication import UnreplicatedCommit, watch_for_cancelled_wait
 from reliamq.django.connections import follow_primary, fresh_connections, give_up, limit_orphaned_transactions
@@ -31,7 +31,7 @@ from reliamq.idempotency.late_threads import OUTAGE_PAUSE
 from reliamq.idempotency.statements import BuildInsert, touch_id
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, EffectBusy, ProcessedId, TransactionRequired
-from reliamq.stores.leases import database_of
+from reliamq.stores import require_database
 from reliamq.telemetry import otel
 
 __all__ = ["AtomicGuard", "open_guard"]
@@ -52,12 +52,12 @@ async def open_guard(settings: Settings, alias: str, longest: timedelta) -> Asyn
         raise ConfigurationError(f"DATABASES['{alias}'] has AUTOCOMMIT off, so no effect would commit; turn it on")
 
     follow_primary(connections[alias])
-    url = database_of(settings, 'effects="transaction"')
+    url = require_database(settings, 'effects="transaction"')
 
     async with open_engine(url) as engine, anyio.create_task_group() as tasks:
         guard = AtomicGuard(engine, alias, settings, longest)
         with otel.quiet():
-            tasks.start_soon(partial(run_cleaning, [guard], every=CLEAN_EVERY, stop=anyio.Event()))
+            tasks.start_soon(partial(run_cleaning, [guard], every=CLEAN_INTERVAL, stop=anyio.Event()))
         yield guard
         tasks.cancel_scope.cancel()
 
@@ -71,7 +71,7 @@ class AtomicGuard(TransactionGuard):
             keep=settings.worker.processed_window,
             threads=1 if engine.dialect.name == "sqlite" else settings.database_pool_size,  # each has a connection
             wait=settings.worker.lease,
-            idle=min(longest, LONGEST_IDLE) + FOR_THREADS,
+            idle=min(longest, MAX_IDLE_TIMEOUT) + THREAD_IDLE_MARGIN,
             tables=settings.tables,
         )
         self._driver = DjangoDriver(alias, self.marking)

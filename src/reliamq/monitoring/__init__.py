@@ -1,1 +1,25 @@
-"""Health checks, consumer lag and outbox backlog of a running application."""
+"""Health checks, consumer lag, outbox backlog and data-loss detection for a running application."""
+
+from reliamq.brokers import open_group_reader as open_group_reader
+from reliamq.monitoring.checkpoints import monitoring_checkpoints as monitoring_checkpoints
+from reliamq.monitoring.gauges import (
+    outbox_delay_factor as outbox_delay_factor,
+    poll_gauges as poll_gauges,
+    poll_source as poll_source,
+)
+from reliamq.monitoring.health import HealthMonitor as HealthMonitor
+from reliamq.monitoring.listeners import (
+    Listener as Listener,
+    PublishedBatch as PublishedBatch,
+    observe_dead_letters as observe_dead_letters,
+    observe_publisher as observe_publisher,
+    observe_subscription as observe_subscription,
+)
+from reliamq.monitoring.reachability import DatabaseMonitor as DatabaseMonitor
+from reliamq.monitoring.status import (
+    OutboxStatuses as OutboxStatuses,
+    Status as Status,
+    open_outbox_reader as open_outbox_reader,
+    open_status_reader as open_status_reader,
+    total_status as total_status,
+)

@@ -1,138 +1,164 @@
-"""Asks the broker and the outbox for their backlog every ten seconds, and sets the gauges.
+"""Polls the brokers and the outboxes for their backlog every ten seconds, and sets the gauges.
 
-While either of the two does not answer, its gauges are removed, because an old value would hide a growing backlog.
+The gauges of an unavailable source are removed, because a stale value would hide a growing backlog.
 """
 
 from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import TypeVar
 
 import anyio
 
-from reliamq.brokers import Brokers
-from reliamq.monitoring.status import ByTenant, asking_broker, asking_outbox, asking_tenants
-from reliamq.settings import Settings
-from reliamq.spi import Backend, GroupStatus, NotPermitted, OutboxStatus, TopicSpec
+from reliamq.brokers import Brokers, open_group_reader
+from reliamq.monitoring.status import OutboxStatuses, open_outbox_reader
+from reliamq.runtime.polling import poll
+from reliamq.spi import GroupStatus, NotPermitted, OutboxStatus, TopicSpec
 from reliamq.spi._open_files import EXHAUSTED, name_exhaustion
+from reliamq.stores import Databases
 from reliamq.telemetry import names
 from reliamq.telemetry.health import Pulse
 from reliamq.telemetry.registry import Labels, tally
-from reliamq.tenancy.listing import Tenants
 
-__all__ = ["OUTBOX_FACTOR", "TENANTS_FACTOR", "each_broker", "keep_asking", "poll_gauges"]
+__all__ = ["outbox_delay_factor", "poll_gauges", "poll_source"]
 
 logger = logging.getLogger("reliamq.status")
 T = TypeVar("T")
 Gauge = tuple[names.Metric, Labels, float]
-Name = str | None
-"""The name of a broker; None if the application has only one."""
-EVERY_SECONDS, AGAIN_SECONDS, LONGEST_SECONDS = 10.0, 2.0, 300.0
-REFUSED_SECONDS = 60.0
-OUTBOX_FACTOR = 20
-"""To spare a slow database, the pause after counting the outbox lasts at least this many times as long as the count."""
-TENANTS_FACTOR = 2
-"""With tenants the pause is shorter, because one tenant that does not answer makes the whole count take long."""
-BROKER = "reliamq.broker"
-"""The label that says which of several brokers is up."""
-OF_BROKER = (names.BROKER_UP, names.UNFINISHED, names.GROUP_AGE, names.RETRYING, names.MEMBERS, names.DEAD_LETTERS)
-OF_OUTBOX = (names.OUTBOX_UP, names.WAITING, names.OUTBOX_AGE, names.PARKED)
+
+EVERY_SECONDS = 10.0
+RETRY_SECONDS = 2.0
+DENIED_RETRY_SECONDS = 60.0
+MAX_DELAY_SECONDS = 300.0
+
+OUTBOX_DELAY_FACTOR = 20
+"""To spare a slow database, the delay after counting the outbox is at least this multiple of the count's duration."""
+TENANTS_DELAY_FACTOR = 2
+"""The factor is smaller with tenants, because one unresponsive tenant makes the whole count slow."""
+
+BROKER_LABEL = "reliamq.broker"
+BROKER_METRICS = (names.BROKER_UP, names.UNFINISHED, names.GROUP_AGE, names.RETRYING, names.MEMBERS, names.DEAD_LETTERS)
+OUTBOX_METRICS = (names.OUTBOX_UP, names.WAITING, names.OUTBOX_AGE, names.PARKED)
 
 
 async def poll_gauges(
-    backend: Backend, specs: Sequence[TopicSpec], settings: Settings, tenants: Tenants | None, pulse: Pulse
+    brokers: Brokers, specs: Sequence[TopicSpec], create_databases: Callable[[], Databases], pulse: Pulse
 ) -> None:
-    """Keep the gauges up to date until cancelled, and log errors.  Note in `pulse` whether the broker answers."""
+    """Keep the gauges up to date until cancelled. Errors are logged.
+
+    Args:
+        brokers: The application's brokers.
+        specs: Its topics and groups.
+        create_databases: Returns its databases. It is called again after each error.
+        pulse: Records whether any broker responds.
+    """
     try:
         async with anyio.create_task_group() as tasks:
-            each = each_broker(backend, specs)
-            answers = _Answers(each, pulse)
-            for name, (one, own) in each.items():
-                whom = "the broker" if name is None else f"broker '{name}'"
-                tasks.start_soon(keep_asking, whom, partial(asking_broker, one, own), partial(answers.take, name), 0)
-            if tenants is not None and tally.wanted:
-                counting_all = partial(asking_tenants, settings, tenants)
-                tasks.start_soon(keep_asking, "the list of tenants", counting_all, _take_tenants, TENANTS_FACTOR)
-            elif settings.database is not None and tally.wanted:
-                counting = partial(asking_outbox, settings)
-                tasks.start_soon(keep_asking, "the outbox", counting, _take_outbox, OUTBOX_FACTOR)
+            by_broker = brokers.split(specs)
+            gauges = _BrokerGauges(by_broker, pulse)
+            for name, (backend, broker_specs) in by_broker.items():
+                source = "the broker" if name is None else f"broker '{name}'"
+                connect = partial(open_group_reader, backend, broker_specs)
+                tasks.start_soon(poll_source, source, connect, partial(gauges.update, name), 0)
+
+            if tally.wanted:
+                tasks.start_soon(_poll_outboxes, create_databases)
     finally:
-        tally.replace((*OF_BROKER, *OF_OUTBOX), ())
+        tally.replace((*BROKER_METRICS, *OUTBOX_METRICS), ())
 
 
-def each_broker(backend: Backend, specs: Sequence[TopicSpec]) -> Mapping[Name, tuple[Backend, Sequence[TopicSpec]]]:
-    """Return the backend and the topics of each broker."""
-    if not isinstance(backend, Brokers):
-        return {None: (backend, specs)}
-    return {one.name: (one.backend, backend.routes.specs_of(one, specs)) for one in backend.routes.in_use()}
+def outbox_delay_factor(databases: Databases) -> float:
+    """Return the `delay_factor` with which `poll_source` should poll the outboxes."""
+    return TENANTS_DELAY_FACTOR if databases.has_tenants else OUTBOX_DELAY_FACTOR
 
 
-async def keep_asking(
-    whom: str,
+async def poll_source(
+    source: str,
     connect: Callable[[], AbstractAsyncContextManager[Callable[[], Awaitable[T]]]],
-    take: Callable[[T | Exception], None],
-    factor: float,
+    on_result: Callable[[T | Exception], None],
+    delay_factor: float,
 ) -> None:
-    """Ask until cancelled, connect again after an error, and pass each answer or error to `take`.
+    """Read a broker or a database every ten seconds until cancelled, and reconnect after an error.
 
-    factor: the pause after a question lasts at least this many times as long as the question took, up to five minutes.
+    Args:
+        source: Names the broker or the database in the log.
+        connect: Opens a function that reads the source once.
+        on_result: Receives each result or error.
+        delay_factor: Each delay is at least this multiple of the previous read's duration, up to five minutes.
     """
-    failed_with = None
+    last_error_type: type[Exception] | None = None
+    started: float | None = None
 
-    async def pause(least: float) -> None:
-        await anyio.sleep(min(max(least, factor * (time.monotonic() - began)), LONGEST_SECONDS))
+    def next_delay(minimum: float) -> float:
+        nonlocal started
+        duration = 0.0 if started is None else time.monotonic() - started
+        started = None
+        return min(max(minimum, delay_factor * duration), MAX_DELAY_SECONDS)
 
-    while True:
-        began = time.monotonic()
-        try:
-            async with connect() as ask:
-                while True:
-                    take(await ask())
-                    failed_with = None
-                    await pause(EVERY_SECONDS)
-                    began = time.monotonic()
-        except Exception as error:  # no error in monitoring may stop the worker or the relay
-            take(error)
-            if type(error) is not failed_with:
-                logger.warning("%s does not tell what waits, trying again: %s", whom, str(error).partition("\n")[0])
-            failed_with = type(error)
-            await pause(REFUSED_SECONDS if isinstance(error, NotPermitted) else AGAIN_SECONDS)
+    async def read_once(read: Callable[[], Awaitable[T]]) -> float:
+        nonlocal started, last_error_type
+        started = started or time.monotonic()  # the first read includes the time to connect
+        on_result(await read())
+        last_error_type = None
+        return next_delay(EVERY_SECONDS)
+
+    async def connect_and_poll() -> None:
+        nonlocal started
+        started = time.monotonic()
+        async with connect() as read:
+            await poll(partial(read_once, read), EVERY_SECONDS)
+
+    def on_error(error: Exception) -> float:  # a monitoring error must not stop the worker or the relay
+        nonlocal last_error_type
+        on_result(error)
+        if type(error) is not last_error_type:
+            logger.warning("cannot read the backlog from %s; retrying: %s", source, str(error).partition("\n")[0])
+
+        last_error_type = type(error)
+        return next_delay(DENIED_RETRY_SECONDS if isinstance(error, NotPermitted) else RETRY_SECONDS)
+
+    await poll(connect_and_poll, RETRY_SECONDS, on_error)
 
 
-class _Answers:
-    """Sets the gauges of the groups, and notes in a pulse whether any broker answers.
+class _BrokerGauges:
+    """Sets the gauges of the groups, and records in a pulse whether any broker responds.
 
-    One broker is enough, because a process that is not ready is taken from the topics of the other brokers too.
+    One broker is enough, because an unready process is taken out of service for the topics of all brokers.
     """
 
-    def __init__(self, brokers: Iterable[Name], pulse: Pulse) -> None:
-        self._pulse, self._failures, self._gauges = pulse, dict.fromkeys(brokers, 0), dict[Name, list[Gauge]]()
+    def __init__(self, brokers: Iterable[str | None], pulse: Pulse) -> None:
+        self._pulse = pulse
+        self._failures = dict.fromkeys(brokers, 0)
+        self._gauges: dict[str | None, list[Gauge]] = {}
 
-    def take(self, broker: Name, answer: Sequence[GroupStatus] | Exception | None) -> None:
-        is_silent = isinstance(answer, Exception) and not isinstance(answer, NotPermitted)  # a refusal is an answer
-        self._failures[broker] = self._failures[broker] + 1 if is_silent else 0
-        if not is_silent:
+    def update(self, broker: str | None, result: Sequence[GroupStatus] | Exception | None) -> None:
+        # A broker that denies access is still up
+        is_down = isinstance(result, Exception) and not isinstance(result, NotPermitted)
+        self._failures[broker] = self._failures[broker] + 1 if is_down else 0
+
+        if not is_down:
             self._pulse.trouble = None
-        elif min(self._failures.values()) > 1:  # one failure may be a leader change, which would make all unready
-            self._pulse.trouble = EXHAUSTED if EXHAUSTED in name_exhaustion(str(answer)) else "it does not answer"
-        if answer is not None:
-            self._gauges[broker] = _broker_gauges(answer, () if broker is None else ((BROKER, broker),))
-            tally.replace(OF_BROKER, [one for gauges in self._gauges.values() for one in gauges])
+        elif min(self._failures.values()) > 1:  # one failure may be a leader change, which affects every process
+            self._pulse.trouble = EXHAUSTED if EXHAUSTED in name_exhaustion(str(result)) else "it does not answer"
+
+        if result is not None:
+            self._gauges[broker] = _broker_gauges(result, () if broker is None else ((BROKER_LABEL, broker),))
+            tally.replace(BROKER_METRICS, [gauge for gauges in self._gauges.values() for gauge in gauges])
 
 
-def _broker_gauges(answer: Sequence[GroupStatus] | Exception, labels: Labels) -> list[Gauge]:
-    if isinstance(answer, Exception):
+def _broker_gauges(result: Sequence[GroupStatus] | Exception, labels: Labels) -> list[Gauge]:
+    if isinstance(result, Exception):
         return [(names.BROKER_UP, labels, 0)]
-    return [(names.BROKER_UP, labels, 1), *(one for group in answer for one in _gauges(group))]
+    return [(names.BROKER_UP, labels, 1), *(gauge for status in result for gauge in _group_gauges(status))]
 
 
-def _gauges(status: GroupStatus) -> Iterator[Gauge]:
-    """Yield each gauge of a group whose value is known."""
-    labels = (names.TOPIC, status.topic), (names.GROUP, status.group)
+def _group_gauges(status: GroupStatus) -> list[Gauge]:
+    """Return the gauges of a group whose values are known."""
+    labels = ((names.TOPIC, status.topic), (names.GROUP, status.group))
     values = {
         names.UNFINISHED: status.unfinished,
         names.GROUP_AGE: status.oldest_seconds if "oldest_seconds" in status.estimates else status.oldest_seconds or 0,
@@ -140,24 +166,32 @@ def _gauges(status: GroupStatus) -> Iterator[Gauge]:
         names.MEMBERS: len(status.members),
         names.DEAD_LETTERS: status.dead_letters,
     }
-    return ((metric, labels, value) for metric, value in values.items() if value is not None)
+    return [(metric, labels, value) for metric, value in values.items() if value is not None]
 
 
-def _take_outbox(answer: OutboxStatus | Exception) -> None:
-    tally.replace(OF_OUTBOX, _outbox_gauges(answer, ()))
+async def _poll_outboxes(create_databases: Callable[[], Databases]) -> None:
+    databases = create_databases()  # it never connects
+    if databases.has_outbox:
+        factor = outbox_delay_factor(databases)
+        await poll_source("the outbox", lambda: open_outbox_reader(create_databases()), _set_outbox_gauges, factor)
 
 
-def _take_tenants(answer: ByTenant | Exception) -> None:
-    if isinstance(answer, Exception):
-        _take_outbox(answer)
-    else:
-        gauges = [one for name, status in answer.items() for one in _outbox_gauges(status, ((names.TENANT, name),))]
-        tally.replace(OF_OUTBOX, gauges)
+def _set_outbox_gauges(result: OutboxStatuses | Exception) -> None:
+    outboxes: OutboxStatuses = {None: result} if isinstance(result, Exception) else result
+
+    gauges: list[Gauge] = []
+    for tenant, status in outboxes.items():
+        gauges += _outbox_gauges(status, () if tenant is None else ((names.TENANT, tenant),))
+    tally.replace(OUTBOX_METRICS, gauges)
 
 
-def _outbox_gauges(answer: OutboxStatus | Exception, labels: Labels) -> list[Gauge]:
-    values: dict[names.Metric, float] = {names.OUTBOX_UP: 0}
-    if not isinstance(answer, Exception):
-        values = {names.OUTBOX_UP: 1, names.OUTBOX_AGE: answer.oldest_seconds or 0}
-        values |= {names.WAITING: answer.waiting, names.PARKED: answer.parked}
-    return [(metric, labels, value) for metric, value in values.items()]
+def _outbox_gauges(status: OutboxStatus | Exception, labels: Labels) -> list[Gauge]:
+    if isinstance(status, Exception):
+        return [(names.OUTBOX_UP, labels, 0)]
+
+    return [
+        (names.OUTBOX_UP, labels, 1),
+        (names.OUTBOX_AGE, labels, status.oldest_seconds or 0),
+        (names.WAITING, labels, status.waiting),
+        (names.PARKED, labels, status.parked),
+    ]

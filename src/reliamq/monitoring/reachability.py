@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import ConfigurationError, NotPermitted
 
@@ -23,13 +24,12 @@ PROBE_SECONDS = 60.0
 
 
 class DatabaseMonitor:
-    """Tracks whether the database at `url` answers this worker.
+    """Tracks whether the database responds to this worker. Outside `running`, it counts as reachable.
 
-    The worker's poll for paused groups reports each answer. The monitor connects only while those answers are missing.
+    The worker's poll for paused groups reports each response. The monitor connects only while those are missing.
     """
 
-    def __init__(self, url: str) -> None:
-        self._url = url
+    def __init__(self) -> None:
         self._silent_ticks = 0
 
     @property
@@ -42,36 +42,35 @@ class DatabaseMonitor:
         self._silent_ticks = 0
 
     @asynccontextmanager
-    async def running(self) -> AsyncIterator[None]:
-        """Monitor the database during the block."""
-        async with background_tasks(self._count_ticks(), self._probe_while_silent()):
+    async def running(self, url: str) -> AsyncIterator[None]:
+        """Monitor the database at `url` during the block."""
+        ticking = poll(self._tick, TICK_SECONDS, initial_delay=TICK_SECONDS)
+        probing = poll(lambda: self._probe_if_silent(url), TICK_SECONDS, initial_delay=TICK_SECONDS)
+
+        async with background_tasks(ticking, probing):
             yield
 
-    async def _count_ticks(self) -> None:
-        while True:
-            await asyncio.sleep(TICK_SECONDS)
-            self._silent_ticks += 1
+    async def _tick(self) -> None:
+        self._silent_ticks += 1
 
-    async def _probe_while_silent(self) -> None:
-        while True:
-            await asyncio.sleep(TICK_SECONDS)
-            if self._silent_ticks < PROBE_AFTER_TICKS:
-                continue
+    async def _probe_if_silent(self, url: str) -> None:
+        if self._silent_ticks < PROBE_AFTER_TICKS:
+            return
 
-            try:
-                await self._probe()
-            except (ConfigurationError, NotPermitted) as error:  # handlers may have connections that still work
-                logger.debug("the database is reachable, but refuses a new connection: %s", summarize_error(error))
-            except Exception as error:
-                logger.debug("the database does not answer a probe: %s", summarize_error(error))
-                continue
+        try:
+            await self._probe(url)
+        except (ConfigurationError, NotPermitted) as error:  # handlers may have connections that still work
+            logger.debug("the database is reachable, but refuses a new connection: %s", summarize_error(error))
+        except Exception as error:
+            logger.debug("the database does not answer a probe: %s", summarize_error(error))
+            return
 
-            self.note_answer()
+        self.note_answer()
 
-    async def _probe(self) -> None:
+    async def _probe(self, url: str) -> None:
         from reliamq.database import lasting_faults, open_engine  # it loads SQLAlchemy
 
-        async with open_engine(self._url) as engine, asyncio.timeout(PROBE_SECONDS):
+        async with open_engine(url) as engine, asyncio.timeout(PROBE_SECONDS):
             with lasting_faults(engine.url):
                 async with engine.connect() as connection:
                     await connection.exec_driver_sql("SELECT 1")

@@ -1,203 +1,147 @@
-"""Asks the broker and the outbox how many messages are waiting."""
+"""Reads consumer lag from the brokers, and the backlog and paused groups from the databases."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager, nullcontext
-from dataclasses import dataclass, field, replace
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import partial
+from typing import TYPE_CHECKING
 
-from reliamq.brokers import Broker, Brokers
-from reliamq.settings import Settings
-from reliamq.spi import (
-    Backend,
-    BrokerUnavailable,
-    ConfigurationError,
-    GroupStatus,
-    NotPermitted,
-    NotSupported,
-    OutboxStatus,
-    StatusReader,
-    StoreUnavailable,
-    TellsStatus,
-    TopicSpec,
-)
-from reliamq.stores.leases import database_of
+from reliamq.brokers import Brokers
+from reliamq.settings import Settings, TableSettings
+from reliamq.spi import ConfigurationError, GroupStatus, NotPermitted, OutboxStatus, StoreUnavailable, TopicSpec
+from reliamq.stores import Databases
 from reliamq.stores.pauses import Paused, open_pauses
-from reliamq.tenancy.listing import Tenants
 
-__all__ = ["Status", "asking_all", "asking_broker", "asking_outbox", "asking_tenants", "sum_of"]
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncEngine
 
-ANSWER_SECONDS = 10.0
-"""A broker must answer within this many seconds, plus one second for each group."""
-COUNT_SECONDS = 60.0
-"""A database must count the rows of the outbox within this many seconds."""
-ByTenant = Mapping[str, OutboxStatus | Exception]
+__all__ = ["OutboxStatuses", "Status", "open_outbox_reader", "open_status_reader", "total_status"]
+
+COUNT_TIMEOUT_SECONDS = 60.0
+
+OutboxStatuses = Mapping[str | None, OutboxStatus | Exception]
+"""The status of each outbox, as `reliamq.stores.Databases.for_each` returns it."""
 
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """Describes the backlog of an application.
+    """The backlog of an application.
 
-    groups: the status of each group that is declared on the broker; None if the backend cannot report a status.
-    undeclared: the topic and the name of each group that is not declared yet.  The application declares these groups
-        when it first starts.
-    outbox: the status of the outbox; None if no database is configured.  The rows of other applications are counted
-        too, but kept rows are not.  With tenants, it is the sum of those that answered.
-    tenants: the status of each tenant's outbox, or the error that its database gave; None without tenants.
-    away: of several brokers, the error of each one that did not tell, by its name.  Its groups are left out.
-    paused: the paused groups, by their names; None if the database does not tell them.
+    Attributes:
+        groups: The status of each group that is declared on the broker, or None if the backend cannot report it.
+        undeclared: The topic and name of each group that is not declared yet. The application declares these groups
+            when it first starts.
+        outbox: The status of the outbox, or None if no database is configured. It includes the rows of other
+            applications, but not sent rows that are kept. With tenants, it is the total of those that responded.
+        tenants: The status of each tenant's outbox, or the error from its database. None without tenants.
+        away: With several brokers, the error of each one that did not report its status, by name. The groups of such a
+            broker are omitted.
+        paused: The paused groups by name, or None if they cannot be read from the database.
     """
 
     groups: Sequence[GroupStatus] | None
     undeclared: Sequence[tuple[str, str]]
     outbox: OutboxStatus | None
-    tenants: ByTenant | None = None
+    tenants: Mapping[str, OutboxStatus | Exception] | None = None
     away: Mapping[str, Exception] = field(default_factory=dict)
     paused: Mapping[str, Paused] | None = field(default_factory=dict)
 
 
 @asynccontextmanager
-async def asking_broker(
-    backend: Backend, specs: Sequence[TopicSpec]
-) -> AsyncIterator[Callable[[], Awaitable[Sequence[GroupStatus] | None]]]:
-    """Yield a function that returns the status of the groups, or None if the backend cannot report it.
+async def open_status_reader(
+    brokers: Brokers, specs: Sequence[TopicSpec], settings: Settings, databases: Databases
+) -> AsyncIterator[Callable[[], Awaitable[Status]]]:
+    """Yield a function that returns the status of an application, and close `databases` afterwards.
 
-    The function connects at its first call.  It may raise BrokerUnavailable or NotPermitted, and must not be called
-    again after an error.
+    Do not call the function again after it has raised.
     """
-    seconds = ANSWER_SECONDS + sum(len(spec.groups) for spec in specs)
-    reader: StatusReader | None = None
 
-    async def ask() -> Sequence[GroupStatus] | None:
-        nonlocal reader
-        if not isinstance(backend, TellsStatus):
-            return None
-        try:
-            async with asyncio.timeout(seconds):
-                reader = reader or await stack.enter_async_context(backend.status())
-                return await reader.read(specs)
-        except TimeoutError as error:
-            raise BrokerUnavailable(backend.url, f"it has not told the status within {seconds:g} s") from error
+    async def read() -> Status:
+        broker_status = await read_brokers()
+        paused = await read_pauses()
+        outboxes = await read_outboxes()
 
-    async with AsyncExitStack() as stack:
-        yield ask
+        tenants = None
+        if databases.has_tenants:
+            tenants = {name: status for name, status in outboxes.items() if name is not None}
 
+        outbox = total_status(outboxes) if databases.has_outbox else None
+        return Status(broker_status.groups, broker_status.undeclared, outbox, tenants, broker_status.errors, paused)
 
-@asynccontextmanager
-async def asking_outbox(settings: Settings) -> AsyncIterator[Callable[[], Awaitable[OutboxStatus]]]:
-    """Yield a function that returns the status of the outbox, or raises OSError or an error of SQLAlchemy."""
-    from reliamq.database import open_engine
-    from reliamq.outbox import SqlOutboxStore
-
-    async def ask() -> OutboxStatus:
-        try:
-            async with asyncio.timeout(COUNT_SECONDS):
-                return await store.status()
-        except TimeoutError as error:
-            raise TimeoutError(f"the database has not counted the outbox within {COUNT_SECONDS:g} s") from error
-
-    async with open_engine(database_of(settings, "the outbox")) as engine:
-        store = SqlOutboxStore(engine, keep=timedelta(0), tables=settings.tables)  # kept rows are too many to count
-        yield ask
+    async with (
+        brokers.open_status(specs) as read_brokers,
+        open_outbox_reader(databases) as read_outboxes,
+        _open_pause_reader(settings, specs) as read_pauses,
+    ):
+        yield read
 
 
 @asynccontextmanager
-async def asking_tenants(
-    settings: Settings, tenants: Tenants, *, keep: timedelta = timedelta(0)
-) -> AsyncIterator[Callable[[], Awaitable[ByTenant]]]:
-    """Yield a function that lists the tenants and returns the status of their outboxes.  keep: counts kept rows too."""
-    from reliamq.outbox import SqlOutboxStore
-    from reliamq.tenancy.database import TenantDatabase
-    from reliamq.tenancy.directory import on_each, open_directory
+async def open_outbox_reader(databases: Databases) -> AsyncIterator[Callable[[], Awaitable[OutboxStatuses]]]:
+    """Yield a function that returns the status of each outbox, and close `databases` afterwards.
 
-    async def count(site: TenantDatabase) -> OutboxStatus:
-        return await SqlOutboxStore(await site.engine(), keep=keep, tables=settings.tables).status()
+    The function raises OSError or a SQLAlchemy error if a single database fails, and a ReliamqError if the tenants
+    cannot be listed.
+    """
 
-    async def ask() -> ByTenant:
-        await sites.refresh()
-        return await on_each(sites.current.values(), count)
+    async def read() -> OutboxStatuses:
+        if not databases.has_outbox:
+            return {}
+        return await databases.for_each(partial(_count_rows, tables=databases.settings.tables))
 
-    async with open_directory(tenants, settings) as sites:
-        yield ask
+    async with databases:
+        yield read
 
 
-@asynccontextmanager
-async def _asking_pauses(
-    settings: Settings, specs: Sequence[TopicSpec]
-) -> AsyncIterator[Callable[[], Awaitable[Mapping[str, Paused] | None]]]:
-    """Yield a function that returns the paused groups, or None if the database does not tell them."""
+def total_status(outboxes: OutboxStatuses) -> OutboxStatus:
+    """Return the combined status of the outboxes that responded."""
+    if isinstance(single := outboxes.get(None), OutboxStatus):
+        return single
 
-    async def ask() -> Mapping[str, Paused] | None:
-        try:
-            return await store.read({group.name for spec in specs for group in spec.groups})
-        except (NotPermitted, ConfigurationError, StoreUnavailable):  # the rest of the status needs no such table
-            return None
+    statuses = [status for status in outboxes.values() if isinstance(status, OutboxStatus)]
+    ages = [status.oldest_seconds for status in statuses if status.oldest_seconds is not None]
 
-    async with open_pauses(settings) as store:
-        yield ask
-
-
-def sum_of(tenants: ByTenant) -> OutboxStatus:
-    """Return the status of all outboxes that answered, as if they were one.  Kept rows are left out."""
-    known = [one for one in tenants.values() if isinstance(one, OutboxStatus)]
     return OutboxStatus(
-        waiting=sum(one.waiting for one in known),
-        parked=sum(one.parked for one in known),
-        oldest_seconds=max((one.oldest_seconds for one in known if one.oldest_seconds is not None), default=None),
-        retrying=sum(one.retrying for one in known),
-        attempts=max((one.attempts for one in known), default=0),
+        waiting=sum(status.waiting for status in statuses),
+        parked=sum(status.parked for status in statuses),
+        oldest_seconds=max(ages, default=None),
+        retrying=sum(status.retrying for status in statuses),
+        attempts=max((status.attempts for status in statuses), default=0),
     )
 
 
+async def _count_rows(engine: AsyncEngine, tables: TableSettings) -> OutboxStatus:
+    from reliamq.outbox import SqlOutboxStore  # it loads SQLAlchemy
+
+    store = SqlOutboxStore(engine, keep=timedelta(0), tables=tables)  # kept rows are too many to count
+    try:
+        async with asyncio.timeout(COUNT_TIMEOUT_SECONDS):
+            return await store.status()
+    except TimeoutError as error:
+        raise TimeoutError(f"the database did not count the outbox within {COUNT_TIMEOUT_SECONDS:g} s") from error
+
+
 @asynccontextmanager
-async def asking_all(
-    backend: Backend, specs: Sequence[TopicSpec], settings: Settings, tenants: Tenants | None
-) -> AsyncIterator[Callable[[], Awaitable[Status]]]:
-    """Yield a function that returns the status of broker and outbox.  Do not call it again after it has raised."""
+async def _open_pause_reader(
+    settings: Settings, specs: Sequence[TopicSpec]
+) -> AsyncIterator[Callable[[], Awaitable[Mapping[str, Paused] | None]]]:
+    """Yield a function that returns the paused groups, or None if they cannot be read."""
 
-    async def ask() -> Status:
-        found = await _of_several(backend, specs) if isinstance(backend, Brokers) else _of(specs, await ask_broker())
-        found = replace(found, paused=await ask_pauses() if ask_pauses else {})
-        if ask_tenants is None:
-            return replace(found, outbox=ask_outbox and await ask_outbox())
-        by_tenant = await ask_tenants()
-        return replace(found, outbox=sum_of(by_tenant), tenants=by_tenant)
+    async def read_nothing() -> Mapping[str, Paused]:
+        return {}
 
-    outbox = asking_outbox(settings) if settings.database is not None and tenants is None else nullcontext()
-    outboxes = nullcontext() if tenants is None else asking_tenants(settings, tenants)
-    pauses = nullcontext() if settings.database is None else _asking_pauses(settings, specs)
-    async with (
-        asking_broker(backend, specs) as ask_broker,
-        outbox as ask_outbox,
-        outboxes as ask_tenants,
-        pauses as ask_pauses,
-    ):
-        yield ask
-
-
-def _of(specs: Sequence[TopicSpec], groups: Sequence[GroupStatus] | None) -> Status:
-    """Return the status of one broker, without the outbox.  groups: what the broker told of these topics."""
-    wanted = [(spec.name, group.name) for spec in specs for group in spec.groups]
-    there = set(wanted) if groups is None else {(one.topic, one.group) for one in groups}
-    return Status(groups, [one for one in wanted if one not in there], None)
-
-
-async def _of_several(brokers: Brokers, specs: Sequence[TopicSpec]) -> Status:
-    """Ask all brokers at the same time, and return their status without the outbox."""
-
-    async def of_one(broker: Broker) -> Status:
-        own = brokers.routes.specs_of(broker, specs)
+    async def read() -> Mapping[str, Paused] | None:
         try:
-            async with asking_broker(broker.backend, own) as ask:
-                found = _of(own, await ask())
-        except (BrokerUnavailable, NotPermitted) as error:
-            return Status([], [], None, away={broker.name: error})
-        untold = {broker.name: NotSupported(f"backend '{broker.backend.name}' does not tell what waits")}
-        return replace(found, away=untold) if found.groups is None else found
+            return await store.read({group.name for spec in specs for group in spec.groups})
+        except (NotPermitted, ConfigurationError, StoreUnavailable):  # the rest of the status does not need this table
+            return None
 
-    each = await asyncio.gather(*map(of_one, brokers.routes.in_use()))
-    groups = [group for one in each for group in one.groups or ()]
-    away = {name: error for one in each for name, error in one.away.items()}
-    return Status(groups, [group for one in each for group in one.undeclared], None, away=away)
+    if settings.database is None:
+        yield read_nothing
+    else:
+        async with open_pauses(settings) as store:
+            yield read

@@ -4,22 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from reliamq.app.application import Reliamq
+from reliamq.app import Reliamq, databases_of
 from reliamq.audit import audit_database, audit_durability
-from reliamq.brokers import each_backend
+from reliamq.brokers import brokers_of
 from reliamq.database import open_engine
 from reliamq.parts.rules import Audit
 from reliamq.settings import TableSettings, masked
 from reliamq.spi import Durability, Finding, ReliamqError
-from reliamq.tenancy.listing import list_tenants
 
 __all__ = ["audit_all", "audit_databases"]
 
 
 async def audit_all(app: Reliamq) -> Sequence[Finding]:
     """Report the live settings that can lose messages, and change nothing (S2). Raise if a server is unavailable."""
-    asked = [one for each in each_backend(app.backend) for one in audit_durability(each, app.settings.durability)]
-    return [*asked, *await app.audit(), *await audit_databases(app)]
+    findings: list[Finding] = []
+    for backend in brokers_of(app.backend).backends():
+        findings += audit_durability(backend, app.settings.durability)
+
+    return [*findings, *await app.audit(), *await audit_databases(app)]
 
 
 async def audit_databases(app: Reliamq) -> Sequence[Finding]:
@@ -28,10 +30,11 @@ async def audit_databases(app: Reliamq) -> Sequence[Finding]:
     if app.settings.database is not None:
         async with open_engine(app.settings.database) as engine:
             findings += await audit_database(engine, tables=app.settings.tables)
-    if app.tenants is not None:
-        tenants = await list_tenants(app.tenants, app.settings)
-        for url in dict.fromkeys(one.database for one in tenants.values() if one.database != app.settings.database):
-            findings += () if url is None else await _audit_tenant_database(url, app.settings.tables)
+
+    async with databases_of(app) as databases:
+        for url in await databases.tenant_urls():
+            findings += await _audit_tenant_database(url, app.settings.tables)
+
     return findings
 
 

@@ -17,10 +17,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
-from reliamq.app import Reliamq
+from reliamq.app import Reliamq, databases_of
 from reliamq.parts.paging import pages_of
 from reliamq.spi import DeadLetterRecord, Message, ParkedRow
-from reliamq.stores.database import open_database
 
 if TYPE_CHECKING:  # loads SQLAlchemy
     from reliamq.outbox.parked import ParkedRows, Selection
@@ -211,7 +210,8 @@ class ParkedMessages:
     async def _open_rows(self) -> AsyncIterator[ParkedRows]:
         from reliamq.outbox.parked import ParkedRows
 
-        async with open_database(self._app.settings, self._app.tenants, self._tenant) as engine:
+        async with databases_of(self._app) as databases:
+            engine = await databases.engine(self._tenant)
             yield ParkedRows(engine, self._app.settings.tables)
 
 

@@ -1,1 +1,16 @@
-"""Opens the application's databases and the stores for leases, locks, pauses and rate limits."""
+"""The application's databases, and its stores for leases, locks, pauses and rate limits.
+
+Importing this package does not load SQLAlchemy, so that an application without a database starts faster.
+"""
+
+from reliamq.stores.contract import (
+    Databases as Databases,
+    Inbox as Inbox,
+    InboxFactory as InboxFactory,
+    OutboxOpener as OutboxOpener,
+    Relays as Relays,
+    SessionSource as SessionSource,
+    relay_options as relay_options,
+    require_database as require_database,
+)
+from reliamq.stores.single import SingleDatabase as SingleDatabase

@@ -1,81 +1,130 @@
-"""Creates the tables of an application, and opens its outbox, where its settings say.
-
-SQLAlchemy is loaded only when it is needed, because an application without a database starts faster without it.
-"""
+"""The engines and tables of one database. Importing this module loads SQLAlchemy."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from weakref import WeakKeyDictionary
 
+from sqlalchemy import Connection, Engine, QueuePool, Table
+from sqlalchemy.exc import TimeoutError as PoolTimeout
+from sqlalchemy.ext.asyncio import AsyncEngine
+
+from reliamq import idempotency, outbox
+from reliamq.database import create_alone, create_missing_tables, lasting_faults, open_engine, open_sync_engine
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError
-from reliamq.stores.leases import database_of
-from reliamq.tenancy.listing import Tenants
 
-if TYPE_CHECKING:
-    from sqlalchemy.ext.asyncio import AsyncEngine
+__all__ = ["Database", "create_tables_in"]
 
-    from reliamq.outbox import SqlOutboxStore
-
-__all__ = ["create_tables", "create_tables_in", "open_database", "open_outbox", "outbox_in"]
+MAX_BACKGROUND_TASKS = 8
+"""How many tenants of one database are relayed, counted or prepared at once. This leaves connections for handlers."""
 
 
-async def create_tables(settings: Settings, tenants: Tenants | None, tenant: str | None) -> None:
-    """See `reliamq.Reliamq.create_tables`."""
-    from reliamq.database import open_engine
-    from reliamq.tenancy.tables import create_tables_of
+class Database:
+    """The engines of one database, created on first use.
 
-    if tenants is not None:
-        await create_tables_of(tenant, tenants, settings)
-        return
-    _refuse_tenant(tenant)
-    async with open_engine(database_of(settings, "a table")) as engine:
-        await create_tables_in(engine, settings)
+    Args:
+        url: The database URL, or None if neither the tenant nor the settings name a database.
+        pool_size: See `reliamq.database.open_engine`.
+        stays_busy: See `reliamq.database.open_engine`.
+
+    Attributes:
+        tenant_count: How many tenants share this database.
+        background_slots: Limits the concurrent background work on this database.
+    """
+
+    def __init__(self, url: str | None, *, pool_size: int, stays_busy: bool = False) -> None:
+        self.url = url
+        self.tenant_count = 0
+        self.background_slots = asyncio.Semaphore(max(1, min(MAX_BACKGROUND_TASKS, pool_size - 1)))
+
+        self._pool_size = pool_size
+        self._stays_busy = stays_busy
+        self._stack = AsyncExitStack()
+        self._engine: AsyncEngine | None = None
+        self._sync_engine: Engine | None = None
+        self._is_closed = False
+        # A test client may run each request in a new event loop
+        self._reservations: WeakKeyDictionary[asyncio.AbstractEventLoop, asyncio.Semaphore] = WeakKeyDictionary()
+
+    async def engine(self) -> AsyncEngine:
+        """Return the async engine. Raises the errors of `reliamq.database.open_engine`."""
+        if self._engine is None:
+            opening = open_engine(self._require_url(), stays_busy=self._stays_busy, pool_size=self._pool_size)
+            self._engine = await self._stack.enter_async_context(opening)
+            if self._is_closed:  # work for a removed tenant can still use the engine, but it pools no connections
+                await self._stack.aclose()
+
+        return self._engine
+
+    async def session_engine(self) -> AsyncEngine:
+        """Return the engine for the user's async sessions."""
+        return await self.engine()
+
+    def sync_engine(self) -> Engine:
+        """Return the engine for threads. Raises the errors of `engine`."""
+        if self._sync_engine is None:
+            opening = open_sync_engine(self._require_url(), stays_busy=self._stays_busy, pool_size=self._pool_size)
+            with ExitStack() as stack:
+                self._sync_engine = stack.enter_context(opening)
+                if not self._is_closed:
+                    self._stack.enter_context(stack.pop_all())
+
+        return self._sync_engine
+
+    @asynccontextmanager
+    async def reserve_sync_connection(self) -> AsyncIterator[None]:
+        """Wait in the event loop for a free connection of `sync_engine`, and reserve it for the block.
+
+        If threads waited for the pool instead, they could use up the threads that the holders of its connections need.
+
+        Raises:
+            sqlalchemy.exc.TimeoutError: No connection became free within the timeout of the pool.
+        """
+        engine = self.sync_engine()
+        connections = 1 if engine.dialect.name == "sqlite" else self._pool_size
+        free = self._reservations.setdefault(asyncio.get_running_loop(), asyncio.Semaphore(connections))
+        seconds = engine.pool.timeout() if isinstance(engine.pool, QueuePool) else None
+
+        try:
+            async with asyncio.timeout(seconds):
+                await free.acquire()
+        except TimeoutError:
+            raise PoolTimeout(
+                f"no connection to the database became free within {seconds:g} s, because other requests use all "
+                f"{connections}; shorten their transactions, or raise database_pool_size (SQLite always has one)"
+            ) from None
+
+        try:
+            yield
+        finally:
+            free.release()
+
+    async def close(self) -> None:
+        """Close the idle connections now, and the others when they are returned."""
+        self._is_closed = True
+        await self._stack.aclose()
+
+    def _require_url(self) -> str:
+        if self.url is None:
+            raise ConfigurationError("the tenant has no database; give it one, or set 'database' in the settings")
+        return self.url
 
 
-async def create_tables_in(engine: AsyncEngine, settings: Settings) -> None:
-    """Create the missing tables for the outbox, processed ids, leases and locks in one database."""
-    from reliamq import idempotency, outbox
-
+async def create_tables_in(engine: AsyncEngine, settings: Settings, extra_tables: Sequence[Table]) -> None:
+    """Create the missing tables for the outbox, the inbox, leases and locks, and `extra_tables`."""
     await outbox.create_tables_async(engine, keep=bool(settings.outbox.keep), tables=settings.tables)
     await idempotency.create_tables_async(engine, tables=settings.tables)
 
-
-@asynccontextmanager
-async def open_outbox(settings: Settings, tenants: Tenants | None, tenant: str | None) -> AsyncIterator[SqlOutboxStore]:
-    """See `reliamq.Reliamq.outbox_store`."""
-    async with open_database(settings, tenants, tenant) as engine:
-        yield outbox_in(engine, settings, has_tenants=tenants is not None)
+    if extra_tables:
+        with lasting_faults(engine.url):
+            async with engine.begin() as connection:
+                await connection.run_sync(_create_extra_tables, extra_tables)
 
 
-@asynccontextmanager
-async def open_database(settings: Settings, tenants: Tenants | None, tenant: str | None) -> AsyncIterator[AsyncEngine]:
-    """Open the database that has the outbox of an application, or that of one of its tenants."""
-    from reliamq.database import open_engine
-    from reliamq.tenancy.directory import open_directory
-
-    if tenants is None:
-        _refuse_tenant(tenant)
-        async with open_engine(database_of(settings, "the outbox")) as engine:
-            yield engine
-        return
-    if tenant is None:
-        raise ConfigurationError("each tenant has an outbox of its own; name one with tenant=…, or --tenant")
-    async with open_directory(tenants, settings) as sites:
-        await sites.refresh()
-        yield await sites.named(tenant).engine()
-
-
-def outbox_in(engine: AsyncEngine, settings: Settings, *, has_tenants: bool = False) -> SqlOutboxStore:
-    """Return the outbox in one database.  has_tenants: whether it is a tenant's."""
-    from reliamq.outbox import SqlOutboxStore
-
-    attempts, keep = settings.relay.attempts, settings.outbox.keep
-    return SqlOutboxStore(engine, max_attempts=attempts, keep=keep, tables=settings.tables, has_tenants=has_tenants)
-
-
-def _refuse_tenant(tenant: str | None) -> None:
-    if tenant is not None:
-        raise ConfigurationError(f"there is no tenant '{tenant}', because the application has no tenants")
+def _create_extra_tables(connection: Connection, tables: Sequence[Table]) -> None:
+    create_alone(connection)
+    for table in tables:
+        create_missing_tables(connection, table.metadata, [table])

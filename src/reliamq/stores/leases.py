@@ -1,57 +1,66 @@
-"""Opens the stores of leases and locks: at the URL in the setting `leases`, or otherwise in the database."""
+"""Opens the stores for leases and locks: on the server in the setting `leases`, or else in the database."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from datetime import timedelta
 
 from reliamq.backends import open_leases
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, DistributedLock, Durability, IdempotencyStore, Leases
+from reliamq.spi.arguments import check_time, need
+from reliamq.stores.contract import require_database
 
-__all__ = ["check_place", "database_of", "open_lease_store", "open_locks"]
+__all__ = ["DEFAULT_LOCK_LEASE", "check_lock_arguments", "open_lease_store", "open_locks", "require_lease_store"]
 
-
-def database_of(settings: Settings, what: str) -> str:
-    """Return the URL of the database.  Raises ConfigurationError if none is set.  what: the feature that needs it."""
-    if settings.database is None:
-        raise ConfigurationError(f"{what} needs a database; set RELIAMQ_DATABASE or 'database' in reliamq.toml")
-    return settings.database
+DEFAULT_LOCK_LEASE = timedelta(seconds=30)
+MAX_LOCK_NAME_LENGTH = 255  # the column's width
 
 
-def check_place(settings: Settings, what: str) -> None:
-    """Raise ConfigurationError if neither `leases` nor `database` is set.  what: the feature, for the error."""
+def require_lease_store(settings: Settings, feature: str) -> None:
+    """Raise a ConfigurationError that names `feature` if neither `leases` nor `database` is set."""
     if settings.leases is None and settings.database is None:
         raise ConfigurationError(
-            f"{what} needs a database, or a Redis: set RELIAMQ_DATABASE or RELIAMQ_LEASES, or 'database' or 'leases' "
-            "in reliamq.toml"
+            f"{feature} needs a database, or a Redis: set RELIAMQ_DATABASE or RELIAMQ_LEASES, or 'database' or "
+            "'leases' in reliamq.toml"
         )
+
+
+def check_lock_arguments(name: str, lease: timedelta, wait: timedelta) -> None:
+    """Raise ConfigurationError if an argument of `reliamq.Reliamq.lock` is invalid."""
+    is_valid = isinstance(name, str) and name.isprintable() and 0 < len(name) <= MAX_LOCK_NAME_LENGTH
+    need(is_valid, "lock: name", f"1 to {MAX_LOCK_NAME_LENGTH} printable characters", name)
+    check_time(f"lock '{name}': lease", lease)
+    check_time(f"lock '{name}': wait", wait, may_be_zero=True)
 
 
 @asynccontextmanager
 async def open_lease_store(settings: Settings) -> AsyncIterator[IdempotencyStore]:
-    """Open the store that keeps the leases of `effects="lease"`.
+    """Open the store for the leases of `effects="lease"`. A store in the database connects on first use.
 
-    Raises BrokerUnavailable if the server at the URL `leases` cannot be reached, and DurabilityError if that server
-    could lose leases.  If the leases are in the database, this does not connect to it yet.
+    Raises:
+        BrokerUnavailable: The server in `leases` is unreachable.
+        DurabilityError: That server could lose leases.
     """
     remember = settings.worker.processed_window
+
     if settings.leases is not None:
-        async with _leases(settings, settings.leases).idempotency_store(remember=remember) as store:
+        async with _lease_server(settings, settings.leases).idempotency_store(remember=remember) as store:
             yield store
     else:
         from reliamq.database import open_engine
         from reliamq.idempotency import SqlLeaseStore
 
-        async with open_engine(database_of(settings, 'effects="lease"')) as engine:
+        async with open_engine(require_database(settings, 'effects="lease"')) as engine:
             yield SqlLeaseStore(engine, remember=remember, tables=settings.tables)
 
 
 @asynccontextmanager
 async def open_locks(settings: Settings) -> AsyncIterator[DistributedLock | None]:
-    """Open the store of locks.  Yields None if neither `leases` nor `database` is set."""
+    """Open the lock store, or yield None if neither `leases` nor `database` is set."""
     if settings.leases is not None:
-        async with _leases(settings, settings.leases).lock() as lock:
+        async with _lease_server(settings, settings.leases).lock() as lock:
             yield lock
     elif settings.database is not None:
         from reliamq.database import open_engine
@@ -63,7 +72,7 @@ async def open_locks(settings: Settings) -> AsyncIterator[DistributedLock | None
         yield None
 
 
-def _leases(settings: Settings, url: str) -> Leases:
-    # Without a setting, leases must be replicated, whatever the broker is (S3)
+def _lease_server(settings: Settings, url: str) -> Leases:
+    # By default, leases must be replicated, regardless of the broker's durability (S3)
     required = Durability.REPLICATED if settings.durability is None else settings.durability
     return open_leases(url, settings.backends, durability=required)

@@ -13,12 +13,17 @@ __all__ = ["metadata_for"]
 
 
 def metadata_for(tables: TableSettings) -> MetaData:
-    """Return all tables of reliamq with a prefix and in a schema, for `target_metadata` of Alembic.
+    """Return all tables of reliamq with a prefix and a schema, for Alembic's `target_metadata`.
 
-    tables: such as `app.settings.tables`.  Raises ConfigurationError if it is something else.
+    Args:
+        tables: The prefix and the schema, such as `app.settings.tables`.
+
+    Raises:
+        ConfigurationError: `tables` is not a `TableSettings`.
     """
     need(isinstance(tables, TableSettings), "metadata_for: tables", "app.settings.tables, or TableSettings(…)", tables)
-    # Copies, because some programs give the two original collections to Alembic, which refuses to get a table twice
+
+    # Copy the tables, because some programs also pass the two original collections to Alembic, which rejects duplicates
     copies = MetaData()
     for table in (*outbox_tables(tables).metadata.sorted_tables, *idempotency.metadata_for(tables).sorted_tables):
         table.to_metadata(copies)

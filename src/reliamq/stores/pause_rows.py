@@ -1,4 +1,4 @@
-"""Keeps a row for each paused group in the table of locks: `owner` says who paused it, and `until` says when."""
+"""Stores each paused group as a row in the lock table. `owner` is who paused it, and `until` is when."""
 
 from __future__ import annotations
 
@@ -22,60 +22,66 @@ from reliamq.spi import ConfigurationError, StoreUnavailable
 __all__ = ["SqlPauses"]
 
 PREFIX = "reliamq-pause/"
-READ_SECONDS, WRITE_SECONDS = 10.0, 70.0  # on SQLite a change waits up to a minute for the transactions of handlers
+READ_TIMEOUT_SECONDS = 10.0
+WRITE_TIMEOUT_SECONDS = 70.0  # on SQLite, a write waits up to a minute for handlers' transactions
 
 
 class SqlPauses:
-    """Keeps in a SQL database which groups are paused.  tables: prefix and schema.
+    """The paused groups in a SQL database.
 
-    Each method raises NotPermitted if the user lacks a right, ConfigurationError if the URL is wrong, and
-    StoreUnavailable.  After StoreUnavailable or a cancellation, a change may have been made or not.
+    Each method raises NotPermitted if the user lacks a permission, ConfigurationError if the URL is invalid, and
+    StoreUnavailable. After StoreUnavailable or a cancellation, a change may or may not have been made.
     """
 
     def __init__(self, engine: AsyncEngine, tables: TableSettings) -> None:
-        self._engine, self._table = engine, placed(lock, tables)
-        self._reading = engine.execution_options(**{READING: True})
+        self._engine = engine
+        self._read_engine = engine.execution_options(**{READING: True})
+        self._table = placed(lock, tables)
 
     async def read(self, groups: Collection[str]) -> Mapping[str, Paused]:
-        """Return the pauses of these groups, by group.  Without the table, no group is paused."""
+        """Return those of the groups that are paused. If the table is missing, none is."""
         table = self._table
         query = select(table).where(table.c.name.in_([PREFIX + group for group in groups])).order_by(table.c.name)
-        async with self._translating(READ_SECONDS), self._reading.connect() as connection:
+
+        async with self._translating_errors(READ_TIMEOUT_SECONDS), self._read_engine.connect() as connection:
             try:
                 rows = await connection.execute(query)
             except DBAPIError as error:
                 if lacks_table(error, table.name):
                     return {}
                 raise
+
         return {
             row.name.removeprefix(PREFIX): Paused(datetime.fromtimestamp(row.until, UTC), row.owner or "")
             for row in rows
         }
 
     async def add(self, group: str, by: str) -> bool:
-        """Pause a group.  Return False if it was paused already; then its row stays as it is."""
-        return await self._change(
+        """Pause a group. If it is already paused, leave its row unchanged and return False."""
+        return await self._write(
             insert(self._table).values(name=PREFIX + group, token=0, owner=by, until=now_seconds())
         )
 
     async def remove(self, group: str) -> bool:
-        """Resume a group.  Return False if it was not paused."""
-        return await self._change(delete(self._table).where(self._table.c.name == PREFIX + group))
+        """Resume a group. Return False if it was not paused."""
+        return await self._write(delete(self._table).where(self._table.c.name == PREFIX + group))
 
-    async def _change(self, statement: Executable) -> bool:
+    async def _write(self, statement: Executable) -> bool:
         async def commit() -> bool:
             async with self._engine.begin() as connection:
                 return bool((await connection.execute(statement)).rowcount)
 
-        async with self._translating(WRITE_SECONDS):
-            with suppress(IntegrityError):  # the row is there already
+        async with self._translating_errors(WRITE_TIMEOUT_SECONDS):
+            with suppress(IntegrityError):  # the row already exists
                 return await retry_on_conflict(commit)
         return False
 
     @asynccontextmanager
-    async def _translating(self, seconds: float) -> AsyncIterator[None]:
-        """End the block after `seconds`, and raise errors of reliamq in place of those of the database."""
-        url, table = self._engine.url, self._table
+    async def _translating_errors(self, seconds: float) -> AsyncIterator[None]:
+        """Time the block out after `seconds`, and translate database errors into reliamq's."""
+        url = self._engine.url
+        table = self._table
+
         try:
             with lasting_faults(url):
                 async with asyncio.timeout(seconds):
@@ -84,6 +90,6 @@ class SqlPauses:
             if lacks_table(error, table.name):
                 raise ConfigurationError(
                     f"{shown(url)} has no table {table.fullname} yet, or is not the application's database; the tables "
-                    "are made when the application starts, or by 'await app.create_tables()'"
+                    "are created when the application starts, or by 'await app.create_tables()'"
                 ) from error
             raise StoreUnavailable(shown(url), f"it cannot be used ({type(error).__name__})") from error

@@ -1,4 +1,4 @@
-"""Keeps until when the calls of each handler with a rate are reserved, in one row of the table of locks."""
+"""Stores, for each rate-limited handler, the time until which calls are reserved, as a row in the lock table."""
 
 from __future__ import annotations
 
@@ -21,18 +21,19 @@ from reliamq.spi import StoreUnavailable
 __all__ = ["SqlRateLimitStore"]
 
 MARGIN_SECONDS = 60.0
-"""A reservation that ends this much later than any can is cut: a lower rate made it, or the clock was set back."""
+"""A reservation that ends this far beyond the expected time is cut short: a lower rate or a clock step caused it."""
 
 
 class SqlRateLimitStore:
-    """Divides the time of a SQL database's clock among the workers of a group (O8).  tables: prefix and schema."""
+    """Allocates time slots on a SQL database's clock to the workers of a group (O8)."""
 
     def __init__(self, engine: AsyncEngine, clock: Clock, tables: TableSettings) -> None:
-        self._engine = engine.execution_options(**{REPEATED: True})  # a reservation is worthless after a power cut
-        self._clock, self._table = clock, placed(lock, tables)
+        self._engine = engine.execution_options(**{REPEATED: True})  # a reservation need not survive a power cut
+        self._clock = clock
+        self._table = placed(lock, tables)
 
-    async def check(self) -> None:
-        """Raise NotPermitted if the database user may not write the table, because no call would ever get a turn."""
+    async def check_permissions(self) -> None:
+        """Raise NotPermitted if the database user cannot write the table, because every call would wait forever."""
         table = self._table
         with lasting_faults(self._engine.url):
             async with self._engine.begin() as connection:
@@ -53,14 +54,19 @@ class SqlRateLimitStore:
     async def _reserve(self, name: str, seconds: float, within: float) -> float:
         table = self._table
         query = select(table.c.until, now_seconds()).where(table.c.name == name).with_for_update()
+
         async with self._engine.begin() as connection:
-            if (row := (await connection.execute(query)).one_or_none()) is None:
+            row = (await connection.execute(query)).one_or_none()
+            if row is None:
                 await connection.execute(insert(table).values(name=name, token=0, until=0.0))
                 row = (await connection.execute(query)).one()
-            until, now = float(row[0]), self._clock.shared(float(row[1]))
-            wait = min(max(until - now, 0.0), seconds + MARGIN_SECONDS)
+
+            reserved_until = float(row[0])
+            now = self._clock.shared(float(row[1]))
+            wait = min(max(reserved_until - now, 0.0), seconds + MARGIN_SECONDS)
             ends = now + wait + (seconds if wait <= within else 0.0)
             await connection.execute(update(table).where(table.c.name == name).values(until=ends))
+
         return wait
 
 

@@ -13,8 +13,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 from pydantic import BaseModel
 
-from reliamq.app import Reliamq
-from reliamq.app.transactions import sync_transaction
+from reliamq.app import Reliamq, sync_transaction
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Confirmation, Rejected
 from reliamq.spi.arguments import check_time, need
 from reliamq.spi.messages import NO_HEADERS

@@ -10,8 +10,7 @@ from contextlib import AsyncExitStack, aclosing
 from datetime import timedelta
 from typing import TYPE_CHECKING
 
-from reliamq.app import Reliamq
-from reliamq.app.transactions import Sessions, sessions_of
+from reliamq.app import Reliamq, Sessions, databases_of, sessions_of
 from reliamq.runtime.errors import summarize_error
 from reliamq.settings import masked
 from reliamq.spi import BrokerUnavailable
@@ -71,7 +70,7 @@ class Opened:
             if app not in self._sessions:
                 if app.tenants is None:  # a tenant gets its tables with its first transaction
                     await app.create_tables()
-                sessions = aclosing(Sessions(app.settings, app.tenants))
+                sessions = aclosing(Sessions(databases_of(app)))
                 self._sessions[app] = await self._stack.enter_async_context(sessions)
         return self._sessions[app]
 

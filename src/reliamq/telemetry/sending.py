@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import Counter
 from collections.abc import Sequence
 from itertools import zip_longest
@@ -17,16 +16,11 @@ from reliamq.telemetry.registry import Labels, tally
 if TYPE_CHECKING:
     from reliamq.telemetry.spans import Spans
 
-__all__ = ["counted", "traced"]
+__all__ = ["SendMetrics", "traced"]
 
 OUTCOMES: dict[type, str] = {Confirmation: "confirmed", Rejection: "rejected", InDoubt: "in_doubt"}
 ERRORS: dict[type, str] = {Rejection: "Rejected", InDoubt: "Unconfirmed"}
 _TOPIC = attrgetter("topic")
-
-
-def counted(publisher: Publisher, system: str) -> Publisher:
-    """Wrap a publisher so that it counts outcomes, unless nobody reads metrics.  system: the backend's name."""
-    return _Counting(publisher, system) if tally.wanted else publisher
 
 
 def traced(publisher: Publisher, system: str, *, continues: bool) -> Publisher:
@@ -35,23 +29,20 @@ def traced(publisher: Publisher, system: str, *, continues: bool) -> Publisher:
     return publisher if spans is None else _Tracing(publisher, spans, system, continues)
 
 
-class _Counting:
-    """Passes batches on to a publisher, and counts their outcomes."""
+class SendMetrics:
+    """Records the outcomes and durations of one publisher's batches."""
 
-    def __init__(self, publisher: Publisher, system: str) -> None:
-        self._publisher, self._system, self._topics = publisher, system, set[str]()
-        self.route, self.gathering_rounds = publisher.route, publisher.gathering_rounds
+    def __init__(self) -> None:
+        self._topics: set[str] = set()
 
-    async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
-        began = time.monotonic()
-        outcomes = await self._publisher.send(batch, deadline=deadline, chained=chained)
+    def record(self, system: str, batch: Sequence[Message], outcomes: Sequence[Outcome], seconds: float) -> None:
+        """Count a batch that was sent through the backend named `system`."""
         counts = Counter(zip(map(_TOPIC, batch), map(type, outcomes), strict=False))
         for topic in {topic for topic, _ in counts}:
-            self._count(topic, {kind: counts[topic, kind] for kind in OUTCOMES}, time.monotonic() - began)
-        return outcomes
+            self._count(system, topic, {kind: counts[topic, kind] for kind in OUTCOMES}, seconds)
 
-    def _count(self, topic: str, counts: dict[type, int], seconds: float) -> None:
-        labels: Labels = ((names.SYSTEM, self._system), (names.OPERATION, "send"), (names.TOPIC, topic))
+    def _count(self, system: str, topic: str, counts: dict[type, int], seconds: float) -> None:
+        labels: Labels = ((names.SYSTEM, system), (names.OPERATION, "send"), (names.TOPIC, topic))
         failure = next((ERRORS[kind] for kind in (InDoubt, Rejection) if counts[kind]), None)
         tally.observe(names.SEND_TIME, labels if failure is None else (*labels, (names.ERROR, failure)), [seconds])
 

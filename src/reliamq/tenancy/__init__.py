@@ -1,5 +1,9 @@
-"""Serves the tenants of an application, each of which has its tables in a schema or a database of its own.
+"""Multi-tenancy: each tenant has its tables in its own schema or database.
 
-The list of tenants may change while relay and worker run.  What fails for one tenant is logged and tried again, and the
-other tenants go on.
+The list of tenants may change while the relay and the worker run. An operation that fails for one tenant is logged and
+retried, and does not affect the other tenants.
+
+Importing this package does not load SQLAlchemy.
 """
+
+from reliamq.tenancy.listing import Tenants as Tenants, check_tenants as check_tenants

@@ -1,74 +1,91 @@
-"""Keeps the sites of all tenants up to date with the user's list."""
+"""Maps tenant names to their databases, and follows changes in the user's list of tenants."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
-from contextlib import asynccontextmanager
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import TypeVar
 
 import anyio
+from sqlalchemy import Table
 
+from reliamq.runtime.polling import poll
 from reliamq.settings import Settings, Tenant
 from reliamq.spi import ConfigurationError, ReliamqError
-from reliamq.tenancy.database import Database, TenantDatabase
+from reliamq.stores.database import Database
+from reliamq.tenancy.database import TenantDatabase
 from reliamq.tenancy.listing import Tenants, list_tenants
 
-__all__ = ["TenantDirectory", "on_each", "open_directory"]
+__all__ = ["TenantDirectory", "on_each"]
 
 logger = logging.getLogger("reliamq.tenants")
 T = TypeVar("T")
+
 EVERY_SECONDS = 5.0
-"""How often a relay or a worker asks for the list of tenants."""
-ANSWER_SECONDS = 10.0
+"""How often a relay or a worker lists the tenants."""
+TENANT_TIMEOUT_SECONDS = 10.0
 
 
 class TenantDirectory:
-    """Knows the tenants, and their databases.
+    """The known tenants and their databases. It is empty until the first refresh.
 
-    current: the site of each tenant by its name, as it was last listed.  fault: why the last listing failed, or None.
-    asked: is set when `keep_current` has asked for the first time.
+    Attributes:
+        current: The database of each tenant by name, as of the last successful refresh.
+        fault: The error of the last refresh by `keep_current` or `find`, or None.
+        asked: Set when `keep_current` has finished its first refresh, successfully or not.
     """
 
-    def __init__(self, tenants: Tenants, settings: Settings) -> None:
-        self._tenants, self._settings = tenants, settings
+    def __init__(self, tenants: Tenants, settings: Settings, extra_tables: Sequence[Table] = ()) -> None:
+        self._tenants = tenants
+        self._settings = settings
+        self._extra_tables = extra_tables
         self._databases: dict[str | None, Database] = {}
-        self._asking, self._missed, self.asked = asyncio.Lock(), set[str](), asyncio.Event()
+        self._refresh_lock = asyncio.Lock()
+        self._looked_up: set[str] = set()  # names that have triggered a refresh since the last periodic one
+
         self.current: Mapping[str, TenantDatabase] = {}
         self.fault: ReliamqError | None = None
+        self.asked = asyncio.Event()
 
     async def refresh(self) -> None:
-        """Ask for the list of tenants.  Raises the errors of `list_tenants`; then the tenants stay as they were."""
+        """List the tenants. Raises the errors of `list_tenants`, and then leaves the directory unchanged."""
         listed = await list_tenants(self._tenants, self._settings)
-        self.current = {name: self._site_of(tenant) for name, tenant in listed.items()}
-        counts = Counter(site.database for site in self.current.values())
-        for database in self._databases.values():
-            database.tenants = counts[database]
+        self.current = {name: self._database_for(tenant) for name, tenant in listed.items()}
 
-    async def keep_current(self, then: Callable[[], None] = lambda: None) -> None:
-        """Ask for the list every few seconds, and log errors, until cancelled.  then: is called after each question."""
-        while True:
-            await self._close([one for one in self._databases.values() if not one.tenants])
-            async with self._asking:
+        counts = Counter(tenant_db.database for tenant_db in self.current.values())
+        for database in self._databases.values():
+            database.tenant_count = counts[database]
+
+    async def keep_current(self, on_refresh: Callable[[], None] = lambda: None) -> None:
+        """Refresh every few seconds until cancelled. Errors are logged, and `on_refresh` follows every attempt."""
+
+        async def step() -> float:
+            await self._close([database for database in self._databases.values() if not database.tenant_count])
+
+            async with self._refresh_lock:
                 await self._try_to_refresh()
-                self._missed.clear()
+                self._looked_up.clear()
+
             self.asked.set()
-            then()
-            await anyio.sleep(EVERY_SECONDS)
+            on_refresh()
+            return EVERY_SECONDS
+
+        await poll(step, EVERY_SECONDS)
 
     async def find(self, name: str) -> TenantDatabase | None:
-        """Return the site of a tenant, or None.  An unknown name makes this ask for the list, once in a few seconds."""
-        if name not in self.current and name not in self._missed:
-            async with self._asking:
-                if name not in self.current and name not in self._missed:
+        """Return a tenant's database, or None. An unknown name triggers a refresh, at most once every few seconds."""
+        if name not in self.current and name not in self._looked_up:
+            async with self._refresh_lock:
+                if name not in self.current and name not in self._looked_up:
                     await self._try_to_refresh()
-                    self._missed.add(name)
+                    self._looked_up.add(name)
+
         return self.current.get(name)
 
-    def named(self, name: str) -> TenantDatabase:
-        """Return the site of a listed tenant.  Raises ConfigurationError for any other name."""
+    def require(self, name: str) -> TenantDatabase:
+        """Return the database of a listed tenant. Raises ConfigurationError for any other name."""
         if name not in self.current:
             raise ConfigurationError(f"there is no tenant '{name}' among the {len(self.current)} that are listed")
         return self.current[name]
@@ -82,50 +99,53 @@ class TenantDirectory:
             await self.refresh()
             self.fault = None
         except ReliamqError as error:
-            logger.warning("the tenants stay as they were last listed: %s", error)
+            logger.warning("cannot list the tenants; keeping the previous list: %s", error)
             self.fault = error
 
-    def _site_of(self, tenant: Tenant) -> TenantDatabase:
-        if (known := self.current.get(tenant.name)) is not None and known.tenant == tenant:
+    def _database_for(self, tenant: Tenant) -> TenantDatabase:
+        known = self.current.get(tenant.name)
+        if known is not None and known.tenant == tenant:
             return known
+
         url = tenant.database or self._settings.database
         database = self._databases.setdefault(url, Database(url, pool_size=self._settings.database_pool_size))
-        return TenantDatabase(tenant, database, self._settings)
+        return TenantDatabase(tenant, database, self._settings, self._extra_tables)
 
     async def _close(self, databases: list[Database]) -> None:
         for database in databases:
             del self._databases[database.url]
-        with anyio.CancelScope(shield=True):  # each closes in limited time, and all at once
+
+        with anyio.CancelScope(shield=True):  # they close concurrently, and each has a timeout
             await asyncio.gather(*(database.close() for database in databases))
 
 
-@asynccontextmanager
-async def open_directory(tenants: Tenants, settings: Settings) -> AsyncIterator[TenantDirectory]:
-    """Yield the sites of an application, which are not listed yet, and close their connections at the end."""
-    sites = TenantDirectory(tenants, settings)
-    try:
-        yield sites
-    finally:
-        await sites.close()
-
-
 async def on_each(
-    sites: Iterable[TenantDatabase], work: Callable[[TenantDatabase], Awaitable[T]], *, seconds: float = ANSWER_SECONDS
+    tenant_dbs: Iterable[TenantDatabase],
+    work: Callable[[TenantDatabase], Awaitable[T]],
+    *,
+    seconds: float = TENANT_TIMEOUT_SECONDS,
 ) -> Mapping[str, T | Exception]:
-    """Do some work for many tenants at once, and return by their names what it returned, or the error of the tenant.
+    """Run an operation for many tenants concurrently.
 
-    seconds: how long the work for one tenant may take; after that its error is TimeoutError.
+    Args:
+        tenant_dbs: The databases of the tenants.
+        work: The operation.
+        seconds: The timeout for each tenant.
+
+    Returns:
+        Each tenant's result or error, sorted by tenant name.
     """
     results: dict[str, T | Exception] = {}
 
-    async def on_one(site: TenantDatabase) -> None:
+    async def run(tenant_db: TenantDatabase) -> None:
         try:
-            async with site.database.turns, asyncio.timeout(seconds):
-                results[site.tenant.name] = await work(site)
-        except Exception as error:  # whatever is wrong with one tenant, the others go on
-            results[site.tenant.name] = error
+            async with tenant_db.database.background_slots, asyncio.timeout(seconds):
+                results[tenant_db.tenant.name] = await work(tenant_db)
+        except Exception as error:  # one tenant's failure must not affect the others
+            results[tenant_db.tenant.name] = error
 
     async with anyio.create_task_group() as tasks:
-        for site in sites:
-            tasks.start_soon(on_one, site)
+        for tenant_db in tenant_dbs:
+            tasks.start_soon(run, tenant_db)
+
     return dict(sorted(results.items()))

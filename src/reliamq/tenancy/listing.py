@@ -1,4 +1,4 @@
-"""Asks the user's function which tenants there are."""
+"""Calls the user's function that lists the tenants, and validates its result."""
 
 from __future__ import annotations
 
@@ -18,74 +18,87 @@ from reliamq.spi.arguments import need
 __all__ = ["Tenants", "check_tenants", "list_tenants"]
 
 Tenants: TypeAlias = Callable[[], Iterable[Tenant] | Awaitable[Iterable[Tenant]]]
-ANSWER_SECONDS = 10.0
+LIST_TIMEOUT_SECONDS = 10.0
 
 
 def check_tenants(tenants: object, *, has_own_transactions: bool) -> None:
-    """Raise ConfigurationError if the argument `tenants` of an application cannot be used."""
+    """Raise ConfigurationError if an application's `tenants` argument is invalid."""
     if tenants is not None and not callable(tenants):
         raise ConfigurationError("Reliamq: tenants must be a function, such as lambda: [Tenant('acme', schema='acme')]")
     if tenants is not None and has_own_transactions:
-        raise ConfigurationError("Reliamq: give tenants or transactions, because a guard of your own knows no tenant")
+        raise ConfigurationError("Reliamq: give tenants or transactions, because a custom guard is not tenant-aware")
 
 
 async def list_tenants(tenants: Tenants, settings: Settings) -> Mapping[str, Tenant]:
-    """Return the tenants by name.
+    """Return the tenants by name. After a cancellation, a sync function keeps running in its thread.
 
-    Raises StoreUnavailable if the function fails or takes longer than ten seconds, and ConfigurationError if its answer
-    is wrong.  Cancelled: a plain function runs on in its thread.
+    Raises:
+        StoreUnavailable: The function failed, or took longer than ten seconds.
+        ConfigurationError: Its result is invalid.
     """
     try:
-        async with asyncio.timeout(ANSWER_SECONDS):
+        async with asyncio.timeout(LIST_TIMEOUT_SECONDS):
             listed = await _call(tenants)
     except ReliamqError:
         raise
-    except Exception as error:  # the user's function
+    except Exception as error:  # from the user's function
         raise StoreUnavailable("the function that lists the tenants", summarize_error(error)) from error
-    return _by_name(listed, settings)
+
+    return _index_by_name(listed, settings)
 
 
 async def _call(tenants: Tenants) -> list[Any]:
-    def in_thread() -> Any:
-        answer = tenants()
-        return answer if inspect.isawaitable(answer) else list(answer)  # a generator may block too
+    def call_in_thread() -> Any:
+        result = tenants()
+        return result if inspect.isawaitable(result) else list(result)  # a generator may block too
 
-    if inspect.iscoroutinefunction(tenants):  # a cancellation would leave its coroutine unawaited in the thread
+    if inspect.iscoroutinefunction(tenants):  # in a thread, a cancellation would leave its coroutine unawaited
         return list(await tenants())
-    answer = await anyio.to_thread.run_sync(in_thread, abandon_on_cancel=True)
-    return list(await answer if inspect.isawaitable(answer) else answer)
+
+    result = await anyio.to_thread.run_sync(call_in_thread, abandon_on_cancel=True)
+    return list(await result if inspect.isawaitable(result) else result)
 
 
-def _by_name(listed: Iterable[Any], settings: Settings) -> Mapping[str, Tenant]:
-    """Raise ConfigurationError if two tenants have one name or one place, because their messages would be mixed up."""
-    by_name, by_place = dict[str, Tenant](), dict[Hashable, Tenant]()
+def _index_by_name(listed: Iterable[Any], settings: Settings) -> Mapping[str, Tenant]:
+    """Raise ConfigurationError if two tenants share a name or a location, which would mix up their messages."""
+    by_name: dict[str, Tenant] = {}
+    by_location: dict[Hashable, Tenant] = {}
+
     for tenant in listed:
         need(isinstance(tenant, Tenant), "each of the tenants", "a Tenant(name, schema=…, database=…)", type(tenant))
         if by_name.setdefault(tenant.name, tenant) != tenant:
-            raise ConfigurationError(f"there are two tenants named '{tenant.name}'; give each a name of its own")
-        if (other := by_place.setdefault(_place_of(tenant, settings), tenant)) != tenant:
+            raise ConfigurationError(f"there are two tenants named '{tenant.name}'; give each a unique name")
+
+        other = by_location.setdefault(_location_of(tenant, settings), tenant)
+        if other != tenant:
             raise ConfigurationError(
                 f"tenants '{other.name}' and '{tenant.name}' have the same tables; give each its own schema or database"
             )
+
     return by_name
 
 
-def _place_of(tenant: Tenant, settings: Settings) -> Hashable:
-    """Return where the tables of a tenant are, whatever driver, user and options its URL names."""
+def _location_of(tenant: Tenant, settings: Settings) -> Hashable:
+    """Return where a tenant's tables are, regardless of the driver, user and options in its URL."""
     from sqlalchemy.exc import ArgumentError
 
     from reliamq.database.urls import parse_url
 
+    text = tenant.database or settings.database or ""
     try:
-        url = parse_url(text := tenant.database or settings.database or "")
-    except (ArgumentError, ValueError):  # that is reported when this tenant alone is served
+        url = parse_url(text)
+    except (ArgumentError, ValueError):  # reported later, for this tenant only
         return text, tenant.schema
-    server = url.host or url.query.get("host"), url.port or url.query.get("port")
+
+    host = url.host or url.query.get("host")
+    port = url.port or url.query.get("port")
+
     match url.get_backend_name():
         case "sqlite":
             return os.path.realpath(url.database or ""), tenant.schema
-        case "mysql" | "mariadb":  # a schema is a database there
-            return server[0], str(server[1] or 3306), settings.tables.schema or url.database, tenant.schema
-    # The options of a connection may set its search_path
+        case "mysql" | "mariadb":  # there, a schema is a database
+            return host, str(port or 3306), settings.tables.schema or url.database, tenant.schema
+
+    # The connection options may set the search_path
     schema = tenant.schema or settings.tables.schema or url.query.get("options") or "public"
-    return server[0], str(server[1] or 5432), url.database or url.query.get("service"), schema
+    return host, str(port or 5432), url.database or url.query.get("service"), schema

@@ -1,17 +1,19 @@
-"""Runs a relay for each tenant, all with one publisher, and follows the list of tenants."""
+"""Runs a relay for each tenant, all on one publisher, and starts and stops relays as the list of tenants changes."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
 from functools import partial
 
 import anyio
 from anyio.abc import TaskGroup
+from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.app.relay import relay_options
+from reliamq.outbox import SqlOutboxStore
 from reliamq.outbox.news import watch_schemas
 from reliamq.outbox.tenant_relay import Shared, TenantRelay
 from reliamq.runtime.backoff import RetryDelay
@@ -19,118 +21,153 @@ from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.tasks import background_tasks, end_tasks
 from reliamq.settings import Settings
 from reliamq.spi import Publisher
-from reliamq.stores.database import outbox_in
+from reliamq.stores import relay_options
+from reliamq.stores.database import Database
 from reliamq.telemetry.health import Pulse
-from reliamq.tenancy.database import Database, TenantDatabase
+from reliamq.tenancy.database import TenantDatabase
 from reliamq.tenancy.directory import TenantDirectory
 
-__all__ = ["RelayOfTenants"]
+__all__ = ["TenantRelays"]
 
 logger = logging.getLogger("reliamq.tenants")
-PREPARE_SECONDS = 60.0
-PAUSES = {"first": 0.5, "ceiling": 10.0}
+
+PREPARE_TIMEOUT_SECONDS = 60.0
+RETRY_DELAYS = {"first": 0.5, "ceiling": 10.0}
 
 
 @dataclass
-class _Served:
-    """The state of one tenant in a relay.  relay: None until the tenant has its tables."""
+class _RelayState:
+    """The state of one tenant's relay. `relay` is None until the tenant's tables exist."""
 
     pulse: Pulse
     stop: anyio.Event = field(default_factory=anyio.Event)
     relay: TenantRelay | None = None
 
 
-class RelayOfTenants:
-    """Sends the outboxes of all tenants.  pulse: says that it is ready unless no tenant at all can be served."""
+class TenantRelays:
+    """Relays the outboxes of all tenants. A tenant's errors are logged, and its relay is restarted.
 
-    def __init__(self, sites: TenantDirectory, settings: Settings) -> None:
-        self._sites, self._settings, self._sending = sites, settings, asyncio.Lock()
-        self._served: dict[TenantDatabase, _Served] = {}
-        self._watching: dict[Database, asyncio.Task[None]] = {}
-        self.pulse: Pulse = _PulseOfAll(self._served)
+    Args:
+        directory: The tenants. `run` refreshes it.
+        settings: The application's settings.
+        create_store: Returns the outbox store for a tenant's engine.
 
-    async def run(self, publisher: Publisher, stop: anyio.Event) -> None:
-        """Send messages until `stop` is set; see `reliamq.outbox.Relay.run`.  A tenant's errors are logged."""
-        try:
-            async with anyio.create_task_group() as tasks:
-                async with background_tasks(self._sites.keep_current(partial(self._follow, publisher, tasks))):
-                    await stop.wait()
-                for served in self._served.values():
-                    served.stop.set()
-        finally:
-            with anyio.CancelScope(shield=True):
-                await end_tasks(self._watching.values())
+    Attributes:
+        pulse: The combined health, which is ready unless the relays of all tenants fail.
+    """
 
-    def _follow(self, publisher: Publisher, tasks: TaskGroup) -> None:
-        """Start the relays of new tenants, and let those of former tenants finish their batches."""
-        listed = set(self._sites.current.values())
-        for site in self._served.keys() - listed:
-            logger.info("tenant '%s' is not listed as before, so its outbox is left as it is", site.tenant.name)
-            self._served.pop(site).stop.set()
-        for database in [one for one in self._watching if not one.tenants]:
-            self._watching.pop(database).cancel()
-        for site in listed - self._served.keys():
-            self._served[site] = _Served(Pulse(f"tenant '{site.tenant.name}'"))
-            tasks.start_soon(self._serve, site, self._served[site], publisher)
-        self.pulse.trouble = "it cannot list the tenants" if self._sites.fault and not listed else None
+    def __init__(
+        self, directory: TenantDirectory, settings: Settings, create_store: Callable[[AsyncEngine], SqlOutboxStore]
+    ) -> None:
+        self._directory = directory
+        self._settings = settings
+        self._create_store = create_store
+        self._send_lock = asyncio.Lock()
+        self._states: dict[TenantDatabase, _RelayState] = {}
+        self._schema_watchers: dict[Database, asyncio.Task[None]] = {}
+        self.pulse: Pulse = _CombinedPulse(self._states)
 
-    async def _serve(self, site: TenantDatabase, served: _Served, publisher: Publisher) -> None:
-        pause = RetryDelay(**PAUSES)
-        while not served.stop.is_set():
+    async def run(self, publishing: AbstractAsyncContextManager[Publisher], stop: anyio.Event) -> None:
+        """See `reliamq.stores.Relays.run`."""
+        async with publishing as publisher:
             try:
-                if await _prepared(site, served.stop):
-                    await self._relay(site, served, publisher)
-            except Exception as error:  # whatever is wrong with one tenant, such as a row, the others go on
-                logger.warning("tenant '%s': its relay waits: %s", site.tenant.name, summarize_error(error))
-                served.pulse.trouble = "it waits for the database or the broker"
-                with anyio.move_on_after(pause.longer()):
-                    await served.stop.wait()
+                await self._run_relays(publisher, stop)
+            finally:
+                with anyio.CancelScope(shield=True):
+                    await end_tasks(self._schema_watchers.values())
 
-    async def _relay(self, site: TenantDatabase, served: _Served, publisher: Publisher) -> None:
-        database, settings = site.database, self._settings
-        shared = Shared(self._sending, database.turns, lambda: database.tenants)
-        store, options = outbox_in(await site.engine(), settings, has_tenants=True), relay_options(settings)
-        served.relay = TenantRelay(store, publisher, site.tenant.name, shared, pulse=served.pulse, **options)
-        if site.tenant.schema is not None and database not in self._watching:
+    async def _run_relays(self, publisher: Publisher, stop: anyio.Event) -> None:
+        async with anyio.create_task_group() as tasks:
+            async with background_tasks(self._directory.keep_current(partial(self._reconcile, publisher, tasks))):
+                await stop.wait()
+
+            for state in self._states.values():
+                state.stop.set()
+
+    def _reconcile(self, publisher: Publisher, tasks: TaskGroup) -> None:
+        """Start the relays of new tenants, and let those of removed tenants finish their batches."""
+        listed = set(self._directory.current.values())
+
+        for tenant_db in self._states.keys() - listed:
+            logger.info("tenant '%s' was removed or changed; no longer relaying its old outbox", tenant_db.tenant.name)
+            self._states.pop(tenant_db).stop.set()
+
+        for unused in [database for database in self._schema_watchers if not database.tenant_count]:
+            self._schema_watchers.pop(unused).cancel()
+
+        for tenant_db in listed - self._states.keys():
+            state = _RelayState(Pulse(f"tenant '{tenant_db.tenant.name}'"))
+            self._states[tenant_db] = state
+            tasks.start_soon(self._supervise, tenant_db, state, publisher)
+
+        self.pulse.trouble = "it cannot list the tenants" if self._directory.fault and not listed else None
+
+    async def _supervise(self, tenant_db: TenantDatabase, state: _RelayState, publisher: Publisher) -> None:
+        delay = RetryDelay(**RETRY_DELAYS)
+
+        while not state.stop.is_set():
+            try:
+                if await _prepare_unless_stopped(tenant_db, state.stop):
+                    await self._relay(tenant_db, state, publisher)
+            except Exception as error:  # one tenant's failure, such as a corrupt row, must not affect the others
+                logger.warning("tenant '%s': relay failed; retrying: %s", tenant_db.tenant.name, summarize_error(error))
+                state.pulse.trouble = "it is waiting for the database or the broker"
+                with anyio.move_on_after(delay.longer()):
+                    await state.stop.wait()
+
+    async def _relay(self, tenant_db: TenantDatabase, state: _RelayState, publisher: Publisher) -> None:
+        database = tenant_db.database
+        settings = self._settings
+
+        shared = Shared(self._send_lock, database.background_slots, lambda: database.tenant_count)
+        store = self._create_store(await tenant_db.engine())
+        options = relay_options(settings)
+        state.relay = TenantRelay(store, publisher, tenant_db.tenant.name, shared, pulse=state.pulse, **options)
+
+        if tenant_db.tenant.schema is not None and database not in self._schema_watchers:
             wake = partial(self._wake, database)
             watching = watch_schemas(await database.engine(), settings.tables, settings.relay.poll, wake)
-            self._watching[database] = asyncio.create_task(watching)
-        await served.relay.run(served.stop)
+            self._schema_watchers[database] = asyncio.create_task(watching)
+
+        await state.relay.run(state.stop)
 
     def _wake(self, database: Database, schema: str) -> None:
-        for site, served in self._served.items():
-            if site.tenant.schema == schema and site.database is database and served.relay is not None:
-                served.relay.wake()
+        for tenant_db, state in self._states.items():
+            if tenant_db.tenant.schema == schema and tenant_db.database is database and state.relay is not None:
+                state.relay.wake()
 
 
-async def _prepared(site: TenantDatabase, stop: anyio.Event) -> bool:
-    """Give a new tenant its tables and return True, or return False as soon as `stop` is set."""
+async def _prepare_unless_stopped(tenant_db: TenantDatabase, stop: anyio.Event) -> bool:
+    """Create a new tenant's tables and return True, or return False as soon as `stop` is set."""
 
     async def prepare() -> None:
-        async with site.database.turns, asyncio.timeout(PREPARE_SECONDS):
-            await site.prepare()
+        async with tenant_db.database.background_slots, asyncio.timeout(PREPARE_TIMEOUT_SECONDS):
+            await tenant_db.prepare()
 
-    preparing, stopping = asyncio.create_task(prepare()), asyncio.create_task(stop.wait())
+    preparing = asyncio.create_task(prepare())
+    stopping = asyncio.create_task(stop.wait())
     try:
         await asyncio.wait([preparing, stopping], return_when=asyncio.FIRST_COMPLETED)
     finally:
         with anyio.CancelScope(shield=True):
             await end_tasks([preparing, stopping])
+
     if not preparing.cancelled():
         preparing.result()
     return not stop.is_set()
 
 
-class _PulseOfAll(Pulse):
-    """Is not ready only if no tenant is, because a process that is not ready is taken from the other tenants too."""
+class _CombinedPulse(Pulse):
+    """Ready as long as one tenant is, because an unready process is taken out of service for all tenants."""
 
-    def __init__(self, served: dict[TenantDatabase, _Served]) -> None:
+    def __init__(self, states: dict[TenantDatabase, _RelayState]) -> None:
         super().__init__("the relay")
-        self._served = served
+        self._states = states
 
     def why_not_ready(self) -> Iterator[str]:
-        own = list(super().why_not_ready())
-        reasons = [next(one.pulse.why_not_ready(), None) for one in self._served.copy().values()]
-        yield from own
-        if not own and reasons and all(reasons):
-            yield f"{self.label}: it serves no tenant; for example {reasons[0]}"
+        own_reasons = list(super().why_not_ready())
+        tenant_reasons = [next(state.pulse.why_not_ready(), None) for state in self._states.copy().values()]
+
+        yield from own_reasons
+        if not own_reasons and tenant_reasons and all(tenant_reasons):
+            yield f"{self.label}: it serves no tenant; for example {tenant_reasons[0]}"

@@ -1,4 +1,4 @@
-"""Makes SQL that is written as text find a tenant's tables.  SQLAlchemy qualifies only the tables that it knows."""
+"""Lets textual SQL find a tenant's tables. SQLAlchemy only qualifies the tables that it knows."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def search_schema_first(engine: Engine, schema: str) -> None:
         engine: A result of `execution_options()`, so that other users of its pool are not affected.
         schema: The tenant's schema.
     """
-    # Drivers cache prepared statements by their text, with the types of the first schema.  So each gets its own text
+    # Drivers cache prepared statements by their text, with the first schema's types, so each schema needs its own text
     comment = f"/* {crc32(schema.encode())} */"
 
     @event.listens_for(engine, "before_cursor_execute", retval=True)
@@ -39,7 +39,7 @@ def search_schema_first(engine: Engine, schema: str) -> None:
         if connection.get_execution_options().get("isolation_level") == "AUTOCOMMIT":
             raise TransactionRequired(NO_AUTOCOMMIT)
 
-        # SET and SHOW take no snapshot.  After a SELECT of set_config(), the user could not run SET TRANSACTION
+        # SET and SHOW take no snapshot. After a SELECT of set_config(), the user could not run SET TRANSACTION
         path = ", ".join([_quoted(schema), *_default_path(connection)])
         connection.exec_driver_sql(f"SET LOCAL search_path TO {path}", execution_options={"no_parameters": True})
 

@@ -8,10 +8,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Literal, Protocol
 
-from reliamq.app import Reliamq
+from reliamq.app import Reliamq, databases_of
 from reliamq.operations.failures import DeadLetterQueue, ParkedMessages, ProgressCallback
 from reliamq.spi import DeadLetterRecord, Message, ParkedRow
-from reliamq.tenancy.listing import list_tenants
 from reliamq.ui.background import with_timeout
 
 __all__ = ["FailedMessage", "FailedMessages", "Place", "failed_messages_in", "tenant_names"]
@@ -116,9 +115,8 @@ class _ParkedRows:
 
 async def tenant_names(app: Reliamq) -> Sequence[str | None]:
     """Return the tenant of each outbox of an application. None stands for the outbox of one without tenants."""
-    if app.tenants is not None:
-        return list(await list_tenants(app.tenants, app.settings))
-    return [] if app.settings.database is None else [None]
+    async with databases_of(app) as databases:
+        return await databases.tenant_names()
 
 
 def _as_record(parked: ParkedRow) -> DeadLetterRecord:

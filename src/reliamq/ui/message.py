@@ -13,11 +13,10 @@ from typing import Literal
 from pydantic import Field
 from starlette.exceptions import HTTPException
 
-from reliamq.app import Reliamq
+from reliamq.app import Reliamq, databases_of
 from reliamq.operations.failures import DeadLetterQueue
 from reliamq.outbox.finding import FoundRow, find_rows
 from reliamq.spi import DeadLetterRecord, Message
-from reliamq.stores.database import open_database
 from reliamq.telemetry.traceparent import trace_id_of
 from reliamq.ui.access import User
 from reliamq.ui.background import describe_cause, with_timeout
@@ -146,7 +145,8 @@ class _Lookup:
         return []  # each outbox has added its own results
 
     async def _search_outbox(self, tenant: str | None) -> list[Sighting]:
-        async with open_database(self._app.settings, self._app.tenants, tenant) as engine:
+        async with databases_of(self._app) as databases:
+            engine = await databases.engine(tenant)
             rows = await find_rows(engine, self._app.settings.tables, self._params.id)
         return [self._from_row(row, tenant) for row in rows]
 

@@ -13,9 +13,9 @@ from typing import Any
 
 import anyio
 
-from reliamq.app import Reliamq
-from reliamq.monitoring.gauges import OUTBOX_FACTOR, TENANTS_FACTOR, each_broker, keep_asking
-from reliamq.monitoring.status import asking_broker, asking_outbox, asking_tenants, sum_of
+from reliamq.app import Reliamq, databases_of
+from reliamq.brokers import brokers_of
+from reliamq.monitoring import open_group_reader, open_outbox_reader, outbox_delay_factor, poll_source, total_status
 from reliamq.operations.audit import audit_all
 from reliamq.runtime.polling import poll
 from reliamq.spi import Finding, GroupStatus, OutboxStatus, Severity
@@ -115,17 +115,15 @@ class OverviewPoller:
         """Return the connect function and the delay factor of each source, by its label."""
         app = self._app
         sources: dict[str, tuple[Connect, float]] = {}
-        for name, (backend, specs) in each_broker(app.backend, self._specs).items():
+        for name, (backend, specs) in brokers_of(app.backend).split(self._specs).items():
             label = "The broker" if name is None else f"Broker '{name}'"
-            sources[label] = (partial(asking_broker, backend, specs), 0)
+            sources[label] = (partial(open_group_reader, backend, specs), 0)
 
-        if app.tenants is not None:
-            sources[OUTBOX] = (
-                partial(_open_gracefully, partial(asking_tenants, app.settings, app.tenants)),
-                TENANTS_FACTOR,
-            )
-        elif app.settings.database is not None:
-            sources[OUTBOX] = (partial(_open_gracefully, partial(asking_outbox, app.settings)), OUTBOX_FACTOR)
+        databases = databases_of(app)
+        if databases.has_outbox:
+            connect = partial(_open_gracefully, lambda: open_outbox_reader(databases_of(app)))
+            sources[OUTBOX] = (connect, outbox_delay_factor(databases))
+
         sources[PAUSES] = (partial(_open_gracefully, lambda: nullcontext(app.paused)), 0)
         return sources
 
@@ -148,7 +146,7 @@ class OverviewPoller:
         with otel.quiet():
             async with anyio.create_task_group() as tasks:
                 for label, (connect, factor) in self._sources.items():
-                    tasks.start_soon(keep_asking, label.lower(), connect, partial(store, label), factor)
+                    tasks.start_soon(poll_source, label.lower(), connect, partial(store, label), factor)
 
                 await anyio.sleep(FIRST_RESULT_WAIT_SECONDS)
                 self._ready.set()  # a slow source must not delay every request
@@ -218,8 +216,8 @@ class OverviewPoller:
     def _outbox_status(self) -> OutboxStatus | None:
         result = self._results.get(OUTBOX)
         if isinstance(result, Mapping) and all(isinstance(status, OutboxStatus) for status in result.values()):
-            return sum_of(result)
-        return result if isinstance(result, OutboxStatus) else None
+            return total_status(result)
+        return None
 
     def _error_messages(self) -> list[str]:
         results = {**self._results, "The audit": self._findings}

@@ -10,8 +10,7 @@ from typing import Any, TypeAlias
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from reliamq.app import Reliamq
-from reliamq.app.transactions import sessions_of
+from reliamq.app import Reliamq, sessions_of
 from reliamq.spi import ConfigurationError
 from reliamq.spi.arguments import need
 

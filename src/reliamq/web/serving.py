@@ -15,8 +15,7 @@ from typing import Any, Literal, TypeVar
 
 import anyio
 
-from reliamq.app import Reliamq
-from reliamq.app.deferred import broker_optional
+from reliamq.app import Reliamq, broker_optional
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import ConfigurationError

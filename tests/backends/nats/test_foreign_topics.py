@@ -17,7 +17,7 @@ from nats.aio.msg import Msg
 
 from reliamq import CloudEvents, Delivery, Plain, Reliamq, Settings
 from reliamq.backends import open_backend
-from reliamq.brokers.external import joining
+from reliamq.brokers import with_external_topics
 from reliamq.spi import (
     BrokerUnavailable,
     ConfigurationError,
@@ -93,7 +93,7 @@ class Stream:
         app = Reliamq(self.settings)
         topic = app.topic(self.name, Invoice, foreign=Plain())
         message = replace(topic.message(Invoice(number=1, account="")), key=key, headers=headers, body=body)
-        async with joining(app.backend, [topic]).publisher() as publisher:
+        async with with_external_topics(app.backend, [topic]).publisher() as publisher:
             (outcome,) = await publisher.send([message], deadline=float("inf"))
         return outcome
 
@@ -429,7 +429,7 @@ async def test_the_answer_of_another_subscriber_confirms_nothing(
     await stream.make()
     invoices = (app := Reliamq(stream.settings)).topic(stream.name, Invoice, key=lambda _: "k", foreign=Plain())
     messages = [invoices.message(Invoice(number=1, account="ada"))]
-    async with joining(app.backend, [invoices]).publisher() as publisher:
+    async with with_external_topics(app.backend, [invoices]).publisher() as publisher:
         await publisher.send(messages, deadline=float("inf"))
         await stream.client.subscribe(f"{stream.name}.*", cb=respond)
         await stream.streams.delete_stream(stream.name)  # so that it cannot answer first

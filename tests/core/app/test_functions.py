@@ -333,4 +333,4 @@ async def test_a_value_of_another_type_than_promised_stops_the_worker(app: Relia
     with pytest.raises(ExceptionGroup) as caught:
         async with working(app):
             pass
-    assert "what is provided for Client must be a Client, not int 3" in repr(caught.value.exceptions)
+    assert "the value provided for Client must be a Client, not int 3" in repr(caught.value.exceptions)

@@ -189,9 +189,9 @@ def test_the_commands_work_on_the_other_brokers_and_name_the_one_that_is_away(tm
     assert ([one["unfinished"] for one in status["groups"]], list(status["away"])) == ([1], ["legacy"])
     for line, code, said in [
         ("status shop:app --max-age 1h", 1, "broker legacy: its groups are omitted"),
-        ("audit shop:app", 0, "broker 'legacy': durability is not told"),
-        ("audit", 0, "broker 'legacy': durability is not told"),
-        ("dead-letters list --app shop:app", 0, "broker 'legacy' are left out"),
+        ("audit shop:app", 0, "broker 'legacy': durability is unknown"),
+        ("audit", 0, "broker 'legacy': durability is unknown"),
+        ("dead-letters list --app shop:app", 0, "skipping the dead letters on broker 'legacy'"),
         ("dead-letters list --app shop:app --topic far", 2, "broker 'legacy'"),
         ("relay shop:without_topics", 2, "declares no topics"),
     ]:

@@ -89,7 +89,7 @@ def test_a_backend_that_cannot_join_foreign_topics_says_so_before_it_declares_an
     app = Reliamq(backend=Fault(frozenset()).wrap(open_backend("kafka://localhost")))
     app.topic("orders", Order, foreign=CloudEvents())
 
-    with pytest.raises(NotSupported, match="topic 'orders' is foreign, and backend 'kafka' cannot"):
+    with pytest.raises(NotSupported, match="topic 'orders' is external, and backend 'kafka' does not"):
         app.specs()
 
 

@@ -66,7 +66,7 @@ async def test_a_group_passes_over_types_without_a_handler_and_says_so_at_its_st
         assert await desk.list() == []
 
     assert [one.unfinished for one in (await app.status()).groups or ()] == [0]
-    assert "group 'g' has no handler for ['Cancelled'], and passes them over" in caplog.text
+    assert "group 'g' has no handler for ['Cancelled'], and skips them" in caplog.text
     assert [one for one in caplog.records if one.levelno >= logging.WARNING and "development" not in one.message] == []
 
 

@@ -237,7 +237,7 @@ async def test_a_worker_that_is_cut_off_ends_its_handler_before_another_starts_t
 
     def application(name: str, fails: Fails) -> Reliamq:
         app = Reliamq(Settings(broker=postgresql_url, durability="development"))
-        app._surroundings.backend = backend_on(postgresql_url, fails)
+        app._environment.backend = backend_on(postgresql_url, fails)
 
         @app.handler(app.topic("orders", Order, key=lambda order: order.account), group="g", effects="repeatable")
         async def handle(order: Order) -> None:

@@ -82,7 +82,7 @@ def scheduled(expression: str, **options: Any) -> Reliamq:
 
 
 async def look(app: Reliamq, engine: AsyncEngine, moment: str) -> float | None:
-    return await add_due_runs(app._registry, engine, app.settings, At(moment))
+    return await add_due_runs(app.schedules.values(), engine, app.settings, At(moment))
 
 
 async def added(engine: AsyncEngine, *looks: tuple[Reliamq, str]) -> Sequence[str]:

@@ -28,7 +28,7 @@ from tests.support.docs import reliamq
 from tests.support.tenants import Order, sql
 
 pytestmark = pytest.mark.anyio
-HEARD, DEAF = "takes no more messages", "hears of no pause"
+HEARD, DEAF = "stops consuming", "cannot read the paused groups"
 END_CONNECTIONS = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{}'"
 
 
@@ -148,7 +148,7 @@ async def test_a_batch_that_gathers_or_fails_in_a_pause_waits_for_the_resume(
 
     @app.handler(orders, group="billing", effects="repeatable", batch=Batch(size, within=timedelta(seconds=20)))
     async def bill(batch: list[Order]) -> None:
-        if "goes on" not in caplog.text:
+        if "resumes consuming" not in caplog.text:
             await eventually(lambda: HEARD in caplog.text)
             done.extend([-1] * (len(batch) == 1))  # it runs singly in the pause
             raise ConnectionError
@@ -217,7 +217,7 @@ async def test_a_worker_stays_paused_while_its_database_is_away(
         assert shop.done == {("mail", 1)}
         await sql(postgresql_url, f"ALTER USER {user} CONNECTION LIMIT -1")
         await eventually(lambda: len(shop.done) == 2)
-    assert (caplog.text.count(DEAF), caplog.text.count("can read the pauses again")) == (1, 1)
+    assert (caplog.text.count(DEAF), caplog.text.count("can be read again")) == (1, 1)
 
 
 async def test_the_commands_name_the_user_and_status_shows_the_pause(tmp_path: Path, database: str) -> None:

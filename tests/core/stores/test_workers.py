@@ -24,7 +24,7 @@ from tests.support.brokers import ON, SESSION_SECONDS
 from tests.support.forked_cli import run_forked
 
 TARGET, COUNT, LEASE_SECONDS = "tests.core.stores.service:app", 2000, 3
-HEARD = "group 'billing' takes no more messages"
+HEARD = "group 'billing' stops consuming"
 BROKERS = ["embedded", *(pytest.param(name, marks=[pytest.mark.xdist_group(name), pytest.mark.slow]) for name in ON)]
 
 

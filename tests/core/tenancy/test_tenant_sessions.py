@@ -14,7 +14,7 @@ from sqlalchemy import text
 import reliamq.fastapi
 from reliamq import Reliamq, Settings, Tenant, sync
 from reliamq.spi import TransactionRequired
-from reliamq.tenancy.directory import open_directory
+from reliamq.tenancy.directory import TenantDirectory
 from tests.core.tenancy.test_tenants import BOOK, BOOKINGS, in_schemas
 from tests.support.databases import database_url
 from tests.support.tenants import sql
@@ -117,9 +117,10 @@ async def test_the_search_path_of_the_connection_follows_the_schema(postgresql_u
 
 async def test_work_for_a_removed_tenant_leaves_no_connection_open(postgresql_url: str) -> None:
     settings = Settings(database=postgresql_url)
-    async with open_directory(lambda: [Tenant("acme")], settings) as sites:
-        await sites.refresh()
-        site = sites.named("acme")
+    directory = TenantDirectory(lambda: [Tenant("acme")], settings)
+    await directory.refresh()
+    site = directory.require("acme")
+    await directory.close()
 
     async with (await site.engine()).connect() as connection:
         drivers = [(await connection.get_raw_connection()).driver_connection]

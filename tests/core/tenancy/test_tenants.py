@@ -295,7 +295,7 @@ async def test_while_the_list_fails_known_tenants_go_on_and_unknown_ones_wait(
         await hotel.place(acme, 1)
         await until(lambda: hotel.mailed)
         hotel.is_listed = False
-        await until(lambda: caplog.text.count("the tenants stay as they were") >= 4)
+        await until(lambda: caplog.text.count("keeping the previous list") >= 4)
         await hotel.orders.publish(Order(number=1), tenant="bolt")
         await hotel.place(acme, 2)
         await until(lambda: len(hotel.mailed) == 2)

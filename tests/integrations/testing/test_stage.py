@@ -341,7 +341,7 @@ async def test_settings_are_read_at_the_start_and_not_at_the_import(monkeypatch:
 
 
 async def test_a_provided_value_is_replaced_only_on_purpose(shop: Shop, mailer: Mailer) -> None:
-    with pytest.raises(ConfigurationError, match="provided twice; say replace=True"):
+    with pytest.raises(ConfigurationError, match="provided twice; pass replace=True"):
         shop.app.provide(Mailer, mailer)
     shop.app.provide(Mailer, mailer, replace=True)
     async with run(shop.app, metadata=metadata) as stage:

@@ -9,7 +9,7 @@ from datetime import timedelta
 from sqlalchemy import literal, select
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.app.registry import Registry
+from reliamq.app import Registry
 from reliamq.database import READING, open_sync_engine
 from reliamq.outbox import SqlOutboxStore
 from reliamq.outbox.claims.rows import outbox_row
@@ -44,7 +44,7 @@ class StagedOutbox:
 
     async def send(self, registry: Registry) -> bool:
         """Send one batch, and return whether there was any.  Raises ReliamqError if a message is not confirmed."""
-        seconds = await add_due_runs(registry, self._engine, self._settings, self._clock)
+        seconds = await add_due_runs(registry.schedules.values(), self._engine, self._settings, self._clock)
         self.next_run = None if seconds is None else self._clock.now() + seconds
         if rows := await self._store.claim(RELAY, limit=BATCH, lease=LEASE):
             await self._relay(rows)

@@ -1,6 +1,6 @@
 """Opens an application without its broker, so that a web server can write to the outbox during a broker outage.
 
-The broker is declared, audited and connected in the background.  Nothing is published to it or consumed from it before
+The broker is declared, audited and connected in the background. Nothing is published to it or consumed from it before
 the audit has passed (S3).
 """
 
@@ -8,48 +8,32 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import Future
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any
 
 import anyio
 
-from reliamq.app.relay import open_publisher
-from reliamq.brokers.connection import BackgroundConnection, closing_all, try_all
-from reliamq.brokers.publishing import LEAST_START_SECONDS
+from reliamq.brokers.connection import BackgroundConnection, connecting_at_startup
+from reliamq.brokers.contract import Instrument
+from reliamq.brokers.publishing import open_publisher
 from reliamq.publishing import ConfirmingPublisher
 from reliamq.settings import Settings, masked
-from reliamq.spi import Backend, BrokerUnavailable, Confirmation, FencingToken, Message, Rejected, StoreUnavailable
-from reliamq.stores.leases import open_locks
+from reliamq.spi import (
+    Backend,
+    BrokerUnavailable,
+    Confirmation,
+    DistributedLock,
+    FencingToken,
+    Message,
+    Rejected,
+    StoreUnavailable,
+)
 
-if TYPE_CHECKING:
-    from reliamq.app.application import Reliamq
-
-__all__ = ["DeferredLocks", "DeferredPublisher", "broker_optional"]
+__all__ = ["DeferredLocks", "DeferredPublisher"]
 
 POLL_SECONDS = 0.1
-
-
-@contextmanager
-def broker_optional(app: Reliamq) -> Iterator[None]:
-    """Let `async with app` succeed in the block while the broker is down, if the application has an outbox."""
-    app._is_broker_optional = app.settings.database is not None or app.tenants is not None
-    try:
-        yield
-    finally:
-        app._is_broker_optional = False
-
-
-@asynccontextmanager
-async def _connecting(connection: BackgroundConnection[Any], settings: Settings) -> AsyncIterator[None]:
-    """Wait for the first attempt to connect, raise its error if it is permanent, and keep trying during the block."""
-    async with closing_all([connection]):
-        await try_all([connection], max(settings.start_deadline.total_seconds(), LEAST_START_SECONDS))
-        if (fault := connection.lasting_fault()) is not None:
-            raise fault
-        yield
 
 
 class DeferredPublisher:
@@ -59,12 +43,16 @@ class DeferredPublisher:
         backend: The broker.
         settings: The application's settings.
         audit: Declares the topics, and raises if the broker is unavailable or not durable enough.
+        instrument: Wraps the backend's publisher.
     """
 
-    def __init__(self, backend: Backend, settings: Settings, audit: Callable[[], Awaitable[None]]) -> None:
+    def __init__(
+        self, backend: Backend, settings: Settings, audit: Callable[[], Awaitable[None]], instrument: Instrument
+    ) -> None:
         self._backend = backend
         self._settings = settings
         self._audit = audit
+        self._instrument = instrument
         self._connection = BackgroundConnection("the broker", backend, self._connect)
         self._waiters: dict[Future[None], None] = {}  # in call order; any thread may publish
         self._must_wait = True
@@ -72,13 +60,13 @@ class DeferredPublisher:
     @property
     def is_connected(self) -> bool:
         """Whether the broker has passed its audit."""
-        return self._connection.part is not None
+        return self._connection.client is not None
 
     @asynccontextmanager
     async def open(self) -> AsyncIterator[DeferredPublisher]:
-        """Connect during the block.  Raises the first attempt's error if it is permanent, such as DurabilityError."""
+        """Connect during the block. Raises the first attempt's error if it is permanent, such as DurabilityError."""
         try:
-            async with _connecting(self._connection, self._settings):
+            async with connecting_at_startup([self._connection], self._settings):
                 yield self
         finally:
             self._wake_waiters()
@@ -91,10 +79,10 @@ class DeferredPublisher:
         return self.is_connected
 
     def publish(self, message: Message, *, deadline: timedelta) -> Awaitable[Confirmation]:
-        """Publish as `ConfirmingPublisher.publish` does.  Waiting for the broker counts towards the deadline."""
+        """Publish as `ConfirmingPublisher.publish` does. Waiting for the broker counts towards the deadline."""
         if self._waiters or not self.is_connected:
             return self._publish_when_connected(message, deadline)
-        return self._connection.now().publish(message, deadline=deadline)
+        return self._connection.require().publish(message, deadline=deadline)
 
     async def _publish_when_connected(self, message: Message, deadline: timedelta) -> Confirmation:
         started = time.monotonic()
@@ -108,7 +96,7 @@ class DeferredPublisher:
             del self._waiters[waiter]
 
         try:
-            publisher = self._connection.now()
+            publisher = self._connection.require()
         except BrokerUnavailable as error:
             raise Rejected(message.topic, message.id, str(error)) from error
         return await publisher.publish(message, deadline=deadline - timedelta(seconds=time.monotonic() - started))
@@ -116,10 +104,9 @@ class DeferredPublisher:
     @asynccontextmanager
     async def _connect(self) -> AsyncIterator[ConfirmingPublisher]:
         await self._audit()
-        async with open_publisher(self._backend, self._settings.publisher) as publisher:
-            asyncio.get_running_loop().call_soon(
-                self._wake_waiters
-            )  # after `BackgroundConnection` has stored the publisher
+        async with open_publisher(self._backend, self._settings.publisher, self._instrument) as publisher:
+            # Runs after `BackgroundConnection` has stored the publisher
+            asyncio.get_running_loop().call_soon(self._wake_waiters)
             yield publisher
 
     def _wake_waiters(self) -> None:
@@ -132,21 +119,26 @@ class DeferredPublisher:
 class DeferredLocks:
     """The locks on the server in the setting `leases`, which is often the same server as the broker."""
 
-    def __init__(self, backend: Backend, settings: Settings) -> None:
+    def __init__(
+        self,
+        backend: Backend,
+        settings: Settings,
+        connect: Callable[[], AbstractAsyncContextManager[DistributedLock | None]],
+    ) -> None:
         self._settings = settings
-        self._connection = BackgroundConnection("the lease store", backend, lambda: open_locks(settings))
+        self._connection = BackgroundConnection("the lease store", backend, connect)
 
     @asynccontextmanager
     async def open(self) -> AsyncIterator[DeferredLocks]:
-        """Connect during the block.  Raises the first attempt's error if it is permanent."""
-        async with _connecting(self._connection, self._settings):
+        """Connect during the block. Raises the first attempt's error if it is permanent."""
+        async with connecting_at_startup([self._connection], self._settings):
             yield self
 
     def hold(self, name: str, *, lease: timedelta, wait: timedelta) -> AbstractAsyncContextManager[FencingToken]:
         """See `reliamq.spi.DistributedLock.hold`."""
-        locks = self._connection.part
+        locks = self._connection.client
         if locks is None:
-            fault = self._connection.fault
-            detail = f"it has been unavailable since the application started: {fault or 'no answer yet'}"
-            raise StoreUnavailable(masked(self._settings.leases or ""), detail) from fault
+            error = self._connection.error
+            detail = f"it has been unavailable since the application started: {error or 'no answer yet'}"
+            raise StoreUnavailable(masked(self._settings.leases or ""), detail) from error
         return locks.hold(name, lease=lease, wait=wait)

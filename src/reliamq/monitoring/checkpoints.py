@@ -9,12 +9,12 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import TYPE_CHECKING
 
-from reliamq.app.registry import GroupKey
-from reliamq.brokers import backend_of, each_backend
+from reliamq.brokers import Brokers
 from reliamq.checkpoints import CheckpointMonitor, DatabaseLossReporter, KeepsCheckpoints
+from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import background_tasks
 from reliamq.settings import Settings
-from reliamq.spi import Backend, EffectGuard
+from reliamq.spi import EffectGuard
 from reliamq.telemetry.health import Pulse
 
 if TYPE_CHECKING:  # it loads SQLAlchemy
@@ -24,6 +24,8 @@ __all__ = ["monitoring_checkpoints"]
 
 logger = logging.getLogger("reliamq.checkpoints")
 
+GroupKey = tuple[str, str]  # topic, group
+
 VERIFY_INTERVAL_SECONDS = 1.0
 VERIFY_TIMEOUT_SECONDS = 10.0
 
@@ -31,7 +33,7 @@ VERIFY_TIMEOUT_SECONDS = 10.0
 @asynccontextmanager
 async def monitoring_checkpoints(
     settings: Settings,
-    backend: Backend,
+    brokers: Brokers,
     pulses: Mapping[GroupKey, Pulse],
     *,
     groups_with_inbox: Collection[GroupKey],
@@ -41,7 +43,7 @@ async def monitoring_checkpoints(
 
     Args:
         settings: The application's settings.
-        backend: The brokers. Those without checkpoints are left out.
+        brokers: The application's brokers. Those without checkpoints are skipped.
         pulses: The health state of each group.
         groups_with_inbox: The groups that keep processed ids or leases in the application's database.
         transactions: The guard of transactional handlers, if there are any.
@@ -55,13 +57,13 @@ async def monitoring_checkpoints(
         for reporter in reporters.values():
             reporter.flush()
 
-    durable_brokers = [broker for broker in each_backend(backend) if broker.capabilities.survives_restart]
+    durable_brokers = [broker for broker in brokers.backends() if broker.capabilities.survives_restart]
 
     async with AsyncExitStack() as stack:
         stack.callback(flush_reports)
 
         for broker in durable_brokers:
-            groups = {group: pulse for group, pulse in pulses.items() if backend_of(backend, group[0]) is broker}
+            groups = {group: pulse for group, pulse in pulses.items() if brokers.backend_for(group[0]) is broker}
             if not groups or not isinstance(broker, KeepsCheckpoints):
                 continue
 
@@ -77,7 +79,8 @@ async def monitoring_checkpoints(
             await stack.enter_async_context(monitor.running())
 
         if durable_brokers and transactions is not None:
-            verifying = _verify_commits(partial(_recent_commits, transactions), reporter_of)
+            verify = partial(_verify_commits, transactions, reporter_of)
+            verifying = poll(verify, VERIFY_INTERVAL_SECONDS, initial_delay=VERIFY_INTERVAL_SECONDS)
             await stack.enter_async_context(background_tasks(verifying, name="reliamq commits"))
 
         yield
@@ -97,24 +100,18 @@ def _recent_commits(guard: EffectGuard) -> Mapping[str | None, RecentCommits]:
     return {tenant: each.commits for tenant, each in guards.items() if each.commits is not None}
 
 
-async def _verify_commits(
-    recent_commits: Callable[[], Mapping[str | None, RecentCommits]],
-    reporter_of: Callable[[str | None], DatabaseLossReporter],
-) -> None:
-    while True:
-        await asyncio.sleep(VERIFY_INTERVAL_SECONDS)
+async def _verify_commits(guard: EffectGuard, reporter_of: Callable[[str | None], DatabaseLossReporter]) -> None:
+    # One tenant at a time, so that handlers lose at most one connection
+    for tenant, commits in _recent_commits(guard).items():
+        if not commits.is_due:
+            continue
 
-        # One tenant at a time, so that handlers lose at most one connection
-        for tenant, commits in recent_commits().items():
-            if not commits.is_due:
-                continue
+        try:
+            async with asyncio.timeout(VERIFY_TIMEOUT_SECONDS):
+                loss = await commits.verify()
+        except Exception as error:  # the handlers already log an outage, and the next round tries again
+            logger.debug("cannot verify the latest commits: %r", error)
+            continue
 
-            try:
-                async with asyncio.timeout(VERIFY_TIMEOUT_SECONDS):
-                    loss = await commits.verify()
-            except Exception as error:  # the handlers already log an outage, and the next round tries again
-                logger.debug("cannot verify the latest commits: %r", error)
-                continue
-
-            if loss is not None:
-                reporter_of(tenant).report(loss)
+        if loss is not None:
+            reporter_of(tenant).report(loss)

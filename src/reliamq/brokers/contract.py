@@ -1,0 +1,72 @@
+"""The interface to an application's brokers, whether there is one or several."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
+from datetime import timedelta
+from typing import Protocol
+
+import anyio
+
+from reliamq.brokers.status import BrokerStatus
+from reliamq.settings import Settings
+from reliamq.spi import Backend, Confirmation, Message, Publisher, TopicSpec
+
+__all__ = ["Brokers", "Instrument", "PublisherOpener", "TopicPublisher"]
+
+Instrument = Callable[[Publisher, str], Publisher]
+"""Wraps a backend's publisher with listeners or tracing. The second argument is the backend's name."""
+
+
+class TopicPublisher(Protocol):
+    """The publisher behind `Topic.publish`."""
+
+    def publish(self, message: Message, *, deadline: timedelta) -> Awaitable[Confirmation]:
+        """See `reliamq.publishing.ConfirmingPublisher.publish`."""
+
+
+PublisherOpener = Callable[[], AbstractAsyncContextManager[TopicPublisher]]
+
+
+class Brokers(Protocol):
+    """The brokers of an application. `reliamq.brokers.brokers_of` returns them for `app.backend`."""
+
+    def backend_for(self, topic: str) -> Backend:
+        """Return the backend of a topic's broker. For an unknown topic, return `app.backend`."""
+
+    def backends(self) -> Sequence[Backend]:
+        """Return the backend of each broker in use."""
+
+    def split(self, specs: Sequence[TopicSpec]) -> Mapping[str | None, tuple[Backend, Sequence[TopicSpec]]]:
+        """Return the backend and the topics of each broker in use, by broker name. A single broker's name is None."""
+
+    async def prepare_publisher(
+        self, settings: Settings, audit: Callable[[], Awaitable[None]], instrument: Instrument, *, deferred: bool
+    ) -> PublisherOpener:
+        """Return a function that opens the application's publisher. No broker gets a message before its audit (S3).
+
+        A single broker is audited now. Each of several brokers is audited when the publisher connects to it.
+
+        Args:
+            settings: The application's settings.
+            audit: Declares the topics on a single broker, and raises if it is unavailable or not durable enough.
+            instrument: Wraps the publisher of each backend.
+            deferred: Audit and connect a single broker in the background too, instead of waiting for it.
+
+        Raises:
+            BrokerUnavailable: A single broker did not become available within `start_deadline`.
+            DurabilityError: A single broker is less durable than required.
+        """
+
+    def open_relay_publisher(self, instrument: Instrument, stop: anyio.Event) -> AbstractAsyncContextManager[Publisher]:
+        """Open the publisher for a relay. This waits for a single broker until `stop` is set."""
+
+    def open_status(
+        self, specs: Sequence[TopicSpec]
+    ) -> AbstractAsyncContextManager[Callable[[], Awaitable[BrokerStatus]]]:
+        """Yield a function that reads the status of all groups.
+
+        The function raises the error of a single broker, and must not be called again after that. The errors of several
+        brokers are returned in the status.
+        """

@@ -1,0 +1,229 @@
+"""The interface to an application's databases, with or without tenants."""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from typing import TYPE_CHECKING, Any, ClassVar, Protocol, Self, TypeAlias, TypeVar
+
+import anyio
+
+from reliamq.settings import Settings
+from reliamq.spi import ConfigurationError, EffectGuard, OutboxClaims, Publisher
+from reliamq.telemetry.health import Pulse
+
+if TYPE_CHECKING:  # these load SQLAlchemy
+    from sqlalchemy import Engine, Table
+    from sqlalchemy.ext.asyncio import AsyncEngine
+
+    from reliamq.consuming.scope import Scope
+    from reliamq.idempotency import TransactionGuard
+    from reliamq.outbox import SqlOutboxStore
+
+__all__ = [
+    "Databases",
+    "Inbox",
+    "InboxFactory",
+    "OutboxOpener",
+    "Relays",
+    "SessionSource",
+    "relay_options",
+    "require_database",
+]
+
+T = TypeVar("T")
+
+InboxFactory: TypeAlias = "Callable[[AsyncEngine | None, Engine | None], TransactionGuard]"
+"""Creates the guard of one database from its async engine and, for handlers in threads, its sync engine."""
+OutboxOpener: TypeAlias = Callable[[], AbstractAsyncContextManager[OutboxClaims]]
+
+
+class SessionSource(Protocol):
+    """The engines for the user's own transactions on one database."""
+
+    async def session_engine(self) -> AsyncEngine:
+        """Return the engine for async sessions."""
+
+    def sync_engine(self) -> Engine:
+        """Return the engine for sessions in threads."""
+
+    def reserve_sync_connection(self) -> AbstractAsyncContextManager[None]:
+        """Wait in the event loop for a free connection of `sync_engine`, and reserve it for the block."""
+
+
+class Inbox(EffectGuard, Protocol):
+    """The guard of `effects="transaction"`."""
+
+    async def clean(self, *, limit: int) -> int:
+        """Delete up to `limit` expired processed ids per database, and return the largest number deleted (I5)."""
+
+
+class Relays(Protocol):
+    """The relays of all outboxes of an application.
+
+    Attributes:
+        pulse: Their combined health.
+    """
+
+    pulse: Pulse
+
+    async def run(self, publishing: AbstractAsyncContextManager[Publisher], stop: anyio.Event) -> None:
+        """Open the outboxes, enter `publishing`, and relay messages until `stop` is set."""
+
+
+class Databases(ABC):
+    """The databases that hold an application's outboxes and inboxes: a single one, or one for each tenant.
+
+    Engines are created on first use and closed when `async with` ends. An instance cannot be reused. Instances share
+    no connection pools, so that each purpose (handlers, relay, monitoring) has its own.
+
+    Args:
+        settings: The application's settings.
+        extra_tables: Tables to create next to each outbox.
+
+    Attributes:
+        settings: The application's settings.
+        has_tenants: Whether each tenant has its own tables.
+    """
+
+    has_tenants: ClassVar[bool]
+
+    def __init__(self, settings: Settings, extra_tables: Sequence[Table] = ()) -> None:
+        self.settings = settings
+        self._extra_tables = extra_tables
+        self._stack = AsyncExitStack()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()
+
+    async def aclose(self) -> None:
+        """Stop the background work and close all engines."""
+        await self._stack.aclose()
+
+    # --- tables ----------------------------------------------------------------------------------------------------
+
+    @abstractmethod
+    async def prepare(self, create_tables: Callable[[], Awaitable[None]]) -> None:
+        """Create missing tables at startup. A tenant's error is only logged.
+
+        Args:
+            create_tables: Creates the tables of a single database. Django's application checks its migrations there.
+        """
+
+    @abstractmethod
+    async def create_tables(self, tenant: str | None) -> None:
+        """See `reliamq.Reliamq.create_tables`."""
+
+    # --- outboxes --------------------------------------------------------------------------------------------------
+
+    @property
+    def has_outbox(self) -> bool:
+        """False if the application has neither a database nor tenants."""
+        return self.has_tenants or self.settings.database is not None
+
+    @abstractmethod
+    async def tenant_names(self) -> Sequence[str | None]:
+        """Return the tenant of each outbox: `[None]` for a single database, and `[]` without a database."""
+
+    @abstractmethod
+    async def tenant_urls(self) -> Sequence[str]:
+        """Return the URLs of the tenants' databases, except the one in the settings."""
+
+    @abstractmethod
+    async def engine(self, tenant: str | None) -> AsyncEngine:
+        """Return the engine of one outbox.
+
+        Raises:
+            ConfigurationError: There is no database, or `tenant` is not among `tenant_names`.
+        """
+
+    @abstractmethod
+    async def for_each(
+        self, work: Callable[[AsyncEngine], Awaitable[T]], *, feature: str = "the outbox"
+    ) -> Mapping[str | None, T | Exception]:
+        """Call `work` with the engine of each outbox, concurrently.
+
+        Args:
+            work: The operation. For a tenant, it times out after ten seconds.
+            feature: What needs the database, for the error if none is configured.
+
+        Returns:
+            The results by tenant name. A tenant's error is returned as its result, so that it affects no other tenant.
+            A single database has the key `None`, and its error is raised.
+        """
+
+    def outbox(self, engine: AsyncEngine) -> SqlOutboxStore:
+        """Return the outbox store for an engine from `engine` or `for_each`."""
+        from reliamq.outbox import SqlOutboxStore
+
+        return SqlOutboxStore(
+            engine,
+            max_attempts=self.settings.relay.attempts,
+            keep=self.settings.outbox.keep,
+            tables=self.settings.tables,
+            has_tenants=self.has_tenants,
+        )
+
+    @abstractmethod
+    def relays(self, open_outbox: OutboxOpener | None = None) -> Relays:
+        """Return the relays of all outboxes.
+
+        Args:
+            open_outbox: Replaces the outbox of a single database. It does not apply to tenants.
+        """
+
+    @abstractmethod
+    async def for_transaction(self, tenant: str | None) -> SessionSource:
+        """Return the engines for `reliamq.Reliamq.transaction`. A new tenant's tables are created first."""
+
+    # --- workers ---------------------------------------------------------------------------------------------------
+
+    @abstractmethod
+    async def start_refreshing(self) -> None:
+        """Refresh the list of tenants in the background. Until this is called, each operation lists them anew."""
+
+    @abstractmethod
+    def open_inbox(self, create_guard: InboxFactory, *, in_threads: bool) -> AbstractAsyncContextManager[Inbox]:
+        """Open the guard of `effects="transaction"`.
+
+        Args:
+            create_guard: Creates the guard of one database.
+            in_threads: Whether any handler needs a sync engine.
+        """
+
+    @abstractmethod
+    def scope_leases(self, guard: EffectGuard) -> EffectGuard:
+        """Adapt the guard of `effects="lease"`, so that equal message ids of different tenants do not collide."""
+
+    @property
+    @abstractmethod
+    def scope(self) -> Scope | None:
+        """Selects the database of each message during its attempt. None if there is only one."""
+
+    @property
+    @abstractmethod
+    def is_in_main_database(self) -> bool:
+        """Whether every inbox is in the database that the settings name."""
+
+
+def require_database(settings: Settings, feature: str) -> str:
+    """Return the database URL, or raise a ConfigurationError which says that `feature` needs one."""
+    if settings.database is None:
+        raise ConfigurationError(f"{feature} needs a database; set RELIAMQ_DATABASE or 'database' in reliamq.toml")
+    return settings.database
+
+
+def relay_options(settings: Settings) -> dict[str, Any]:
+    """Return the keyword arguments of `reliamq.outbox.Relay` that come from the settings."""
+    return {
+        "tables": settings.tables,
+        "batch": settings.relay.batch,
+        "batch_bytes": settings.relay.batch_bytes,
+        "poll": settings.relay.poll,
+        "lease": settings.relay.lease,
+        "deadline": settings.relay.deadline,
+    }

@@ -1,0 +1,142 @@
+"""The database of an application without tenants. SQLAlchemy is imported on first use."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from typing import TYPE_CHECKING, TypeVar
+
+import anyio
+
+from reliamq.settings import Settings
+from reliamq.spi import ConfigurationError, EffectGuard, OutboxClaims, Publisher
+from reliamq.spi.arguments import need
+from reliamq.stores.contract import (
+    Databases,
+    Inbox,
+    InboxFactory,
+    OutboxOpener,
+    Relays,
+    SessionSource,
+    relay_options,
+    require_database,
+)
+from reliamq.telemetry.health import Pulse
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncEngine
+
+__all__ = ["SingleDatabase"]
+
+T = TypeVar("T")
+
+
+class SingleDatabase(Databases):
+    """The database in the settings, if there is one."""
+
+    has_tenants = False
+
+    _engine: AsyncEngine | None = None
+    _session_source: SessionSource | None = None
+
+    async def prepare(self, create_tables: Callable[[], Awaitable[None]]) -> None:
+        if self.has_outbox:
+            await create_tables()
+
+    async def create_tables(self, tenant: str | None) -> None:
+        from reliamq.stores.database import create_tables_in
+
+        _reject_tenant(tenant)
+        await create_tables_in(await self._engine_for("a table"), self.settings, self._extra_tables)
+
+    async def tenant_names(self) -> Sequence[str | None]:
+        return [None] if self.has_outbox else []
+
+    async def tenant_urls(self) -> Sequence[str]:
+        return []
+
+    async def engine(self, tenant: str | None) -> AsyncEngine:
+        _reject_tenant(tenant)
+        return await self._engine_for("the outbox")
+
+    async def for_each(
+        self, work: Callable[[AsyncEngine], Awaitable[T]], *, feature: str = "the outbox"
+    ) -> Mapping[str | None, T | Exception]:
+        return {None: await work(await self._engine_for(feature))}
+
+    def relays(self, open_outbox: OutboxOpener | None = None) -> Relays:
+        return _SingleRelay(open_outbox or self._open_outbox, self.settings)
+
+    async def for_transaction(self, tenant: str | None) -> SessionSource:
+        need(tenant is None, "transaction: tenant", "None, because the application has no tenants", tenant)
+
+        if self._session_source is None:
+            from reliamq.stores.database import Database
+
+            url = require_database(self.settings, "a transaction")
+            database = Database(url, pool_size=self.settings.database_pool_size, stays_busy=True)
+            self._stack.push_async_callback(database.close)
+            self._session_source = database
+
+        return self._session_source
+
+    async def start_refreshing(self) -> None:
+        return
+
+    @asynccontextmanager
+    async def open_inbox(self, create_guard: InboxFactory, *, in_threads: bool) -> AsyncIterator[Inbox]:
+        from reliamq.database import open_engine, open_sync_engine
+
+        url = require_database(self.settings, 'effects="transaction"')
+        pool_size = self.settings.database_pool_size
+
+        async with AsyncExitStack() as stack:
+            engine = await stack.enter_async_context(open_engine(url, stays_busy=True, pool_size=pool_size))
+            sync_engine = None
+            if in_threads:
+                sync_engine = stack.enter_context(open_sync_engine(url, stays_busy=True, pool_size=pool_size))
+
+            yield create_guard(engine, sync_engine)
+
+    def scope_leases(self, guard: EffectGuard) -> EffectGuard:
+        return guard
+
+    @property
+    def scope(self) -> None:
+        return None
+
+    @property
+    def is_in_main_database(self) -> bool:
+        return True
+
+    async def _engine_for(self, feature: str) -> AsyncEngine:
+        if self._engine is None:
+            from reliamq.database import open_engine
+
+            url = require_database(self.settings, feature)
+            self._engine = await self._stack.enter_async_context(open_engine(url))
+
+        return self._engine
+
+    @asynccontextmanager
+    async def _open_outbox(self) -> AsyncIterator[OutboxClaims]:
+        yield self.outbox(await self.engine(None))
+
+
+class _SingleRelay:
+    def __init__(self, open_outbox: OutboxOpener, settings: Settings) -> None:
+        self._open_outbox = open_outbox
+        self._settings = settings
+        self.pulse = Pulse("the relay")
+
+    async def run(self, publishing: AbstractAsyncContextManager[Publisher], stop: anyio.Event) -> None:
+        from reliamq.outbox import Relay
+
+        async with self._open_outbox() as store, publishing as publisher:
+            relay = Relay(store, publisher, pulse=self.pulse, **relay_options(self._settings))
+            await relay.run(stop)
+
+
+def _reject_tenant(tenant: str | None) -> None:
+    if tenant is not None:
+        raise ConfigurationError(f"there is no tenant '{tenant}', because the application has no tenants")

@@ -1,0 +1,150 @@
+"""Extensions. This file adds a toy extension that uses every hook, without changing any other file."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
+from functools import partial
+from pathlib import Path
+
+import anyio
+import pytest
+from sqlalchemy import Column, MetaData, String, Table, insert
+from sqlalchemy.ext.asyncio import AsyncEngine
+
+from reliamq import ConfigurationError, DeadLetter, Reliamq, Tenant, outbox
+from reliamq.app.extensions import Extension, Listener, Parameter, PublishedBatch, WorkerContext
+from reliamq.monitoring import observe_dead_letters, observe_publisher, observe_subscription
+from reliamq.runtime.polling import poll
+from reliamq.runtime.tasks import background_tasks
+from reliamq.settings import TableSettings
+from reliamq.spi import Confirmation, DeadLetterRecord, Settlement
+from tests.support.local_app import Order, app as app, broker as broker, eventually, settings, working
+from tests.support.tenants import sql
+
+pytestmark = pytest.mark.anyio
+
+
+class MessageId(str):
+    """The id of the message that is being handled."""
+
+
+class History(Extension):
+    """Writes what happens to each message into a table."""
+
+    def __init__(self) -> None:
+        self.pending: list[str] = []
+        self.written: list[str] = []
+
+    def tables(self, settings: TableSettings) -> Sequence[Table]:
+        return [Table(f"{settings.prefix}history", MetaData(schema=settings.schema), Column("event", String(200)))]
+
+    def parameters(self) -> Mapping[type, Parameter]:
+        return {MessageId: Parameter(lambda attempt: MessageId(attempt.delivery.message.id))}
+
+    def listener(self) -> Listener:
+        return Listener(published=self._published, settled=self._settled, dead_lettered=self._dead_lettered)
+
+    def running(self, worker: WorkerContext) -> AbstractAsyncContextManager[object]:
+        return background_tasks(poll(partial(self._flush, worker), 0.01))
+
+    def _published(self, batch: PublishedBatch) -> None:
+        self.pending += [
+            f"published {outcome.message_id}" for outcome in batch.outcomes if isinstance(outcome, Confirmation)
+        ]
+
+    def _settled(self, settlements: Sequence[Settlement]) -> None:
+        self.pending += [f"{type(settlement).__name__} {settlement.delivery.message.id}" for settlement in settlements]
+
+    def _dead_lettered(self, records: Sequence[DeadLetterRecord]) -> None:
+        self.pending += [f"dead-lettered {record.message.id}" for record in records]
+
+    async def _flush(self, worker: WorkerContext) -> None:
+        [table] = self.tables(worker.settings.tables)
+        events = self.pending
+        self.pending = []
+
+        async def write(engine: AsyncEngine) -> None:
+            async with engine.begin() as connection:
+                await connection.execute(insert(table), [{"event": event} for event in events])
+
+        if events:
+            await worker.databases.for_each(write)
+            self.written += events
+
+
+class Broken(Extension):
+    def listener(self) -> Listener:
+        def fail(event: object) -> None:
+            raise RuntimeError("broken listener")
+
+        return Listener(published=fail, settled=fail, dead_lettered=fail)
+
+
+async def publish_two_and_reject_one(app: Reliamq, history: History) -> list[str]:
+    """Publish one message directly and one through the relay, and return the ids that the handler received."""
+    orders = app.topic("orders", Order)
+    received: list[str] = []
+
+    @app.handler(orders, group="billing", effects="repeatable")
+    async def bill(order: Order, message_id: MessageId) -> None:
+        received.append(message_id)
+        if order.number == 2:
+            raise DeadLetter("rejected")
+
+    stop_relay = anyio.Event()
+    async with working(app), anyio.create_task_group() as tasks:
+        tasks.start_soon(app.run_relay, stop_relay)
+        await orders.publish(Order(number=1), id="direct")
+        async with app.transaction() as session:
+            outbox.add(session, orders, Order(number=2), id="relayed")
+
+        await eventually(lambda: len(history.written) >= 5)
+        stop_relay.set()
+
+    return sorted(received)
+
+
+EVENTS = ["Ack direct", "Ack relayed", "dead-lettered relayed", "published direct", "published relayed"]
+
+
+async def test_an_extension_adds_a_table_a_parameter_a_task_and_a_listener(app: Reliamq) -> None:
+    history = History()
+    app._add_extension(history)
+
+    assert await publish_two_and_reject_one(app, history) == ["direct", "relayed"]
+    assert sorted(await sql(str(app.settings.database), "SELECT event FROM reliamq_history")) == EVENTS
+
+
+async def test_a_failing_listener_is_logged_and_changes_nothing(app: Reliamq, caplog: pytest.LogCaptureFixture) -> None:
+    history = History()
+    app._add_extension(Broken())
+    app._add_extension(history)
+
+    assert await publish_two_and_reject_one(app, history) == ["direct", "relayed"]
+    assert sorted(history.written) == EVENTS
+    assert "RuntimeError: broken listener" in caplog.text
+
+
+async def test_an_existing_tenant_gets_the_tables_of_a_new_extension(broker: str, tmp_path: Path) -> None:
+    url = f"sqlite:///{tmp_path}/acme.db"
+    app = Reliamq(settings(broker, tmp_path), tenants=lambda: [Tenant("acme", database=url)])
+    await app.create_tables()
+
+    app._add_extension(History())
+    async with app:
+        assert await sql(url, "SELECT count(*) FROM reliamq_history") == [0]
+
+
+async def test_an_extension_cannot_be_added_to_an_open_application(app: Reliamq) -> None:
+    async with app:
+        with pytest.raises(ConfigurationError, match="the application is open already"):
+            app._add_extension(History())
+
+
+def test_an_event_without_a_callback_adds_no_wrapper() -> None:
+    client = object()
+
+    assert observe_publisher(client, "embedded", [Listener(settled=print)]) is client
+    assert observe_subscription(client, [Listener(published=print)]) is client
+    assert observe_dead_letters(client, [Listener(published=print)]) is client
