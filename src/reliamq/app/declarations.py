@@ -108,10 +108,11 @@ class Declarations(ABC):
         durability: Durability | str | None = None,
         retention: timedelta = DEFAULT_RETENTION,
         max_message_bytes: int = DEFAULT_MAX_MESSAGE_BYTES,
-        foreign: CloudEvents | Plain | None = None,
+        external: CloudEvents | Plain | None = None,
         unknown: Unknown = "wait",
         broker: str | None = None,
         sensitive: bool = False,
+        foreign: CloudEvents | Plain | None = None,
     ) -> Topic[Any]:
         """Create a topic and add it to this application. The parameters are those of `reliamq.topics.Topic`."""
         topic = Topic(
@@ -123,10 +124,11 @@ class Declarations(ABC):
             retention=retention,
             max_message_bytes=max_message_bytes,
             source=None,
-            foreign=foreign,
+            external=external,
             unknown=unknown,
             broker=broker,
             sensitive=sensitive,
+            foreign=foreign,
         )
         self.include(topic)
         return topic
