@@ -54,7 +54,7 @@ class Guards:
 
     def check(self) -> None:
         """Raise ConfigurationError if a store that the handlers need is missing, or processed ids expire too early."""
-        check_rate_limits(self.settings, self.handlers, has_tenants=self.databases.has_tenants)
+        check_rate_limits(self.settings, self.handlers)
 
         effects = {handler.effects for handler in self.handlers}
         if "transaction" in effects and self.transactions is None and not self.databases.has_outbox:

@@ -9,21 +9,16 @@ from reliamq.consuming.rate_limiter import RateLimitStore
 from reliamq.handlers import Handler
 from reliamq.runtime.clock import Clock
 from reliamq.settings import Settings
-from reliamq.spi import ConfigurationError
 from reliamq.stores.contract import require_database
 
 __all__ = ["check_rate_limits", "open_rate_limit_store"]
 
 
-def check_rate_limits(settings: Settings, handlers: Sequence[Handler], *, has_tenants: bool) -> None:
+def check_rate_limits(settings: Settings, handlers: Sequence[Handler]) -> None:
     """Raise ConfigurationError if a handler has a rate limit, but the workers have no shared database to enforce it."""
-    for name in (handler.name for handler in handlers if handler.rate is not None):
-        if has_tenants:
-            raise ConfigurationError(
-                f"handler {name} has a rate, which needs one table for all messages, but each tenant has its own "
-                "tables; leave out rate=, and limit the calls with concurrency="
-            )
-        require_database(settings, f"the rate of handler {name}")
+    for handler in handlers:
+        if handler.rate is not None:
+            require_database(settings, f"the rate of handler {handler.name}")
 
 
 @asynccontextmanager
