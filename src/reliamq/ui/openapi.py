@@ -12,8 +12,8 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
+from reliamq.ui.rendering import Problem
 from reliamq.ui.routes import ROUTES, Route
-from reliamq.ui.showing import Problem
 
 __all__ = ["openapi_document"]
 
