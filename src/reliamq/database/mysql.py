@@ -103,10 +103,20 @@ def _read_option_file(options: Mapping[str, Any]) -> dict[str, Any]:
 
 def _context(mode: str, tls: Mapping[str, Any]) -> ssl.SSLContext:
     """Create the TLS context for either driver. A configured certificate authority is verified in every mode."""
-    context: ssl.SSLContext = import_module("pymysql.connections").Connection._create_ssl_ctx(None, tls)
+    context = ssl.create_default_context(cafile=tls.get("ca"), capath=tls.get("capath"))
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the certificates that MySQL generates fail the strict checks
+    if "cert" in tls:
+        context.load_cert_chain(tls["cert"], tls.get("key"), tls.get("password"))
+    if "cipher" in tls:
+        context.set_ciphers(tls["cipher"])
+
     if mode.startswith("VERIFY"):
-        context.verify_mode = ssl.CERT_REQUIRED
         context.check_hostname = mode == "VERIFY_IDENTITY" or tls.get("check_hostname") is True
+    elif "ca" in tls or "capath" in tls:
+        context.check_hostname = tls.get("check_hostname", True)
+    else:
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
     return context
 
 

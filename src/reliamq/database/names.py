@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from sqlalchemy import ColumnElement, Connection, MetaData, String, Table, quoted_name
+from sqlalchemy import ColumnClause, Connection, MetaData, String, Table, quoted_name
 from sqlalchemy.ext.compiler import compiles
 from sqlalchemy.sql.compiler import SQLCompiler
-from sqlalchemy.sql.visitors import InternalTraversal
 
 __all__ = ["full_name", "name_of", "renamed"]
 
@@ -31,16 +30,17 @@ def full_name(connection: Connection, table: Table) -> str:
     return quote(table.name) if schema is None else f"{quote(schema)}.{quote(table.name)}"
 
 
-class name_of(ColumnElement[str]):  # noqa: N801  # reads as an SQL function in statements
+class name_of(ColumnClause[str]):  # noqa: N801  # reads as an SQL function in statements
     """A table's name as a SQL string literal. Like the table itself, it honors `schema_translate_map`."""
 
-    type = String()
-    _traverse_internals = [("table", InternalTraversal.dp_clauseelement)]  # noqa: RUF012  # for the statement cache
+    inherit_cache = True
 
     def __init__(self, table: Table) -> None:
-        self.table = table
+        # The column's name is not rendered. It makes the table part of the key in the statement cache
+        super().__init__(table.fullname, String(), is_literal=True)
+        self.named_table = table
 
 
 @compiles(name_of)
 def _name_as_text(element: name_of, compiler: SQLCompiler, **_: Any) -> str:
-    return f"'{compiler.preparer.format_table(element.table)}'"
+    return f"'{compiler.preparer.format_table(element.named_table)}'"
