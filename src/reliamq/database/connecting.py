@@ -15,12 +15,12 @@ from typing import Any
 from sqlalchemy import URL, Engine, event
 from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.pool import ConnectionPoolEntry
-from sqlalchemy.util import await_only
 
 from reliamq.database.credentials import current_url, has_provider
 from reliamq.database.faults import codes_of
-from reliamq.database.mysql import connect_to_mysql
-from reliamq.database.postgresql import connect_to_postgresql, session_settings
+from reliamq.database.mysql import aiomysql_socket, connect_to_mysql, drop_writes_once_closed, pymysql_socket
+from reliamq.database.postgresql import asyncpg_socket, connect_to_postgresql, session_settings
+from reliamq.database.sqlalchemy_internals import await_in_listener
 from reliamq.database.urls import shown
 from reliamq.spi import ConfigurationError
 
@@ -51,9 +51,9 @@ KEEPALIVE_OPTIONS = {"TCP_KEEPIDLE": 10, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 2, "
 """Detect an unresponsive host after 20 seconds. By default, Linux waits between 15 minutes and two hours."""
 SOCKETS: dict[str, Callable[[Any], int]] = {
     "psycopg": lambda driver: driver.fileno(),
-    "asyncpg": lambda driver: driver._transport.get_extra_info("socket").fileno(),
-    "aiomysql": lambda driver: driver._writer.get_extra_info("socket").fileno(),
-    "pymysql": lambda driver: driver._sock.fileno(),
+    "asyncpg": asyncpg_socket,
+    "aiomysql": aiomysql_socket,
+    "pymysql": pymysql_socket,
 }
 """Functions that return the socket descriptor of a driver connection. Other drivers keep the system's TCP timeouts."""
 OTHER_PROCESS = "SELECT 1 WHERE pg_backend_pid() <> "
@@ -108,7 +108,7 @@ def configure_connect(engine: Engine, url: str) -> None:
 
 def _current_url(url: str, *, is_async: bool) -> URL:
     if is_async:
-        return await_only(asyncio.to_thread(current_url, url, is_async=True))
+        return await_in_listener(asyncio.to_thread(current_url, url, is_async=True))
     return current_url(url, is_async=False)
 
 
@@ -168,7 +168,7 @@ def detect_lost_servers(engine: Engine) -> None:
         if descriptor is None:
             return
         if engine.dialect.driver == "aiomysql":
-            _drop_writes_once_closed(driver._writer)
+            drop_writes_once_closed(driver)
 
         with socket.socket(fileno=socket.dup(descriptor(driver))) as duplicate:  # both descriptors share their options
             if duplicate.family not in (socket.AF_INET, socket.AF_INET6):
@@ -185,10 +185,3 @@ def detect_lost_servers(engine: Engine) -> None:
         # Keep a new connection, because its replacement would be read-only too
         if time.monotonic() - context.connection.info[CONNECTED_AT] >= NEW_SECONDS:
             context.is_disconnect = True
-
-
-def _drop_writes_once_closed(writer: Any) -> None:
-    """Make a stream discard writes after a connection reset, as asyncio does, so that the next read reports it."""
-    # uvloop raises RuntimeError instead. aiomysql propagates it, and callers would not recognize a database error
-    transport = writer.transport
-    writer.write = lambda data: None if transport.is_closing() else transport.write(data)

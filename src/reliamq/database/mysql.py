@@ -1,7 +1,11 @@
 """Connects to MySQL and MariaDB with the TLS mode of the URL.
 
-If the server offers no TLS, PyMySQL and aiomysql authenticate in plain text, regardless of their options. Neither has a
-public hook between the server's greeting and authentication, so this module uses private names of both.
+This module contains all of reliamq's uses of private names of PyMySQL and aiomysql:
+
+- `_request_authentication` and `_connect`: if the server offers no TLS, both drivers authenticate in plain text,
+  regardless of their options. Neither has a public hook between the server's greeting and authentication.
+- `_sock` and `_writer`: neither driver has keepalive timeouts or public access to its socket. Without them, a statement
+  would hang for 15 minutes or more after the host is lost.
 """
 
 from __future__ import annotations
@@ -15,7 +19,7 @@ from typing import Any
 
 from reliamq.spi.arguments import need
 
-__all__ = ["connect_to_mysql"]
+__all__ = ["aiomysql_socket", "connect_to_mysql", "drop_writes_once_closed", "pymysql_socket"]
 
 CLIENT_SSL = 1 << 11
 """The capability flag with which a server offers TLS."""
@@ -49,6 +53,26 @@ def connect_to_mysql(dialect: Any, options: Mapping[str, Any]) -> Any:
     if dialect.driver == "aiomysql":
         return dialect.connect(**options, async_creator_fn=_connect_async)
     return _requiring_tls("pymysql")(**options)
+
+
+def pymysql_socket(connection: Any) -> int:
+    """Return the socket descriptor of a PyMySQL connection."""
+    descriptor: int = connection._sock.fileno()
+    return descriptor
+
+
+def aiomysql_socket(connection: Any) -> int:
+    """Return the socket descriptor of an aiomysql connection."""
+    descriptor: int = connection._writer.get_extra_info("socket").fileno()
+    return descriptor
+
+
+def drop_writes_once_closed(connection: Any) -> None:
+    """Make an aiomysql connection discard writes after a reset, as asyncio does, so that the next read reports it."""
+    # uvloop raises RuntimeError instead. aiomysql propagates it, and callers would not recognize a database error
+    writer = connection._writer
+    transport = writer.transport
+    writer.write = lambda data: None if transport.is_closing() else transport.write(data)
 
 
 def _take_tls_options(options: dict[str, Any]) -> tuple[str, dict[str, Any]]:

@@ -2,6 +2,12 @@
 
 Plain aiosqlite switches to its thread to create a cursor, to execute, to fetch, and to close the cursor. Each switch
 takes longer than most statements, and all other writers of the file wait in the meantime.
+
+This module contains all of reliamq's uses of aiosqlite's private names:
+
+- `_thread` and `_running`: aiosqlite has no public way to make its thread a daemon, or to wait for it to exit.
+- `_conn`, `_cursor`, `_execute` and `aiosqlite.context`: they avoid the thread switches. Without them, a message takes
+  about 25 % more CPU time from `outbox.add` through the relay to a transactional handler.
 """
 
 from __future__ import annotations

@@ -17,6 +17,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, class_mapper, object_session
 
 from reliamq.database import has_table
+from reliamq.database.sqlalchemy_internals import cache_flush_tables, flush_last
 from reliamq.outbox.awaiting import explain_if_awaited
 from reliamq.outbox.connections import refuse_autocommit, require_transaction
 from reliamq.outbox.due import Due, cancellation, checked_id, due_of, explain_missing_table, missing_table, replacement
@@ -83,9 +84,7 @@ def _map_class(classes: dict[Target, type], new_class: Callable[[Target], type],
     with _MAPPING_LOCK:
         if target not in classes:
             mapped = new_class(target)
-            # SQLAlchemy caches the tables that a flush writes. If a flush in another thread computed them while the
-            # next class is being mapped, the cache could miss that class's table
-            _ = class_mapper(mapped).base_mapper._sorted_tables
+            cache_flush_tables(class_mapper(mapped))
             classes[target] = mapped
         return classes[target]
 
@@ -114,9 +113,8 @@ def _new_delayed_class(target: Target) -> type:
     return mapped
 
 
-# A flush writes unrelated tables in the order of this key. The outbox sorts last, so that a transaction with a single
-# flush never waits for a business row while it holds key locks
-class_mapper(OutboxMessage)._sort_key = "~"
+# So that a transaction with a single flush never waits for a business row while it holds key locks
+flush_last(class_mapper(OutboxMessage))
 
 
 def add(

@@ -9,6 +9,7 @@ from sqlalchemy import Dialect
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 from sqlalchemy.dialects.postgresql.asyncpg import dialect as asyncpg_dialect
 
+from reliamq.database.sqlalchemy_internals import engine_isolation_level
 from reliamq.spi import ConfigurationError, TransactionRequired
 
 __all__ = ["dialect_of", "drivers_of", "refuse_autocommit", "require_transaction"]
@@ -35,9 +36,7 @@ def refuse_autocommit(options: Mapping[str, Any], dialect: Dialect) -> None:
         options: The connection's execution options.
         dialect: The dialect of its engine, which knows the default isolation level.
     """
-    # SQLAlchemy stores create_engine(isolation_level=…) only in this private attribute
-    default = getattr(dialect, "_on_connect_isolation_level", None)
-    if options.get("isolation_level", default) == "AUTOCOMMIT":
+    if options.get("isolation_level", engine_isolation_level(dialect)) == "AUTOCOMMIT":
         raise TransactionRequired(
             "the session commits each statement separately (isolation level AUTOCOMMIT), so the message would not be "
             "atomic with the business change; use a session with transactions"

@@ -1,0 +1,47 @@
+"""All of reliamq's uses of SQLAlchemy's private and undocumented names.
+
+Each is needed for correctness and has no public equivalent. `pyproject.toml` has an upper bound on SQLAlchemy for them,
+and `tests/core/database/test_private_names.py` fails if one of them disappears.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from sqlalchemy import Dialect
+from sqlalchemy.util import await_only
+
+if TYPE_CHECKING:  # an engine does not need the ORM
+    from sqlalchemy.orm import Mapper
+
+__all__ = ["await_in_listener", "cache_flush_tables", "engine_isolation_level", "flush_last"]
+
+T = TypeVar("T")
+
+
+def await_in_listener(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Await a coroutine from a synchronous event listener of an async engine."""
+    # The public `AdaptedConnection.run_async` needs a connection, which a `do_connect` listener does not have yet
+    return await_only(coroutine)
+
+
+def engine_isolation_level(dialect: Dialect) -> str | None:
+    """Return the `isolation_level` that was passed to `create_engine`, or None."""
+    # The public alternatives need a connection, but `outbox.add` must refuse autocommit without opening one
+    return getattr(dialect, "_on_connect_isolation_level", None)
+
+
+def flush_last(mapper: Mapper[Any]) -> None:
+    """Make a flush write the tables of this mapper after all unrelated tables."""
+    # A flush orders unrelated mappers by this key, which defaults to the qualified class name
+    mapper._sort_key = "~"
+
+
+def cache_flush_tables(mapper: Mapper[Any]) -> None:
+    """Compute and cache the tables that a flush writes for this mapper's class hierarchy.
+
+    Call this under the lock that serializes the mapping of subclasses. If a flush in another thread filled the cache
+    while the next subclass is being mapped, the cache could miss that subclass's table.
+    """
+    _ = mapper.base_mapper._sorted_tables

@@ -1,0 +1,119 @@
+"""The private names of SQLAlchemy and of the drivers that reliamq uses. Run these before raising an upper bound."""
+
+from __future__ import annotations
+
+import inspect
+import socket
+import sqlite3
+import threading
+import tomllib
+from importlib.metadata import version
+from pathlib import Path
+from typing import Any
+
+import aiomysql
+import aiosqlite
+import aiosqlite.context
+import pymysql
+import pytest
+import sqlalchemy.util
+from packaging.requirements import Requirement
+from sqlalchemy import create_engine, event
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, class_mapper, mapped_column
+
+from reliamq.database import open_engine, open_sync_engine
+from tests.support.databases import MARIADB, database_url
+
+pytestmark = pytest.mark.anyio
+PYPROJECT = Path(__file__).parents[3] / "pyproject.toml"
+
+
+@pytest.mark.parametrize("name", ["sqlalchemy", "aiosqlite", "asyncpg", "aiomysql", "pymysql"])
+def test_each_library_has_an_upper_bound_that_the_tested_version_satisfies(name: str) -> None:
+    project = tomllib.loads(PYPROJECT.read_text("utf-8"))["project"]
+    extras = project["optional-dependencies"]
+    requirements = map(Requirement, [*project["dependencies"], *extras["postgres"], *extras["mysql"]])
+
+    (specifier,) = [requirement.specifier for requirement in requirements if requirement.name == name]
+
+    assert "<" in {clause.operator for clause in specifier}
+    assert specifier.contains(version(name), prereleases=True)
+
+
+def test_sqlalchemy_stores_the_isolation_level_of_an_engine() -> None:
+    assert create_engine("sqlite://", isolation_level="AUTOCOMMIT").dialect._on_connect_isolation_level == "AUTOCOMMIT"
+    assert create_engine("sqlite://").dialect._on_connect_isolation_level is None
+
+
+def test_sqlalchemy_can_await_from_synchronous_code() -> None:
+    assert callable(sqlalchemy.util.await_only)
+
+
+def test_sqlalchemy_flushes_by_sort_key_and_caches_the_tables() -> None:
+    class Base(DeclarativeBase):
+        pass
+
+    class Apple(Base):
+        __tablename__ = "apple"
+        id: Mapped[int] = mapped_column(primary_key=True)
+
+    class Banana(Base):
+        __tablename__ = "banana"
+        id: Mapped[int] = mapped_column(primary_key=True)
+
+    mapper = class_mapper(Apple)
+    assert mapper._sort_key < class_mapper(Banana)._sort_key
+    mapper._sort_key = "~"
+
+    engine = create_engine("sqlite://")
+    Base.metadata.create_all(engine)
+    tables = []
+    event.listen(engine, "before_cursor_execute", lambda *arguments: tables.append(arguments[2].split()[2]))
+    with Session(engine) as session:
+        session.add_all([Apple(id=1), Banana(id=1)])
+        session.flush()
+    engine.dispose()
+
+    assert tables == ["banana", "apple"]
+    assert list(mapper._sorted_tables) == [Apple.__table__]
+    assert mapper._sorted_tables is mapper._sorted_tables
+
+
+async def test_aiosqlite_has_a_thread_and_a_running_flag() -> None:
+    async with aiosqlite.connect(":memory:") as connection:
+        thread = connection if isinstance(connection, threading.Thread) else connection._thread  # since 0.22
+        assert thread.is_alive()
+        assert connection._running is True
+
+    assert connection._running is False
+
+
+async def test_aiosqlite_runs_functions_on_its_thread() -> None:
+    async with aiosqlite.connect(":memory:") as connection, connection.cursor() as cursor:
+        assert isinstance(connection._conn, sqlite3.Connection)
+        assert isinstance(cursor._cursor, sqlite3.Cursor)
+        assert await connection._execute(threading.get_ident) != threading.get_ident()
+        assert await cursor._execute(threading.get_ident) != threading.get_ident()
+
+    assert callable(aiosqlite.context.contextmanager)
+
+
+def test_the_mysql_drivers_authenticate_in_a_method_that_can_be_overridden() -> None:
+    assert inspect.iscoroutinefunction(aiomysql.Connection._connect)
+    assert "self._request_authentication()" in inspect.getsource(aiomysql.Connection._connect)
+    assert "self._request_authentication()" in inspect.getsource(pymysql.Connection.connect)
+
+
+@pytest.mark.parametrize("driver", ["asyncpg", MARIADB])
+async def test_the_async_drivers_have_a_transport(driver: str, request: pytest.FixtureRequest, tmp_path: Path) -> None:
+    async with open_engine(database_url(request, driver, tmp_path)) as engine, engine.connect() as connection:
+        raw: Any = (await connection.get_raw_connection()).driver_connection
+        transport = raw._transport if driver == "asyncpg" else raw._writer.transport
+
+        assert transport.get_extra_info("socket").fileno() >= 0
+
+
+@pytest.mark.xdist_group("mariadb")
+def test_pymysql_has_a_socket(mariadb_url: str) -> None:
+    with open_sync_engine(mariadb_url) as engine, engine.connect() as connection:
+        assert isinstance(connection.connection.driver_connection._sock, socket.socket)
