@@ -23,7 +23,7 @@ import anyio
 from sqlalchemy.exc import SQLAlchemyError
 
 from reliamq.outbox.topic_backoff import TopicBackoff
-from reliamq.outbox.wakeup import Wakeup, ringing
+from reliamq.outbox.wakeup import Wakeup, register_wakeup
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.tasks import end_tasks
@@ -122,7 +122,7 @@ class Relay:
         self._clean_every = clean_every.total_seconds()
 
         self._clean_at = time.monotonic()
-        self._sending = asyncio.Lock()
+        self._send_lock = asyncio.Lock()
         self._backlog = asyncio.Event()
         self._backoff = TopicBackoff()
 
@@ -143,7 +143,7 @@ class Relay:
         again, with the same ids.
         """
         tally.count(names.CLAIMS_LOST, number=0)
-        with self._ringing() as wakeup:
+        with self._open_wakeup() as wakeup:
             tasks = [
                 asyncio.ensure_future(self._run_main(stop, wakeup)),
                 asyncio.ensure_future(self._run_helper(stop)),
@@ -179,9 +179,9 @@ class Relay:
             else:
                 await _sleep(self._idle_seconds(), stop, wakeup)
 
-    def _ringing(self) -> AbstractContextManager[Wakeup]:
+    def _open_wakeup(self) -> AbstractContextManager[Wakeup]:
         """Return a context manager for the `Wakeup` that ends the sleep of an idle relay."""
-        return ringing(self._tables)
+        return register_wakeup(self._tables)
 
     def _idle_seconds(self) -> float:
         """Return how long to sleep when the outbox is empty."""
@@ -201,7 +201,7 @@ class Relay:
             if cleans:
                 await self._clean()
 
-            relayed = await self._turn(owner)
+            relayed = await self._claim_and_send(owner)
             if relayed == 0:
                 return
             if relayed is None:  # keep retrying, because no other relay can send the buckets that `owner` has leased
@@ -209,7 +209,7 @@ class Relay:
             else:
                 delay.reset()
 
-    async def _turn(self, owner: str) -> int | None:
+    async def _claim_and_send(self, owner: str) -> int | None:
         """Claim and send one batch. Return its size, or None if the database or the broker was unavailable."""
         # The timeout starts before the claim, so that a relay that is suspended after claiming does not send rows that
         # another relay has claimed since
@@ -336,7 +336,7 @@ class Relay:
 
     async def _send(self, rows: Sequence[OutboxRow], deadline: float) -> Iterable[tuple[OutboxRow, Outcome]]:
         """Publish the rows, and return each row with its outcome. Past the deadline, send and return nothing."""
-        async with self._sending:  # the publisher contract allows only one call at a time
+        async with self._send_lock:  # the publisher contract allows only one call at a time
             if time.monotonic() >= deadline:  # the rows may soon belong to another relay
                 return ()
             outcomes = await self._publisher.send([row.message for row in rows], deadline=deadline, chained=True)

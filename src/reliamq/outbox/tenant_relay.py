@@ -1,4 +1,4 @@
-"""Sends the outbox of one tenant, beside the relays of other tenants that use the same publisher."""
+"""The relay for one tenant's outbox. The relays of all tenants share one publisher."""
 
 from __future__ import annotations
 
@@ -18,73 +18,83 @@ from reliamq.topics.tenant import of_tenant
 
 __all__ = ["Shared", "TenantRelay"]
 
-LEAST_POLLS = 20
-"""An outbox that has been idle for long is read after at least so many times `poll`."""
+MIN_IDLE_FACTOR = 20
+"""The poll interval of an idle outbox grows to `poll` times the number of tenants, or times this if that is more."""
 
 
 @dataclass(frozen=True, slots=True)
 class Shared:
-    """Holds the locks and the count that the relay of a tenant shares with the relays of other tenants.
+    """The state that the relays of several tenants share.
 
-    sending: is held while a batch is sent, because a publisher takes one at a time.
-    turns: is held while a relay has a batch or looks for one, which limits the connections to its database.
-    neighbours: returns how many tenants that database has.
+    Attributes:
+        send_lock: Held while a batch is sent, because a publisher accepts only one batch at a time.
+        database_slots: Held while a relay claims or sends a batch, which limits the connections to its database.
+        tenant_count: Returns the number of tenants in that database.
     """
 
-    sending: asyncio.Lock
-    turns: asyncio.Semaphore
-    neighbours: Callable[[], int]
+    send_lock: asyncio.Lock
+    database_slots: asyncio.Semaphore
+    tenant_count: Callable[[], int]
 
 
 class TenantRelay(Relay):
-    """Sends the messages of a tenant's outbox as that tenant's, and looks less often the longer the outbox is idle.
+    """Publishes a tenant's outbox with the tenant's name on each message, and polls less often while it is idle.
 
-    tenant: its name.  options: those of `reliamq.outbox.Relay`.
+    Args:
+        store: The tenant's outbox.
+        publisher: The shared publisher.
+        tenant: The name of the tenant.
+        shared: The state that is shared with other tenants' relays.
+        **options: The options of `reliamq.outbox.Relay`.
     """
 
     def __init__(self, store: OutboxClaims, publisher: Publisher, tenant: str, shared: Shared, **options: Any) -> None:
-        super().__init__(store, _Stamping(publisher, tenant), **options)
-        self._shared, self._sending = shared, shared.sending
-        self._bell, self._busy_at = Wakeup(), time.monotonic()
-        self._log = _WithTenant(logging.getLogger("reliamq.outbox"), {"tenant": tenant})
+        super().__init__(store, _TenantPublisher(publisher, tenant), **options)
+        self._shared = shared
+        self._send_lock = shared.send_lock
+        self._wakeup = Wakeup()
+        self._busy_at = time.monotonic()
+        self._log = _TenantLogAdapter(logging.getLogger("reliamq.outbox"), {"tenant": tenant})
 
     def wake(self) -> None:
-        """Look at once, and often for a while, because a row was inserted whose transaction may still be open."""
+        """Poll now, and frequently for a while, because a row was inserted whose transaction may still be open."""
         self._busy_at = time.monotonic()
-        self._bell.ring()
+        self._wakeup.notify()
 
-    def _ringing(self) -> AbstractContextManager[Wakeup]:
-        # A commit in this process does not say whose it is, and must not make every tenant look
-        return nullcontext(self._bell)
+    def _open_wakeup(self) -> AbstractContextManager[Wakeup]:
+        # A commit in this process does not identify its tenant, and must not make every tenant's relay poll
+        return nullcontext(self._wakeup)
 
     def _idle_seconds(self) -> float:
-        # So all idle tenants of a database together look about as often as one relay without tenants does
-        longest = self._poll * max(LEAST_POLLS, self._shared.neighbours())
-        seconds = min(time.monotonic() - self._busy_at, longest) * random.uniform(0.75, 1)  # noqa: S311  # spreads load
+        # Together, the idle tenants of a database then poll about as often as a single relay without tenants
+        maximum = self._poll * max(MIN_IDLE_FACTOR, self._shared.tenant_count())
+        seconds = min(time.monotonic() - self._busy_at, maximum) * random.uniform(0.75, 1)  # noqa: S311  # jitter
         return max(self._poll, seconds)
 
-    async def _turn(self, owner: str) -> int | None:
-        async with self._shared.turns:
-            relayed = await super()._turn(owner)
+    async def _claim_and_send(self, owner: str) -> int | None:
+        async with self._shared.database_slots:
+            relayed = await super()._claim_and_send(owner)
         if relayed:
             self._busy_at = time.monotonic()
         return relayed
 
 
-class _Stamping:
-    """Passes batches on to a publisher as messages of the tenant from whose outbox they come."""
+class _TenantPublisher:
+    """Wraps a publisher, and marks each message with the tenant whose outbox it comes from."""
 
     def __init__(self, publisher: Publisher, tenant: str) -> None:
-        self._publisher, self._tenant = publisher, tenant
-        self.route, self.gathering_rounds = publisher.route, publisher.gathering_rounds
+        self._publisher = publisher
+        self._tenant = tenant
+        self.route = publisher.route
+        self.gathering_rounds = publisher.gathering_rounds
 
     async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
         stamped = [of_tenant(self._tenant, message) for message in batch]
         return await self._publisher.send(stamped, deadline=deadline, chained=chained)
 
 
-class _WithTenant(logging.LoggerAdapter[logging.Logger]):
-    """Begins each line of the log with the name of the tenant."""
+class _TenantLogAdapter(logging.LoggerAdapter[logging.Logger]):
+    """Prefixes each log line with the name of the tenant."""
 
     def process(self, msg: Any, kwargs: MutableMapping[str, Any]) -> tuple[Any, MutableMapping[str, Any]]:
         return f"tenant '{(self.extra or {})['tenant']}': {msg}", kwargs

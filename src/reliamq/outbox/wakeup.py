@@ -13,7 +13,7 @@ from contextlib import contextmanager
 
 from reliamq.settings import TableSettings
 
-__all__ = ["Wakeup", "ringing", "wake_relays", "was_woken"]
+__all__ = ["Wakeup", "register_wakeup", "wake_relays", "was_woken"]
 
 
 class Wakeup:
@@ -24,7 +24,7 @@ class Wakeup:
         self._loop = asyncio.get_running_loop()
         self._event = asyncio.Event()
 
-    def ring(self) -> None:
+    def notify(self) -> None:
         """Wake the relay. If it is not waiting, its next `wait` returns immediately."""
         if not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._event.set)
@@ -42,7 +42,7 @@ if hasattr(os, "register_at_fork"):  # a forked child has none of its parent's r
 
 
 @contextmanager
-def ringing(tables: TableSettings | None = None) -> Iterator[Wakeup]:
+def register_wakeup(tables: TableSettings | None = None) -> Iterator[Wakeup]:
     """Yield a `Wakeup` that `wake_relays` notifies, for the outbox in `tables` or, by default, for all outboxes."""
     wakeup = Wakeup(tables)
     _wakeups.add(wakeup)
@@ -65,7 +65,7 @@ def wake_relays(tables: TableSettings | None = None) -> None:
     _woken.add(tables)
     for wakeup in _wakeups.copy():
         if tables is None or wakeup.tables in (None, tables):
-            wakeup.ring()
+            wakeup.notify()
 
 
 def was_woken(tables: TableSettings) -> bool:

@@ -17,7 +17,7 @@ from sqlalchemy.orm import Session
 
 from reliamq import outbox
 from reliamq.outbox import Relay, SqlOutboxStore
-from reliamq.outbox.wakeup import Wakeup, ringing
+from reliamq.outbox.wakeup import Wakeup, register_wakeup
 from tests.support.outbox import Order, Recorder, orders, until
 
 pytestmark = pytest.mark.anyio
@@ -75,31 +75,31 @@ async def test_what_is_committed_by_a_plain_connection_is_sent_at_once_when_it_s
 
 
 async def test_a_session_that_adds_nothing_wakes_nobody(engine: AsyncEngine, monkeypatch: pytest.MonkeyPatch) -> None:
-    rung = []
-    monkeypatch.setattr(Wakeup, "ring", lambda bell: rung.append(bell))
-    with ringing():
+    notified = []
+    monkeypatch.setattr(Wakeup, "notify", lambda wakeup: notified.append(wakeup))
+    with register_wakeup():
         async with AsyncSession(engine) as session:
             outbox.add(session, orders, Order(account="a", number=1))
             await session.commit()
-            assert len(rung) == 1
+            assert len(notified) == 1
             await session.commit()
 
-    assert len(rung) == 1
+    assert len(notified) == 1
 
 
 async def test_a_savepoint_wakes_nobody_and_its_transaction_does(
     engine: AsyncEngine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    rung = []
-    monkeypatch.setattr(Wakeup, "ring", lambda bell: rung.append(bell))
-    with ringing():
+    notified = []
+    monkeypatch.setattr(Wakeup, "notify", lambda wakeup: notified.append(wakeup))
+    with register_wakeup():
         async with AsyncSession(engine) as session:
             async with session.begin_nested():
                 outbox.add(session, orders, Order(account="a", number=1))
-            assert rung == []
+            assert notified == []
             await session.commit()
 
-    assert len(rung) == 1
+    assert len(notified) == 1
 
 
 @pytest.mark.filterwarnings("ignore:The garbage collector is trying to clean up")  # SQLAlchemy's word for it

@@ -21,7 +21,7 @@ from reliamq.audit.database import TABLES
 from reliamq.database import open_engine, open_sync_engine
 from reliamq.outbox.listening import listening
 from reliamq.outbox.target import configured_tables
-from reliamq.outbox.wakeup import Wakeup, ringing
+from reliamq.outbox.wakeup import Wakeup, register_wakeup
 from reliamq.settings import OutboxSettings, TableSettings
 from tests.support.databases import DRIVERS, database_url
 from tests.support.outbox import running
@@ -119,15 +119,15 @@ async def test_a_locked_key_holds_up_its_own_outbox_and_no_other(postgresql_url:
 
 
 async def test_a_commit_wakes_the_relays_of_its_own_outbox(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    url, rung = f"sqlite:///{tmp_path}/app.db", list[Wakeup]()
+    url, notified = f"sqlite:///{tmp_path}/app.db", list[Wakeup]()
     shop = Shop(url, TableSettings(prefix="shop_"))
-    monkeypatch.setattr(Wakeup, "ring", lambda bell: rung.append(bell))
+    monkeypatch.setattr(Wakeup, "notify", lambda wakeup: notified.append(wakeup))
     async with shop.app, open_engine(url) as engine, AsyncSession(engine) as session:
-        with ringing(TableSettings(prefix="shop_")) as own, ringing(TableSettings()):
+        with register_wakeup(TableSettings(prefix="shop_")) as own, register_wakeup(TableSettings()):
             outbox.add(session, shop.orders, Order(number=1))
             await session.commit()
 
-    assert rung == [own]
+    assert notified == [own]
 
 
 async def test_each_outbox_has_a_trigger_and_a_channel_of_its_own(postgresql_url: str) -> None:
@@ -138,11 +138,11 @@ async def test_each_outbox_has_a_trigger_and_a_channel_of_its_own(postgresql_url
             outbox.create_notify_trigger(engine, tables=tables)
         bodies = await sql(postgresql_url, "SELECT DISTINCT prosrc FROM pg_proc WHERE proname LIKE '%outbox_notify'")
         outbox.drop_notify_trigger(engine, tables=places[1])
-    with anyio.fail_after(10), ringing(places[0]) as bell:
+    with anyio.fail_after(10), register_wakeup(places[0]) as wakeup:
         async with listening(postgresql_url, places[0]):
-            await bell.wait()  # it listens
+            await wakeup.wait()  # it listens
             await sql(postgresql_url, f'INSERT INTO "{"A" * 63}".reliamq_outbox SELECT * FROM b.reliamq_outbox')
-            await bell.wait()
+            await wakeup.wait()
 
     assert len(bodies) == 3
 

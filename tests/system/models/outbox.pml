@@ -6,7 +6,7 @@
  * while the relays keep working. README.md in this folder explains the notation.
  *
  * Sources:
- *   src/reliamq/outbox/relay.py          Relay._turn, Relay._relay
+ *   src/reliamq/outbox/relay.py          Relay._claim_and_send, Relay._relay
  *   src/reliamq/outbox/store.py          SqlOutboxStore._claim, _first_rows, settle
  *   src/reliamq/outbox/sent.py           SentRows.block_replays, retain, replay
  *   src/reliamq/outbox/claims/rows.py    Rows.free_buckets
