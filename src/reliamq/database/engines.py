@@ -11,8 +11,7 @@ from sqlalchemy import Engine, create_engine, event
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 from sqlalchemy.pool import ConnectionPoolEntry
 
-from reliamq.database.connecting import configure_connect, detect_lost_servers
-from reliamq.database.pinging import ping_briefly, ping_sparingly
+from reliamq.database.connecting import configure_connect, detect_lost_servers, shorten_asyncpg_ping
 from reliamq.database.replication import check_every_commit
 from reliamq.database.sqlite import BUSY_SECONDS, wait_for_writers
 from reliamq.database.threaded import ConnectionThreads
@@ -93,10 +92,10 @@ def _create(factory: Any, text: str, sqlite_arguments: dict[str, Any], stays_bus
     try:
         if url.get_backend_name() != "sqlite":
             idle = pool_size if stays_busy else min(MAX_IDLE_CONNECTIONS, pool_size)
-            # LIFO, because the most recently used connection needs no ping and has its statements prepared
+            # LIFO, because the most recently used connection has its statements prepared
             engine = factory(url, pool_pre_ping=True, pool_use_lifo=True, pool_size=idle, max_overflow=pool_size - idle)
             configure_connect(getattr(engine, "sync_engine", engine), text)
-            for configure in (detect_lost_servers, ping_briefly, ping_sparingly, check_every_commit):
+            for configure in (detect_lost_servers, shorten_asyncpg_ping, check_every_commit):
                 configure(getattr(engine, "sync_engine", engine))
             return engine
 

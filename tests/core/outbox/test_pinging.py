@@ -1,4 +1,4 @@
-"""A connection from the pool is tested before a transaction, unless it is known to be alive."""
+"""A connection from the pool is tested before a transaction."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from sqlalchemy import Connection, Engine, text
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.database import MYSQL, pinging
+from reliamq.database import MYSQL
 from tests.support.databases import MARIADB
 
 pytestmark = pytest.mark.anyio
@@ -57,15 +57,8 @@ async def test_so_is_a_connection_of_a_synchronous_driver(engine: AsyncEngine, s
         assert number_of(connection) != number
 
 
-@pytest.mark.parametrize(
-    ("database", "recent_seconds", "is_tested"),
-    [("psycopg", 60, False), ("psycopg", 0, True), ("asyncpg", 60, True)],
-    indirect=["database"],
-)
-async def test_a_round_trip_is_spared_only_right_after_a_use_and_where_the_socket_would_tell_of_an_end(
-    engine: AsyncEngine, sync_engine: Engine, monkeypatch: pytest.MonkeyPatch, recent_seconds: int, is_tested: bool
-) -> None:
-    monkeypatch.setattr(pinging, "RECENT_SECONDS", recent_seconds)
+@pytest.mark.parametrize("database", ["psycopg", "asyncpg"], indirect=True)
+async def test_a_connection_is_tested_even_right_after_its_use(engine: AsyncEngine, sync_engine: Engine) -> None:
     async with engine.begin() as connection:
         number = await connection.run_sync(number_of)
 
@@ -73,4 +66,4 @@ async def test_a_round_trip_is_spared_only_right_after_a_use_and_where_the_socke
         with sync_engine.connect() as other:
             last = other.scalar(LAST_STATEMENT, {"number": number})
 
-    assert last.startswith("COMMIT") is not is_tested
+    assert not last.startswith("COMMIT")
