@@ -218,13 +218,7 @@ class Pipeline:
         except (asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):
             raise
         except BaseException as error:  # includes sys.exit(), as for a single message
-            reason = describe(error).partition("\n")[0]
-            logger.warning(
-                "group %s: a batch of %d messages failed; handling them one at a time: %s",
-                self._group,
-                len(batch),
-                reason,
-            )
+            self._log.write_batch(self._group, len(batch), error)
             return False
         return is_applied
 

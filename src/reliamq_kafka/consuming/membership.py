@@ -376,25 +376,29 @@ class Membership(Presence):
         """Return new windows for those partitions that have a leader, starting at the group's commits."""
         if not numbers:
             return {}
+
+        # Fetching continues meanwhile. An anchor that is newer than the log's end offset would look like a truncation.
+        fetched = {number: self._guard.anchor(number) for number in numbers}
         logs = await self._admin.logs(self._topic, numbers)
         group = await self._find_declaration() if any(log.partition not in commits for log in logs) else None
 
         opened = {}
         for log in logs:
             try:
-                opened[log.partition] = await self._open(log, commits.get(log.partition), group)
+                opened[log.partition] = await self._open(log, commits.get(log.partition), fetched[log.partition], group)
             except KafkaError as error:
                 if not error.retriable and not isinstance(error, OffsetOutOfRangeError):
                     raise
                 logger.info("group %s: cannot read partition %d yet; retrying: %r", self._group, log.partition, error)
         return opened
 
-    async def _open(self, log: Log, commit: tuple[int, str] | None, group: DeclaredGroup | None) -> _Opened:
+    async def _open(
+        self, log: Log, commit: tuple[int, str] | None, last_fetched: Anchor | None, group: DeclaredGroup | None
+    ) -> _Opened:
         """Make a partition's window. If the log was truncated, the window starts where the log diverges."""
         anchor = None if commit is None else anchor_of(*commit)
         divergence = await self._find_divergence(log, anchor)
 
-        last_fetched = self._guard.anchor(log.partition)
         if divergence is None and last_fetched != anchor:
             # A commit with an intact anchor is valid even if later records are lost, as after a restore.
             later_divergence = await self._find_divergence(log, last_fetched)

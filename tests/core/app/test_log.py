@@ -6,13 +6,14 @@ import logging
 import re
 from collections.abc import Sequence
 from contextlib import asynccontextmanager
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from reliamq import DeadLetter, Reliamq, Settings
-from reliamq.spi import Finding, Severity
+from reliamq.spi import EffectBusy, Finding, Severity
 from tests.support.local_app import QUICK, Order, eventually, working
 
 pytestmark = pytest.mark.anyio
@@ -109,3 +110,21 @@ async def test_a_start_says_in_one_line_how_much_the_audit_found(
         "the audit of the broker found 8 risks-messages, 5 note, such as queue 0: copies is 1, required 3; "
         "why, and what to do: reliamq audit MODULE:APP"
     )
+
+
+async def test_an_unavailable_store_is_logged_once_and_not_for_every_message(app, caplog):
+    orders = app.topic("orders", Order)
+    attempts = []
+
+    @app.handler(orders, group="g", effects="repeatable")
+    async def charge(order: Order) -> None:
+        attempts.append(order.number)
+        raise EffectBusy(timedelta(milliseconds=10), "the disk is full")
+
+    async with working(app):
+        for number in range(5):
+            await orders.publish(Order(number=number))
+        await eventually(lambda: len(attempts) >= 20)
+
+    warnings = [record for record in caplog.records if record.levelno >= logging.WARNING]
+    assert len([record for record in warnings if "the disk is full" in record.getMessage()]) == 1

@@ -10,6 +10,10 @@ from tests.system.chaos.infrastructure.commands import wait_for
 STOP_SECONDS = 60
 
 
+class DamagedData(Exception):
+    """The servers have corrupted their own files, so that an operator has to rebuild the cluster."""
+
+
 class Cluster(ABC):
     """The servers of a broker or a database, and the actions of their operator.
 

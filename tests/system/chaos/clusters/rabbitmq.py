@@ -8,8 +8,8 @@ from http.client import HTTPConnection, HTTPException
 
 from tests.support.servers.installing import in_debian
 from tests.support.servers.rabbitmq import RabbitmqCluster, link_installation
-from tests.system.chaos.clusters.base import Cluster
-from tests.system.chaos.infrastructure.commands import execute, wait_for
+from tests.system.chaos.clusters.base import Cluster, DamagedData
+from tests.system.chaos.infrastructure.commands import SetupError, execute, wait_for
 from tests.system.chaos.infrastructure.sandbox import SCRATCH
 
 AMQP_PORT = 5672
@@ -17,6 +17,8 @@ MANAGEMENT_PORT = 15672
 CREDENTIALS = "chaos:chaos"
 INSTALLATION = SCRATCH / "rabbitmq"
 ERLANG_OPTIONS = "+S 1:1 +SDcpu 1:1 +sbwt none +sbwtdcpu none +sbwtdio none"
+
+DAMAGED_SEGMENT = b"exit:{missing_key"
 
 SETTINGS = """\
 default_user = chaos
@@ -37,7 +39,8 @@ class Rabbitmq(Cluster):
     description = (
         "RabbitMQ 4.0, three nodes with `cluster_partition_handling = pause_minority` and `net_ticktime = 15`, "
         "and `heartbeat_seconds=5` in reliamq's URL. The operator restarts a node that reports a partition after it "
-        "was frozen, because `pause_minority` does not cover that case, and all nodes after their disks were full."
+        "was frozen, because `pause_minority` does not cover that case, and all nodes after their disks were full. "
+        "A full disk sometimes corrupts quorum queues for good; the operator then wipes the cluster."
     )
 
     def __init__(self, network):
@@ -105,7 +108,13 @@ class Rabbitmq(Cluster):
                 stack.enter_context(host.disk.full())
             yield
             self.kill()
-        self.start()
+
+        try:
+            self.start()
+        except SetupError as error:
+            if any(DAMAGED_SEGMENT in host.log.read_bytes() for host in self.hosts):
+                raise DamagedData("the logs of quorum queues are corrupt") from error
+            raise
 
     def _supervise(self):
         if self._victim and any(map(_reports_partition, self.hosts)):

@@ -3,6 +3,7 @@
 import time
 from contextlib import ExitStack
 
+from tests.system.chaos.clusters.base import DamagedData
 from tests.system.chaos.faults.definition import BROKER, DATABASE, Expectation, fault
 
 POWER_CUT_SECONDS = 5
@@ -62,9 +63,16 @@ def database_power_cut(scene):
 
 @fault("broker-disk-full", "Full disk: all broker hosts", target=BROKER)
 def broker_disk_full(scene):
-    with scene.broker.full_disks():
-        yield Expectation(cause=BROKER)
-        scene.allow_loss_by_guarantee("broker-disk-full")
+    try:
+        with scene.broker.full_disks():
+            yield Expectation(cause=BROKER)
+            scene.allow_loss_by_guarantee("broker-disk-full")
+    except DamagedData as damage:
+        scene.note(f"OPERATOR wipes the broker: {damage}")
+        scene.broker.kill()
+        scene.broker.wipe()
+        scene.allow_loss(BROKER, since=0)
+        scene.broker.start()
 
 
 @fault("database-disk-full", "Full disk: all database hosts", target=DATABASE)
