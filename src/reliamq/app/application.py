@@ -73,7 +73,6 @@ from reliamq.telemetry import otel
 from reliamq.telemetry.health import Health, Pulse
 from reliamq.telemetry.logs import enable_loggers
 from reliamq.tenancy import Tenants, check_tenants
-from reliamq.tenancy.context import TenantHandler
 from reliamq.topics import DEFAULT_DEADLINE, Topic
 from reliamq.topics.binding import TopicBinding
 
@@ -139,7 +138,6 @@ class Reliamq(Declarations):
         self._add_extension(PublishMetricsExtension())
         if tenants is not None:
             self._add_extension(TenantExtension())
-            self._handler_factory.handler_class = TenantHandler
 
     def __repr__(self) -> str:
         return f"<Reliamq on {self._environment} with topics {', '.join(self.topics) or '(none)'}>"

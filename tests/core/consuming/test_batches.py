@@ -417,7 +417,7 @@ async def test_middleware_runs_around_each_commit_so_single_messages_share_none(
 
 
 def test_what_cannot_take_batches_is_refused_with_the_reason(app: Reliamq) -> None:
-    orders, with_tenants = app.topic("orders", Order), Reliamq(app.settings, tenants=list)
+    orders = app.topic("orders", Order)
 
     async def many(some: list[Order]) -> None: ...
     async def one(order: Order) -> None: ...
@@ -429,7 +429,6 @@ def test_what_cannot_take_batches_is_refused_with_the_reason(app: Reliamq) -> No
         (app.handler(orders, group="g", effects="lease", batch=Batch()), one, "takes a batch, which needs"),
         (app.handler(orders, group="g", effects="transaction", batch=Batch(), rate=Rate(1)), one, "a rate and a batch"),
         (app.handler(orders, group="g", effects="repeatable"), mixed, "'delivery' must be a list"),
-        (with_tenants.handler(Topic("t", Order), group="g", effects="repeatable"), many, "several tenants"),
     ):
         with pytest.raises(HandlerSignatureError, match=says):
             register(function)

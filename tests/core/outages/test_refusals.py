@@ -53,13 +53,11 @@ def test_a_wrong_argument_is_named(make: Callable[..., object], arguments: dict[
 
 
 @pytest.mark.anyio
-@pytest.mark.parametrize(
-    ("tenants", "said"), [(None, "rate of handler .*ship needs a database"), (list, "each tenant")]
-)
-async def test_a_rate_is_refused_at_the_start_without_one_database(tenants: Any, said: str) -> None:
+@pytest.mark.parametrize("tenants", [None, list], ids=["no tenants", "tenants"])
+async def test_a_rate_is_refused_at_the_start_without_one_database(tenants: Any) -> None:
     app = Reliamq(Settings(broker="memory://refused"), tenants=tenants)
     register(app, rate=RateLimit(100))
-    with pytest.raises(ConfigurationError, match=said):
+    with pytest.raises(ConfigurationError, match=r"rate of handler .*ship needs a database"):
         async with app:
             pass
 
