@@ -1,7 +1,7 @@
-"""Finds the installed backend for a URL by the URL's scheme, such as `kafka://`.
+"""Finds the installed backend for the scheme of a URL, such as `kafka://`.
 
-Each backend is a plugin.  Usually only the plugin that is needed is loaded, so that a broken one does no harm to the
-others.  An unknown scheme, missing packages and a broken plugin are different errors, and each says what to do.
+Each backend is a plugin. Usually only the required plugin is loaded, so that a broken plugin does not affect the
+others. An unknown scheme, a missing package and a broken plugin raise different errors, each of which says what to do.
 """
 
 from __future__ import annotations
@@ -37,8 +37,12 @@ OUR_DISTRIBUTION = "reliamq"
 class InstalledBackend:
     """An installed backend, and whether it can be used.
 
-    distribution: the Python package that contains it.  schemes: its URL schemes, each with what its brokers can do.
-    fault: why it cannot be used; None: it can.  extra_missing: True if it only lacks packages that can be installed.
+    Attributes:
+        name: The name of the plugin.
+        distribution: The Python package that contains it.
+        schemes: Its URL schemes, each with its capabilities.
+        fault: Why the backend cannot be used, or None if it can.
+        extra_missing: Whether the only problem is a package that is not installed.
     """
 
     name: str
@@ -49,16 +53,22 @@ class InstalledBackend:
 
 
 def open_backend(url: str, sections: Mapping[str, Mapping[str, object]] | None = None) -> Backend:
-    """Return the backend for the URL of a broker.  This does not connect to the broker.
+    """Return the backend for the URL of a broker, without connecting.
 
-    sections: the settings of each backend, by the backend's name; None: all backends have their defaults.
-    Raises UnknownScheme, MissingExtra, BrokenPlugin, and ConfigurationError for a URL that the backend refuses or a
-    section that belongs to no installed backend.
+    Args:
+        url: The URL of the broker.
+        sections: The settings of each backend, by backend name. If None, the defaults apply.
+
+    Raises:
+        UnknownScheme: No installed backend supports the scheme.
+        MissingExtra: The backend's client library is not installed.
+        BrokenPlugin: The backend cannot be loaded.
+        ConfigurationError: The URL is invalid, or a section names a backend that is not installed.
     """
-    point, plugins, section = _found("broker", url, sections or {}, "embedded:///app.db")
+    point, plugins, section = _resolve("broker", url, sections or {}, "embedded:///app.db")
     backend = plugins.hook.reliamq_backend(url=url, settings=section)
     if not isinstance(backend, Backend):
-        raise BrokenPlugin(point.name, f"reliamq_backend gave {type(backend).__name__}, which is no Backend")
+        raise BrokenPlugin(point.name, f"reliamq_backend returned {type(backend).__name__}, which is not a Backend")
     return backend
 
 
@@ -68,41 +78,52 @@ def open_leases(
     *,
     durability: Durability = Durability.REPLICATED,
 ) -> Leases:
-    """Return the object that keeps leases and locks at a URL.  This does not connect to the server.
+    """Return the store of leases and locks at a URL, without connecting.
 
-    sections: the settings of each backend, by the backend's name; None: all backends have their defaults.
-    durability: which failures leases and processed ids must survive.
-    Raises what `open_backend` raises, and ConfigurationError if the backend keeps no leases.
+    Args:
+        url: The URL of the server.
+        sections: The settings of each backend, by backend name. If None, the defaults apply.
+        durability: The failures that leases and processed ids must survive.
+
+    Raises:
+        ConfigurationError: The backend cannot store leases. All errors of `open_backend` are possible too.
     """
-    point, plugins, section = _found("leases", url, sections or {}, "redis://host")
+    point, plugins, section = _resolve("leases", url, sections or {}, "redis://host")
     if not plugins.hook.reliamq_leases.get_hookimpls():
         raise ConfigurationError(
-            f"'{point.name}' keeps no leases; name a backend that does, such as redis://host, or leave 'leases' out "
+            f"'{point.name}' cannot store leases; name a backend that can, such as redis://host, or omit 'leases' "
             "and set 'database'"
         )
+
     leases = plugins.hook.reliamq_leases(url=url, settings=section, durability=durability)
     if not isinstance(leases, Leases):
-        raise BrokenPlugin(point.name, f"reliamq_leases gave {type(leases).__name__}, which is no Leases")
+        raise BrokenPlugin(point.name, f"reliamq_leases returned {type(leases).__name__}, which is not a Leases")
     return leases
 
 
-def _found(
-    what: str, url: str, sections: Mapping[str, Mapping[str, object]], example: str
+def _resolve(
+    setting: str, url: str, sections: Mapping[str, Mapping[str, object]], example: str
 ) -> tuple[EntryPoint, pluggy.PluginManager, dict[str, object]]:
-    """Return the entry point of the backend for a URL, the backend's loaded plugin, and its settings in `sections`.
+    """Return the entry point, the loaded plugin and the settings of the backend for a URL.
 
-    what: the setting that has the URL.  example: a correct URL.  Errors show both.
+    Args:
+        setting: The name of the setting that holds the URL, for error messages.
+        url: The URL.
+        sections: The settings of each backend, by backend name.
+        example: A valid URL, for error messages.
     """
-    scheme, separator, place = url.partition("://")
+    scheme, separator, location = url.partition("://")
     if not separator:
         shown = "" if "@" in url else f" {url!r}"  # the text before an at sign may be a password
-        raise ConfigurationError(f"{what}{shown} is no URL; write something like {example}")
-    path, sign, _ = place.partition("#")
-    if sign and place.startswith("/"):  # the URL names a file; for a host the backend says it
+        raise ConfigurationError(f"{setting}{shown} is not a URL; write something like {example}")
+
+    path, hash_sign, _ = location.partition("#")
+    if hash_sign and location.startswith("/"):  # only for file URLs; a networked backend reports this itself
         raise ConfigurationError(
-            f"{what} {url}: '#' ends the path; write {scheme}://{path} to go on with the file that was used so far, or "
-            "'%23' for another one"
+            f"{setting} {url}: '#' ends the path; write {scheme}://{path} to keep the file that was used so far, or "
+            "'%23' for a different file"
         )
+
     _check_sections(sections)
     point, plugins = _plugin_for(scheme.lower())
     return point, plugins, dict(sections.get(point.name, {}))
@@ -137,6 +158,7 @@ def _plugin_for(scheme: str) -> tuple[EntryPoint, pluggy.PluginManager]:
     for point in points:
         if point.name == scheme:
             return point, _load(point)
+
     known: list[str] = []
     for point in points:
         try:
@@ -148,35 +170,42 @@ def _plugin_for(scheme: str) -> tuple[EntryPoint, pluggy.PluginManager]:
         if scheme in schemes:
             return point, plugins
         known.extend(schemes)
+
     raise UnknownScheme(scheme, sorted(known))
 
 
 def _entry_points() -> Sequence[EntryPoint]:
-    return _entry_points_along(tuple(sys.path))
+    return _cached_entry_points(tuple(sys.path))
 
 
-@lru_cache(maxsize=1)  # they are read again only if the search path has changed
-def _entry_points_along(_path: tuple[str, ...]) -> Sequence[EntryPoint]:
-    """Return the entry points of all installed backends.  _path: `sys.path`, which only the cache needs."""
+@lru_cache(maxsize=1)
+def _cached_entry_points(_path: tuple[str, ...]) -> Sequence[EntryPoint]:
+    """Return the entry points of all installed backends. `_path` is the cache key, so a new `sys.path` rescans."""
     return tuple(entry_points(group=ENTRY_POINT_GROUP))
 
 
 def _load(point: EntryPoint) -> pluggy.PluginManager:
-    """Import a plugin and return its hooks.  Raises MissingExtra if it lacks a package, BrokenPlugin if it is wrong."""
+    """Import a plugin and return its hooks.
+
+    Raises:
+        MissingExtra: A package that the plugin imports is not installed.
+        BrokenPlugin: The plugin is invalid.
+    """
     plugins = pluggy.PluginManager("reliamq")
     plugins.add_hookspecs(BackendHooks)
     try:
         plugins.register(point.load(), name=point.name)
-        plugins.check_pending()  # otherwise pluggy accepts a misspelt hook in silence
+        plugins.check_pending()  # otherwise pluggy silently accepts a misspelled hook
     except ModuleNotFoundError as error:
         missing = error.name or str(error)
         if missing.partition(".")[0] == point.module.partition(".")[0]:
             raise BrokenPlugin(point.name, f"its own module is missing: {error}") from error
         raise MissingExtra(point.name, missing, _install_command(point)) from error
     except pluggy.PluginValidationError as error:
-        raise BrokenPlugin(point.name, f"it does not keep to the hooks: {error}") from error
+        raise BrokenPlugin(point.name, f"it does not match the hook specifications: {error}") from error
     except Exception as error:  # a plugin may raise anything, and the error must name the plugin
         raise BrokenPlugin(point.name, f"it cannot be loaded: {type(error).__name__}: {error}") from error
+
     for hook in ("reliamq_backend", "reliamq_schemes"):
         if not getattr(plugins.hook, hook).get_hookimpls():
             raise BrokenPlugin(point.name, f"it does not implement {hook}")
@@ -188,8 +217,9 @@ def _schemes(name: str, plugins: pluggy.PluginManager) -> Mapping[str, Capabilit
         (schemes,) = plugins.hook.reliamq_schemes()
     except Exception as error:  # as above
         raise BrokenPlugin(name, f"reliamq_schemes failed: {type(error).__name__}: {error}") from error
-    if not isinstance(schemes, Mapping) or not all(isinstance(one, Capabilities) for one in schemes.values()):
-        raise BrokenPlugin(name, "reliamq_schemes gave no mapping of URL schemes to Capabilities")
+
+    if not isinstance(schemes, Mapping) or not all(isinstance(value, Capabilities) for value in schemes.values()):
+        raise BrokenPlugin(name, "reliamq_schemes did not return a mapping of URL schemes to Capabilities")
     return schemes
 
 

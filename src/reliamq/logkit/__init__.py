@@ -1,6 +1,6 @@
-"""A kit that makes a whole backend out of a broker that keeps logs.
+"""A kit that builds a complete backend on any broker that stores append-only logs.
 
-An author writes the nine calls of `Log` and a table of audit rules.  `LogBackend` adds everything else.
+A backend author implements the nine operations of `Log`, and a table of audit rules. `LogBackend` provides the rest.
 """
 
 from reliamq.logkit.backend import JoiningLogBackend, LogBackend

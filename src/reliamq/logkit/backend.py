@@ -1,4 +1,4 @@
-"""Makes a `reliamq.spi.Backend` out of a `reliamq.logkit.Log`."""
+"""Builds a `reliamq.spi.Backend` on a `reliamq.logkit.Log`."""
 
 import asyncio
 from collections import Counter
@@ -15,7 +15,7 @@ from reliamq.logkit.checkpoints import LogCheckpoints
 from reliamq.logkit.contract import ForeignStream, Log
 from reliamq.logkit.dead_letters import LogDeadLetters
 from reliamq.logkit.declarations import Declarations, RedeclaringStorage
-from reliamq.logkit.foreign import ForeignLog, JoiningStatus, JoiningStorage
+from reliamq.logkit.foreign import ForeignAwareStatus, ForeignAwareStorage, ForeignLog
 from reliamq.logkit.member import Member
 from reliamq.logkit.publisher import LogPublisher
 from reliamq.logkit.settings import LogSettings
@@ -31,11 +31,16 @@ from reliamq.spi.foreign import NO_FOREIGN
 
 @dataclass(eq=False)
 class LogBackend:
-    """A whole backend for a broker that keeps logs; see `reliamq.spi.Backend`.
+    """A complete `reliamq.spi.Backend` for a log-based broker.
 
-    name: of the plugin.  url: without secrets.  make_log: returns a new `Log`, which does not connect yet.
-    rules: what the values from `Log.inspect` must be.  A rule that only replicated topics need is left out for
-    other topics.
+    Attributes:
+        name: The name of the plugin.
+        url: The URL without secrets.
+        capabilities: What the broker supports.
+        make_log: Returns a new `Log`, without connecting.
+        rules: The audit rules for the values of `Log.inspect`. A rule that only replicated topics need is skipped for
+            other topics.
+        settings: The number of partitions and the consumers' timeouts.
     """
 
     name: str
@@ -46,12 +51,13 @@ class LogBackend:
     settings: LogSettings = field(default_factory=LogSettings, repr=False)
 
     def __post_init__(self) -> None:
-        self._logs, self._users = dict[asyncio.AbstractEventLoop, Log](), Counter[asyncio.AbstractEventLoop]()
+        self._logs = dict[asyncio.AbstractEventLoop, Log]()
+        self._users = Counter[asyncio.AbstractEventLoop]()
         self._declarations = Declarations()
 
     @asynccontextmanager
     async def _log(self) -> AsyncIterator[Log]:
-        """Yield the log that everything in this event loop shares, once the broker has answered."""
+        """Yield the log that is shared within this event loop, once the broker has responded."""
         loop = asyncio.get_running_loop()
         log = self._logs[loop] = self._logs.get(loop) or self.make_log()
         self._users[loop] += 1
@@ -65,11 +71,11 @@ class LogBackend:
                 await close_in_time(log.aclose(), self.url)
 
     def _log_of(self, log: Log, topic: str) -> Log:
-        """Return the log in which the members of a topic find their messages and their notes."""
+        """Return the log from which the consumers of a topic read their messages and notes."""
         return log
 
     def _streams(self, log: Log) -> Mapping[str, ForeignStream]:
-        """Return the topics of other programs, by name."""
+        """Return the external topics, by name."""
         return {}
 
     def _storage(self, log: Log) -> Storage:
@@ -118,9 +124,11 @@ class LogBackend:
 
 @dataclass(eq=False)
 class JoiningLogBackend(LogBackend):
-    """A `LogBackend` that also uses topics of other programs; see `reliamq.spi.JoinsForeign`.
+    """A `LogBackend` that also supports external topics; see `reliamq.spi.JoinsForeign`.
 
-    open_foreign: gets a log from `make_log`, the name of a topic and how to use it.  It does not connect yet.
+    Attributes:
+        open_foreign: Takes a log from `make_log`, the name of a topic and its format, and returns its stream without
+            connecting.
     """
 
     open_foreign: Callable[[Any, str, Foreign], ForeignStream] = field(kw_only=True, repr=False)
@@ -145,9 +153,9 @@ class JoiningLogBackend(LogBackend):
 
     def _storage(self, log: Log) -> Storage:
         own = LogStorage(log, self.settings.shares, self.rules, self._declarations.share_counts)
-        return JoiningStorage(own, partial(self._foreign_log, log), self.rules)
+        return ForeignAwareStorage(own, partial(self._foreign_log, log), self.rules)
 
     @asynccontextmanager
     async def status(self) -> AsyncIterator[StatusReader]:
         async with self._log() as log:
-            yield JoiningStatus(log, partial(self._foreign_log, log))
+            yield ForeignAwareStatus(log, partial(self._foreign_log, log))

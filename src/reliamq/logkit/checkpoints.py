@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from reliamq.logkit.codec import pack, place_of, values_in
+from reliamq.logkit.codec import pack, place_of, unpack_values
 from reliamq.logkit.contract import Log, Note
 
 
@@ -13,12 +13,12 @@ class LogCheckpoints:
         self._log = log
 
     async def read(self, groups: Sequence[tuple[str, str]]) -> Sequence[int]:
-        return [values_in(await self._note_of(group))["value"] for group in groups]
+        return [unpack_values(await self._note_of(group))["value"] for group in groups]
 
     async def write(self, groups: Sequence[tuple[str, str]], value: int) -> None:
         content = pack({"value": value})
         for group in groups:
-            while values_in(note := await self._note_of(group))["value"] < value:
+            while unpack_values(note := await self._note_of(group))["value"] < value:
                 if all(await self._log.write([Note(note.place, content, note.revision)])):
                     break
 

@@ -1,4 +1,4 @@
-"""Defines how the kit stores things: names, places, messages as records, and values as notes (format version 1)."""
+"""The kit's storage format (version 1): names, note keys, messages as records, and values as notes."""
 
 import json
 import re
@@ -14,41 +14,43 @@ from reliamq.logkit.contract import Note, Record
 from reliamq.parts.shares import foreign_message
 from reliamq.spi import Message, cloudevent_attributes, message_from_attributes
 
-HEADER, RETRY = "header-", "reliamq-retry"
-CARRIED = TypeAdapter(tuple[str, int, int, float])
+HEADER_PREFIX = "header-"
+RETRY_ATTRIBUTE = "reliamq-retry"
+RETRY_STATE = TypeAdapter(tuple[str, int, int, float])
 
 
 @lru_cache(maxsize=1000)
-def name_of(text: str) -> str:
-    """Return a name that every broker allows: the text with `~` for each dot, or else its hash."""
+def encode_name(text: str) -> str:
+    """Return a name that every broker allows: the text with `~` for each dot, or its hash if that is not enough."""
     if re.fullmatch(r"[\w.-]{1,100}", text, re.ASCII):
         return text.replace(".", "~")
     return "=" + sha256(text.encode(errors="surrogatepass")).hexdigest()
 
 
 def place_of(*parts: str | int | None) -> str:
-    """Return the place of a note, or a pattern for places if some of the parts are None.
+    """Return the key ("place") of a note, or a pattern if some of the parts are None.
 
-    The places are `topic.TOPIC`, `group.TOPIC.GROUP`, `progress.TOPIC.GROUP.SHARE`,
-    `retry.TOPIC.GROUP.SHARE.PERIOD.POSITION-HASH`, `checkpoint.TOPIC.GROUP` and `dead.TOPIC.GROUP.ID`.
+    The keys are `topic.TOPIC`, `group.TOPIC.GROUP`, `progress.TOPIC.GROUP.PARTITION`,
+    `retry.TOPIC.GROUP.PARTITION.PERIOD_SECONDS.POSITION-HASH`, `checkpoint.TOPIC.GROUP` and `dead.TOPIC.GROUP.ID`.
     """
-    return ".".join("*" if part is None else name_of(str(part)) for part in parts)
+    return ".".join("*" if part is None else encode_name(str(part)) for part in parts)
 
 
 def record_of(message: Message, share: int) -> Record:
-    """Return the record for a message.  Raises UnicodeEncodeError if UTF-8 cannot hold one of its texts."""
+    """Return the record for a message. Raise UnicodeEncodeError if one of its strings cannot be encoded as UTF-8."""
     attributes = cloudevent_attributes(message)
     attributes.pop("partitionkey", None)  # the record has the key
     for name in message.headers:
-        attributes[HEADER + name] = message.headers[name]
-    "".join([*message.headers, *attributes.values()]).encode()
+        attributes[HEADER_PREFIX + name] = message.headers[name]
+
+    "".join([*message.headers, *attributes.values()]).encode()  # only to raise UnicodeEncodeError
     return Record(share, message.key, attributes, message.body)
 
 
 def message_of(topic: str, record: Record) -> Message:
-    """Return the message in a record.  If it cannot be read, it gets no type, so that no handler takes it (C11)."""
+    """Return the message in a record. A malformed message gets an empty type, so that no handler matches it (C11)."""
     attributes = record.attributes
-    headers = {name[len(HEADER) :]: attributes[name] for name in attributes if name.startswith(HEADER)}
+    headers = {name[len(HEADER_PREFIX) :]: attributes[name] for name in attributes if name.startswith(HEADER_PREFIX)}
     try:
         return message_from_attributes(topic, record.body, record.key, attributes, headers)
     except (KeyError, ValueError):
@@ -56,11 +58,15 @@ def message_of(topic: str, record: Record) -> Message:
         return replace(unreadable, key=record.key)
 
 
-def carried_by(record: Record) -> tuple[str, int, int, float] | None:
-    """Return group, failures, crashes and due time of a long retry that is back in its log; None for other records."""
+def retry_state_of(record: Record) -> tuple[str, int, int, float] | None:
+    """Return the group, failures, crashes and due time of a long retry that is back in its log, or else None."""
     try:
-        return CARRIED.validate_json(record.attributes[RETRY]) if RETRY in record.attributes else None
-    except ValueError:  # another program wrote it
+        return (
+            RETRY_STATE.validate_json(record.attributes[RETRY_ATTRIBUTE])
+            if RETRY_ATTRIBUTE in record.attributes
+            else None
+        )
+    except ValueError:  # an external producer wrote it
         return None
 
 
@@ -69,16 +75,18 @@ def pack(values: Mapping[str, Any], record: Record | None = None) -> bytes:
     if record is not None:
         key = None if record.key is None else record.key.hex()
         values = {**values, "share": record.share, "key": key, "attributes": dict(record.attributes)}
-    return json.dumps(values, separators=(",", ":")).encode() + b"\n" + (b"" if record is None else record.body)
+
+    header = json.dumps(values, separators=(",", ":")).encode()
+    return header + b"\n" + (b"" if record is None else record.body)
 
 
-def values_in(note: Note) -> dict[str, Any]:
+def unpack_values(note: Note) -> dict[str, Any]:
     """Return the values that `pack` put into a note."""
     return dict(json.loads(note.content.partition(b"\n")[0]))
 
 
-def record_in(note: Note) -> Record:
+def unpack_record(note: Note) -> Record:
     """Return the record that `pack` put into a note."""
-    values = values_in(note)
+    values = unpack_values(note)
     key = None if values["key"] is None else bytes.fromhex(values["key"])
     return Record(values["share"], key, values["attributes"], note.content.partition(b"\n")[2])

@@ -1,4 +1,4 @@
-"""The contract for a broker that keeps logs: nine calls, their values, and some optional calls."""
+"""The contract for a log-based broker: nine required operations, their value types, and optional protocols."""
 
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from typing import Protocol, runtime_checkable
@@ -6,7 +6,7 @@ from typing import Protocol, runtime_checkable
 from reliamq.spi import Finding, Message, RejectionReason
 from reliamq.spi.values import value
 
-BEYOND = 2**62
+END_OF_LOG = 2**62
 """No record of a `Log` has this position or a higher one."""
 ERA = 10**20
 """A position in a `ForeignStream` is the broker's own number, plus ERA times the stream's creation time."""
@@ -14,10 +14,15 @@ ERA = 10**20
 
 @value
 class Record:
-    """Holds one message in the log of one share.
+    """One message in the log of one partition.
 
-    key: None differs from empty.  attributes: any texts, by name.  position: above 0, and set by the broker.  It grows
-    within a log, perhaps with gaps.  It must never come twice, even after a loss of data, or groups would skip records.
+    Attributes:
+        share: The partition.
+        key: The message key. None is distinct from an empty key.
+        attributes: Arbitrary strings, by name.
+        body: The payload.
+        position: A positive number that the broker assigns. It increases within a log, possibly with gaps. It must
+            never be reused, even after a data loss, or groups would skip records.
     """
 
     share: int
@@ -29,11 +34,13 @@ class Record:
 
 @value
 class Note:
-    """A value that the broker keeps at a place, and replaces as a whole.
+    """An entry in the broker's key-value store, which is replaced as a whole.
 
-    place: names with dots between them.  revision: a number above 0 that the note at this place never had before.
-    For `Log.write`, `revision` is the condition: 0 if no note may be there yet, and None for no condition.
-    A note with empty `content` asks to remove the note that has this revision.
+    Attributes:
+        place: The key: names separated by dots.
+        content: The value. In `Log.write`, empty content deletes the note that has this revision.
+        revision: A positive number that this key has never had before. In `Log.write`, it is the compare-and-set
+            condition: 0 requires that the note does not exist, and None writes unconditionally.
     """
 
     place: str
@@ -43,10 +50,13 @@ class Note:
 
 @value
 class Extent:
-    """Describes the records of a log that come after a position.  Times are Unix seconds by the broker's clock.
+    """Describes the records of a log after a position. Times are Unix seconds by the broker's clock.
 
-    count: how many there are.  first_at: when the first of them was stored; None if there is none.
-    end: a position that no stored record exceeds, and that every future record exceeds.  now: the present time.
+    Attributes:
+        count: The number of these records.
+        first_at: When the first of them was stored, or None if there is none.
+        end: A position that no stored record exceeds, and that every future record exceeds.
+        now: The current time.
     """
 
     count: int
@@ -56,7 +66,12 @@ class Extent:
 
 
 class Refused(Exception):
-    """Says that a record is certainly not stored.  detail: what happened, why, and what to do."""
+    """A record is certainly not stored.
+
+    Args:
+        reason: The kind of rejection.
+        detail: What happened, why, and what to do.
+    """
 
     def __init__(self, reason: RejectionReason, detail: str) -> None:
         self.reason = reason
@@ -64,108 +79,121 @@ class Refused(Exception):
 
 
 class Log(Protocol):
-    """Connects to a broker that has a log for each share of each topic, and notes.
+    """A client of a broker that has a log for each partition of each topic, and a key-value store of notes.
 
-    All tasks of one event loop share this object, and call it at the same time.  It must connect again by itself after
-    a failure.  A name has at most 100 ASCII letters, digits and `_-~=`.  Each call must end within a limited time,
-    and raises only BrokerUnavailable and ConfigurationError.  After an error or a cancellation, it may have had its
-    effect.  Whatever a call reports as stored must be as durable as the audit says.
+    All tasks of one event loop share this object, and call it concurrently. It must reconnect by itself after a
+    failure. A name consists of at most 100 ASCII letters, digits and `_-~=`.
 
-    atomic: True if `append` stores all its records or none.  Otherwise the kit sends a key's records one by one.
+    Every call must end in bounded time, and may raise only `BrokerUnavailable` and `ConfigurationError`. After an error
+    or a cancellation, the call may still have taken effect. Everything that a call reports as stored must be as durable
+    as the audit says.
+
+    Attributes:
+        atomic: Whether `append` stores either all its records or none. If not, the kit sends the records of a key one
+            at a time.
     """
 
     atomic: bool
 
     @property
     def largest(self) -> int:
-        """The most bytes of a whole record or note; at least 512 KiB.  A class attribute will do."""
+        """The maximum size of a whole record or note in bytes, at least 512 KiB. It may be a class attribute."""
 
     async def create(self, topics: Sequence[str]) -> None:
-        """Create what the notes and these topics need, unless it exists.  Several processes may do this at once."""
+        """Create the storage for notes and for these topics, unless it exists. Processes may call this concurrently."""
 
     async def inspect(self, topic: str) -> Mapping[str, Mapping[str, object]]:
-        """Return the live settings that the audit's rules judge, for each thing such as a server.  Change nothing.
+        """Return the live settings that the audit rules check, by resource (such as a server), without changing them.
 
-        If a setting cannot be read, its value is an exception that says how to make it readable.
+        The value of a setting that cannot be read is an exception that says how to make it readable.
         """
 
     async def append(self, topic: str, records: Sequence[Record]) -> Sequence[int | Exception]:
-        """Store records in their order, each at the end of the log of its share.  Return the position of each.
+        """Append records in order, each to the log of its partition.
 
-        In place of a position, `Refused` means "certainly not stored", and any other exception "perhaps stored".
-        Raise an error only if nothing was sent.  No record may become readable before one with a lower position.
+        No record may become readable before a record with a lower position. Raise an error only if nothing was sent.
+
+        Returns:
+            For each record its position, or `Refused` if it is certainly not stored, or any other exception if it is
+                possibly stored.
         """
 
     async def read(self, topic: str, share: int, after: int) -> Sequence[Record]:
-        """Return the next records after a position, in order and without leaving one out: up to 500, or a few MB.
+        """Return the next records after a position, in order and without skipping any: up to 500, or a few MB.
 
-        If there are none, wait for the first one, and return nothing after at most 5 seconds.
+        If there are none, wait for the first, and return an empty sequence after at most 5 seconds.
         """
 
     async def measure(self, topic: str, share: int, after: int) -> Extent:
-        """Describe the records after a position.  This must be quick, even if there are millions."""
+        """Describe the records after a position. This must be fast, even for millions of records."""
 
     async def trim(self, topic: str, share: int, position: int, stored_before: float) -> None:
-        """Remove the records up to and including a position, if they were stored before a time (Unix seconds)."""
+        """Delete the records up to and including a position that were stored before a time (Unix seconds)."""
 
     async def notes(self, pattern: str, limit: int) -> Sequence[Note]:
-        """Return the first `limit` notes whose places match, oldest write first.  `*` is any name.
+        """Return the first `limit` notes whose keys match a pattern, oldest write first.
 
-        You may let `*` match dots too: the kit chooses its places so that this makes no difference.
-        The notes must include every confirmed write.  If `create` was never called, there are none.
+        In the pattern, `*` matches any name. It may match dots too, because the kit chooses its keys so that this makes
+        no difference. The result must reflect every confirmed write. If `create` was never called, it is empty.
         """
 
     async def count(self, pattern: str) -> int:
         """Return how many notes match a pattern, as in `notes`."""
 
     async def write(self, notes: Sequence[Note]) -> Sequence[int | None]:
-        """Store or remove notes at different places, in their order, each only if its condition holds at that moment.
+        """Store or delete notes with distinct keys, in order, each only if its condition holds at that moment.
 
-        Return the new revision of each (any number if it was removed), or None if its condition did not hold.
+        Returns:
+            For each note its new revision (any number after a deletion), or None if its condition did not hold.
         """
 
     async def aclose(self) -> None:
-        """Close the connections.  No other call is running any more."""
+        """Close the connections. No other call is in progress at this point."""
 
 
 @runtime_checkable
 class PagedNotes(Protocol):
-    """Two more calls that a `Log` may have, which make it quick with very many dead letters."""
+    """Two optional operations of a `Log` that make very large dead-letter queues fast."""
 
     def scan_notes(self, pattern: str) -> AsyncGenerator[Sequence[Note], None]:
         """Yield the notes that match a pattern, as in `Log.notes`, but in any order and in pages of up to 500.
 
-        No place may be left out that has a note all the time, whatever others write.  A place may come twice.
+        A key that exists throughout the scan must be yielded, regardless of concurrent writes. It may be yielded twice.
         """
 
     async def notes_at(self, places: Sequence[str]) -> Sequence[Note]:
-        """Return the notes at up to 500 places, in any order.  They must include every confirmed write."""
+        """Return the notes for up to 500 keys, in any order. The result must reflect every confirmed write."""
 
 
 class ForeignStream(Protocol):
-    """Reads and writes one topic of another program, as a single log, and changes nothing else of it (C13).
+    """Reads and writes one external topic as a single log, without reconfiguring it (C13).
 
-    Its calls end and fail as those of `Log` do.  If the topic is deleted and made again, its positions must go
-    on growing.  For that, add a growing multiple of `ERA` to the broker's numbers; people see only the remainder.
+    Its calls have the same time limits and errors as those of `Log`. If the topic is deleted and recreated, its
+    positions must keep increasing. To achieve that, add an increasing multiple of `ERA` to the broker's numbers. Users
+    see only the remainder.
     """
 
     async def join(self, *, reads: bool) -> int:
-        """Return the position before the oldest message.  reads: whether the topic has groups.
+        """Return the position before the oldest message.
 
-        Raises ConfigurationError if the topic is missing, or if groups cannot read it safely.
+        Args:
+            reads: Whether the topic has consumer groups.
+
+        Raises:
+            ConfigurationError: The topic is missing, or groups cannot consume it safely.
         """
 
     async def inspect(self) -> Mapping[str, Mapping[str, object]]:
-        """Return the settings that are judged as for any topic, such as its replicas; see `Log.inspect`."""
+        """Return the settings that are audited as for any topic, such as its replicas; see `Log.inspect`."""
 
     async def limits(self) -> Sequence[Finding]:
-        """Return a finding with the promise C13 for everything that cannot be promised on this topic."""
+        """Return a finding with the promise C13 for every guarantee that does not hold on this topic."""
 
     async def append(self, messages: Sequence[Message]) -> Sequence[int | Exception]:
-        """Store messages in the other program's form.  Return the broker's number of each; see `Log.append`."""
+        """Store messages in the external format, and return the broker's number for each; see `Log.append`."""
 
     async def read(self, after: int) -> Mapping[int, Message]:
-        """Return the next messages by position, as `Log.read` does.  Log a warning if some were removed unread.
+        """Return the next messages by position, as `Log.read` does. Log a warning if any were deleted unread.
 
         The kit passes each message to `reliamq.spi.Foreign.read`.
         """

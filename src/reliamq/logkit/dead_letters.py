@@ -1,4 +1,4 @@
-"""Keeps each dead letter in a note.  A newer dead letter of the same message and group replaces the older one."""
+"""Stores each dead letter in a note. A newer dead letter of the same message and group replaces the older one."""
 
 import asyncio
 import json
@@ -8,16 +8,16 @@ from contextlib import aclosing
 from datetime import datetime
 from functools import partial
 
-from reliamq.logkit.codec import message_of, pack, place_of, record_in, record_of, values_in
+from reliamq.logkit.codec import message_of, pack, place_of, record_of, unpack_record, unpack_values
 from reliamq.logkit.contract import Log, Note, PagedNotes
 from reliamq.parts import dead_letters
 from reliamq.parts.paging import PAGE, pages_by_limit, remove_pages, unheard
 from reliamq.parts.tracebacks import shortened
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Confirmation, DeadLetterRecord, InDoubt, Outcome
 
-LONGEST = 2_000
+MAX_REASON_BYTES = 2_000
 """The limit of a reason. Even fully escaped, a reason and a traceback this long fit the publisher's reserve."""
-LONGEST_TRACEBACK = 14_000
+MAX_TRACEBACK_BYTES = 14_000
 MAX_ESCAPED_TRACEBACK = 16_000
 """A traceback of ordinary text needs little escaping, so it may be longer."""
 
@@ -29,20 +29,22 @@ class LogDeadLetters:
         self._log = log
 
     async def add(self, records: Sequence[DeadLetterRecord], *, deadline: float) -> Sequence[Outcome]:
-        encoded, rejected = dead_letters.encode_each(records, _content, "UTF-8 cannot hold its text")
-        contents = {_place(records[index]): encoded[index] for index in encoded}  # of two, the later one counts
+        encoded, rejected = dead_letters.encode_each(records, _encode, "UTF-8 cannot hold its text")
+        contents = {_place(records[index]): encoded[index] for index in encoded}  # of duplicates, the last is kept
+
         try:
             async with asyncio.timeout(deadline - time.monotonic()):
                 await self._log.create([])
                 await self._log.write([Note(place, content) for place, content in contents.items()])
         except (BrokerUnavailable, ConfigurationError, TimeoutError) as error:
-            return [InDoubt(one.message.id, f"it is not confirmed: {error!r}", error) for one in records]
-        return [rejected.get(index) or Confirmation(one.message.id) for index, one in enumerate(records)]
+            return [InDoubt(record.message.id, f"it is not confirmed: {error!r}", error) for record in records]
+
+        return [rejected.get(index) or Confirmation(record.message.id) for index, record in enumerate(records)]
 
     async def find(
         self, *, topic: str | None = None, group: str | None = None, message_id: str | None = None, limit: int = 100
     ) -> Sequence[DeadLetterRecord]:
-        return [_read(note) for note in await self._log.notes(place_of("dead", topic, group, message_id), limit)]
+        return [_decode(note) for note in await self._log.notes(place_of("dead", topic, group, message_id), limit)]
 
     async def scan(
         self, *, topic: str | None = None, group: str | None = None
@@ -50,7 +52,7 @@ class LogDeadLetters:
         async with aclosing(self._scan_notes(place_of("dead", topic, group, None))) as pages:
             async for notes in pages:
                 if notes:
-                    yield [_read(note) for note in notes]
+                    yield [_decode(note) for note in notes]
 
     def _scan_notes(self, pattern: str) -> AsyncGenerator[Sequence[Note], None]:
         if isinstance(self._log, PagedNotes):
@@ -66,30 +68,35 @@ class LogDeadLetters:
         return await remove_pages(records, self._remove, progress, PAGE)
 
     async def _remove(self, records: Sequence[DeadLetterRecord]) -> int:
-        asked = dict.fromkeys((_place(one), one.died_at) for one in records)
-        notes = await self._notes_at(list(dict.fromkeys(place for place, _ in asked)))
-        same = {note.place: note.revision for note in notes if (note.place, _died_at(note)) in asked}
-        removed = await self._log.write([Note(place, b"", revision) for place, revision in same.items()])
-        return len(removed) - removed.count(None)
+        requested = dict.fromkeys((_place(record), record.died_at) for record in records)
+        notes = await self._notes_at(list(dict.fromkeys(place for place, _ in requested)))
+        revisions = {note.place: note.revision for note in notes if (note.place, _died_at(note)) in requested}
+
+        results = await self._log.write([Note(place, b"", revision) for place, revision in revisions.items()])
+        return len(results) - results.count(None)
 
 
-def _place(dead: DeadLetterRecord) -> str:
-    return place_of("dead", dead.message.topic, dead.group, dead.message.id)
+def _place(record: DeadLetterRecord) -> str:
+    return place_of("dead", record.message.topic, record.group, record.message.id)
 
 
-def _content(dead: DeadLetterRecord) -> bytes:
-    facts = {"topic": dead.message.topic, "group": dead.group, **dead_letters.facts_of(dead, longest=LONGEST)}
-    traceback = shortened(dead.traceback, LONGEST_TRACEBACK)
+def _encode(record: DeadLetterRecord) -> bytes:
+    facts = {
+        "topic": record.message.topic,
+        "group": record.group,
+        **dead_letters.facts_of(record, longest=MAX_REASON_BYTES),
+    }
+    traceback = shortened(record.traceback, MAX_TRACEBACK_BYTES)
     if len(json.dumps(traceback)) <= MAX_ESCAPED_TRACEBACK:
         facts["traceback"] = traceback
 
-    return pack(facts, record_of(dead.message, 0))
+    return pack(facts, record_of(record.message, 0))
 
 
 def _died_at(note: Note) -> datetime:
-    return datetime.fromisoformat(values_in(note)["died-at"])
+    return datetime.fromisoformat(unpack_values(note)["died-at"])
 
 
-def _read(note: Note) -> DeadLetterRecord:
-    facts = values_in(note)
-    return dead_letters.record_of(message_of(facts["topic"], record_in(note)), facts["group"], facts)
+def _decode(note: Note) -> DeadLetterRecord:
+    facts = unpack_values(note)
+    return dead_letters.record_of(message_of(facts["topic"], unpack_record(note)), facts["group"], facts)

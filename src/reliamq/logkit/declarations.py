@@ -6,8 +6,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from math import inf
 
-from reliamq.logkit.catalog import declared
-from reliamq.logkit.codec import name_of
+from reliamq.logkit.catalog import read_declaration
+from reliamq.logkit.codec import encode_name
 from reliamq.logkit.contract import Log
 from reliamq.logkit.history import history_of
 from reliamq.parts.data_loss import REPORT_INTERVAL_SECONDS, report_data_loss
@@ -64,17 +64,17 @@ class RedeclaringStorage:
             report_data_loss(logger, f"topic '{topic}'", "the topic or its group is gone, and is declared again")
 
         if spec.foreign is None:  # another process may have declared the topic first, and published to it since
-            spec = replace(spec, groups=tuple(replace(member, start="earliest") for member in spec.groups))
+            spec = replace(spec, groups=tuple(replace(group_spec, start="earliest") for group_spec in spec.groups))
         await self._storage.declare([spec])
 
     async def _is_lost(self, spec: TopicSpec, group: str | None) -> bool:
         log = self._log_of(spec.name)
-        known = await declared(log, spec.name)
-        if known is None or not await history_of(log).exists(name_of(spec.name)):
+        declaration = await read_declaration(log, spec.name)
+        if declaration is None or not await history_of(log).exists(encode_name(spec.name)):
             return True
 
         # A group that an operator has removed is declared again only by its own workers
-        declared_groups = [member.name for member in spec.groups]
+        declared_groups = [group_spec.name for group_spec in spec.groups]
         if group is not None:
-            return group in declared_groups and name_of(group) not in known.groups
-        return bool(declared_groups) and not known.groups
+            return group in declared_groups and encode_name(group) not in declaration.groups
+        return bool(declared_groups) and not declaration.groups

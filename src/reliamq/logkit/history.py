@@ -1,4 +1,4 @@
-"""Lets a log tell the kit whether its broker may have gone back in time (S5). This is not part of the public API."""
+"""Lets a log report that its broker may have gone back in time (S5). This is not part of the public API."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -20,7 +20,7 @@ class Truncation:
 
 
 class History:
-    """What a log has as its attribute `history`. The defaults suit a broker that never uses a position twice.
+    """The optional attribute `history` of a log. The defaults suit a broker that never reuses a position.
 
     Args:
         epoch: Returns a number that changes whenever the log reconnects, because the server may then have older data.

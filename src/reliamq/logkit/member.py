@@ -1,7 +1,7 @@
-"""Keeps a member in its group, and divides the shares among the members.
+"""Maintains a consumer's group membership, and rebalances the partitions.
 
-One note lists the members of a group, each with its shares and the time until which it counts as alive.  Every member
-rewrites its own entry regularly.  It takes free shares up to its part of them, and hands over those beyond its part.
+One note lists the consumers of a group, each with its partitions and the expiry of its session. Every consumer renews
+its own entry with a periodic heartbeat. It acquires unassigned partitions up to its quota, and revokes those above it.
 """
 
 import asyncio
@@ -14,9 +14,9 @@ import uuid
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from reliamq.logkit.catalog import declared, trim
-from reliamq.logkit.codec import name_of, pack, place_of, values_in
-from reliamq.logkit.contract import BEYOND, Log, Note
+from reliamq.logkit.catalog import read_declaration, trim
+from reliamq.logkit.codec import encode_name, pack, place_of, unpack_values
+from reliamq.logkit.contract import END_OF_LOG, Log, Note
 from reliamq.logkit.ownership import Ownership
 from reliamq.logkit.settings import LogSettings
 from reliamq.parts.closing import CLOSE_SECONDS
@@ -25,22 +25,36 @@ from reliamq.runtime.tasks import background_tasks, end_tasks, run_shielded
 from reliamq.spi import BrokerUnavailable, ConfigurationError
 
 logger = logging.getLogger("reliamq.logkit")
-BEATS, QUICK_SECONDS = 10, 0.05
-"""A member renews its entry this often within its timeout.  While shares change hands, it looks more often."""
-SURE = 0.7
-"""For this part of its timeout after a renewal, a member is sure that no other member takes its shares."""
-WAIT_SECONDS, ROUND_SECONDS = 2.0, 12.0
-"""A share that is to be handed over waits WAIT_SECONDS for its handlers, and tries again every ROUND_SECONDS."""
+
+HEARTBEATS_PER_TIMEOUT = 10
+REBALANCE_POLL_SECONDS = 0.05
+"""The minimum interval between heartbeats while partitions are being reassigned."""
+SAFE_TIMEOUT_FRACTION = 0.7
+"""For this fraction of its timeout after a heartbeat, no other consumer can have acquired a consumer's partitions."""
+REVOKE_WAIT_SECONDS = 2.0
+"""How long a partition that is being revoked pauses and waits for its handlers, before it resumes delivering."""
+REVOKE_RETRY_SECONDS = 12.0
+"""The interval between attempts to revoke a busy partition."""
+
 Members = dict[str, dict[str, Any]]
 
 
-def members_in(note: Note, now: float) -> Members:
-    """Return the members that are alive, in the order in which they joined, each with `until` and `shares`."""
-    return {name: one for name, one in values_in(note)["members"].items() if one["until"] > now}
+def live_members(note: Note, now: float) -> Members:
+    """Return the live consumers in the order in which they joined, each with `until` and `shares`."""
+    return {name: entry for name, entry in unpack_values(note)["members"].items() if entry["until"] > now}
 
 
 class Member(Presence):
-    """Keeps one member in its group.  url: the broker's URL, for errors.  redeclare: repairs a wiped broker."""
+    """The group membership of one consumer.
+
+    Args:
+        log: The broker.
+        url: The URL of the broker, for error messages.
+        topic: The name of the topic.
+        group: The name of the group.
+        settings: The session timeout and the trim interval.
+        redeclare: Declares the topic and the group again if the broker has lost them.
+    """
 
     def __init__(
         self,
@@ -52,19 +66,24 @@ class Member(Presence):
         redeclare: Callable[[], Awaitable[None]],
     ) -> None:
         super().__init__(f"group '{group}' on '{topic}'", logger, ())
-        self._log, self._url, self._topic, self._settings = log, url, topic, settings
+        self._log = log
+        self._url = url
+        self._topic = topic
+        self._settings = settings
         self._name = f"{socket.gethostname()}-{os.getpid()}-{uuid.uuid4().hex[:8]}"
         self._place = place_of("group", topic, group)
         self.ownership = Ownership(log, topic, group, self, redeclare)
         self._redeclare = redeclare
         self._share_count = 0
         self._confirmed_until = 0.0
-        self._clock, self._renewed_at, self._surplus_since = 0.0, -float("inf"), 0.0
+        self._clock_offset = 0.0
+        self._renewed_at = -float("inf")
+        self._surplus_since = 0.0
 
     @property
     def is_sure(self) -> bool:
-        """True while no other member can have taken this member's shares (C3)."""
-        return time.monotonic() - self._renewed_at < self._settings.member_timeout_seconds * SURE
+        """Whether no other consumer can have acquired this consumer's partitions (C3)."""
+        return time.monotonic() - self._renewed_at < self._settings.member_timeout_seconds * SAFE_TIMEOUT_FRACTION
 
     def handed(self) -> int:
         return sum(share.handed for share in self.ownership.shares.values())
@@ -74,45 +93,51 @@ class Member(Presence):
 
     async def join(self) -> None:
         await self._read_declaration()
-        await self._set_clock()
+        await self._sync_clock()
+
         try:
-            async with background_tasks(self._trim_for_ever()):
-                while not self.is_idle():  # noqa: ASYNC110  # each turn asks the broker
-                    await asyncio.sleep(await self._beat())
+            async with background_tasks(self._trim_periodically()):
+                while not self.is_idle():  # noqa: ASYNC110  # each iteration polls the broker
+                    await asyncio.sleep(await self._heartbeat())
         finally:
             await run_shielded(self._leave())
 
     async def _read_declaration(self) -> None:
         await self._redeclare()
-        if (known := await declared(self._log, self._topic)) is None:
+        if (declaration := await read_declaration(self._log, self._topic)) is None:
             raise BrokerUnavailable(self._url, f"topic '{self._topic}' is not declared")
-        self._share_count = known.shares
+        self._share_count = declaration.shares
 
-    async def _set_clock(self) -> None:
-        """Learn the broker's time, so that the clocks of the workers need not agree."""
-        asked_at, extent = time.monotonic(), await self._log.measure(name_of(self._topic), 0, BEYOND)
-        if not self._clock or time.monotonic() - asked_at < 1:  # a slow answer would put this clock back
-            self._clock = extent.now - time.monotonic()
+    async def _sync_clock(self) -> None:
+        """Measure the offset of the broker's clock, so that the workers' clocks need not be synchronized."""
+        asked_at = time.monotonic()
+        extent = await self._log.measure(encode_name(self._topic), 0, END_OF_LOG)
+        if not self._clock_offset or time.monotonic() - asked_at < 1:  # a slow response would set this clock back
+            self._clock_offset = extent.now - time.monotonic()
 
-    async def _beat(self) -> float:
-        """Look at the group once, and return the seconds until the next time."""
+    async def _heartbeat(self) -> float:
+        """Run one heartbeat, and return the seconds until the next."""
         try:
-            if not await self._share_out():
-                return QUICK_SECONDS * random.uniform(1, 3)  # noqa: S311  # spreads load, no secret
-        except (BrokerUnavailable, ConfigurationError) as error:  # handlers may be running, so the shares are kept
+            if not await self._rebalance():
+                return REBALANCE_POLL_SECONDS * random.uniform(1, 3)  # noqa: S311  # jitter, not a secret
+        except (BrokerUnavailable, ConfigurationError) as error:  # handlers may be running, so the partitions are kept
             self.joined = self.is_sure
             self.fail(self.label, error)
-        return self._settings.member_timeout_seconds / BEATS
 
-    async def _share_out(self) -> bool:
-        """Renew this member's entry, and take or hand over shares.  Return whether it has exactly its part now."""
-        began, timeout, shares = time.monotonic(), self._settings.member_timeout_seconds, self.ownership.shares
+        return self._settings.member_timeout_seconds / HEARTBEATS_PER_TIMEOUT
+
+    async def _rebalance(self) -> bool:
+        """Renew this consumer's entry, and acquire or revoke partitions. Return whether it now has its exact quota."""
+        began = time.monotonic()
+        timeout = self._settings.member_timeout_seconds
+        shares = self.ownership.shares
+
         if not (notes := await self._log.notes(self._place, 1)):
             self.ownership.drop(list(shares.values()))
             await self._read_declaration()
             raise BrokerUnavailable(self._url, "the group is not declared")
 
-        entry = values_in(notes[0])["members"].get(self._name, {})
+        entry = unpack_values(notes[0])["members"].get(self._name, {})
         if entry.get("until", self._confirmed_until) < self._confirmed_until:
             self.ownership.report_loss(
                 "the group's stored state is older than its last write", entry["until"] - timeout
@@ -125,59 +150,66 @@ class Member(Presence):
         count = self._share_count
         listed = entry.get("shares")
         self.ownership.drop([share for share in shares.values() if share.number not in (listed or ())])
-        members = {**members_in(notes[0], began + self._clock), self._name: {"shares": list(shares)}}
-        part = count // len(members) + (list(members).index(self._name) < count % len(members))
-        free = set(range(count)).difference(*(one["shares"] for one in members.values()))
-        mine = sorted([*shares, *sorted(free)[: max(0, part - len(shares))]])
-        if mine != listed or began - self._renewed_at > timeout / BEATS / 2:
-            members[self._name] = {"until": began + self._clock + timeout, "shares": mine}
+
+        members = {**live_members(notes[0], began + self._clock_offset), self._name: {"shares": list(shares)}}
+        quota = count // len(members) + (list(members).index(self._name) < count % len(members))
+        unassigned = set(range(count)).difference(*(member["shares"] for member in members.values()))
+        assigned = sorted([*shares, *sorted(unassigned)[: max(0, quota - len(shares))]])
+
+        if assigned != listed or began - self._renewed_at > timeout / HEARTBEATS_PER_TIMEOUT / 2:
+            members[self._name] = {"until": began + self._clock_offset + timeout, "shares": assigned}
             if not all(await self._log.write([Note(self._place, pack({"members": members}), notes[0].revision)])):
                 return False
-            self._renewed_at, self.joined = began, True
+            self._renewed_at = began
+            self.joined = True
             self._confirmed_until = members[self._name]["until"]
-        if new := set(mine) - shares.keys():
-            await self.ownership.take(new, self._clock)
-            self.had_share = True
-        await self._retire(len(shares) - part)
-        await self.ownership.store(list(shares.values()))
-        return len(mine) == len(shares) == part
 
-    async def _retire(self, surplus: int) -> None:
-        """Let `surplus` shares deliver nothing more, and hand each over as soon as it has no deliveries left."""
+        if new := set(assigned) - shares.keys():
+            await self.ownership.take(new, self._clock_offset)
+            self.had_share = True
+
+        await self._revoke(len(shares) - quota)
+        await self.ownership.store(list(shares.values()))
+        return len(assigned) == len(shares) == quota
+
+    async def _revoke(self, surplus: int) -> None:
+        """Pause `surplus` partitions, and release each as soon as it has no unsettled deliveries."""
         now = time.monotonic()
         self._surplus_since = (self._surplus_since or now) if surplus > 0 else 0.0
-        waits = (now - self._surplus_since) % ROUND_SECONDS < WAIT_SECONDS
+        is_waiting = (now - self._surplus_since) % REVOKE_RETRY_SECONDS < REVOKE_WAIT_SECONDS
+
         shares = sorted(self.ownership.shares.values(), key=lambda share: (share.handed > 0, not share.retiring))
         for index, share in enumerate(shares):
-            share.retiring = index < surplus and (waits or not share.handed)
-        await self.ownership.hand_over([share for share in shares if share.retiring and not share.handed])
+            share.retiring = index < surplus and (is_waiting or not share.handed)
+
+        await self.ownership.release([share for share in shares if share.retiring and not share.handed])
         self.changed.set()
 
     async def _leave(self) -> None:
-        """Hand all shares over and leave the group, so that nobody has to wait for this member's timeout (C8)."""
+        """Release all partitions and leave the group, so that other consumers need not wait for the timeout (C8)."""
         shares = list(self.ownership.shares.values())
         try:
             async with asyncio.timeout(CLOSE_SECONDS):
                 if self.stopping or not self.handed():
-                    await self.ownership.hand_over(shares)
-                    await self._sign_out()
+                    await self.ownership.release(shares)
+                    await self._remove_entry()
         except (BrokerUnavailable, ConfigurationError, TimeoutError) as error:
-            logger.warning("%s: others get its shares only after its timeout: %r", self.label, error)
+            logger.warning("%s: its partitions are reassigned only after its timeout: %r", self.label, error)
         finally:
             self.ownership.drop(shares)
             await end_tasks(list(self.ownership.readers))
 
-    async def _sign_out(self) -> None:
+    async def _remove_entry(self) -> None:
         while notes := await self._log.notes(self._place, 1):
-            members = {name: one for name, one in members_in(notes[0], 0).items() if name != self._name}
+            members = {name: entry for name, entry in live_members(notes[0], 0).items() if name != self._name}
             if all(await self._log.write([Note(self._place, pack({"members": members}), notes[0].revision)])):
                 return
 
-    async def _trim_for_ever(self) -> None:
+    async def _trim_periodically(self) -> None:
         while True:
             await asyncio.sleep(self._settings.trim_interval_seconds)
             try:
-                await self._set_clock()
-                await trim(self._log, self._topic, list(self.ownership.shares), time.monotonic() + self._clock)
-            except (BrokerUnavailable, ConfigurationError) as error:  # nothing is lost by records that stay
+                await self._sync_clock()
+                await trim(self._log, self._topic, list(self.ownership.shares), time.monotonic() + self._clock_offset)
+            except (BrokerUnavailable, ConfigurationError) as error:  # untrimmed records do no harm
                 logger.warning("%s: finished messages cannot be removed now: %s", self.label, error)

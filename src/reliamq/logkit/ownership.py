@@ -1,6 +1,7 @@
-"""Takes shares, reads their logs, and stores their progress.
+"""Acquires partitions, reads their logs, and commits their progress.
 
-Each write of a share's progress names the revision before it.  So a member that has lost a share changes nothing (C12).
+Each commit is a compare-and-set on the previous revision, which fences off a consumer that has lost the partition
+(C12).
 """
 
 import asyncio
@@ -10,40 +11,50 @@ import uuid
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from math import inf
 
-from reliamq.logkit.catalog import progress_of, surviving_progress
-from reliamq.logkit.codec import name_of, record_in
+from reliamq.logkit.catalog import read_progress, surviving_progress
+from reliamq.logkit.codec import encode_name, unpack_record
 from reliamq.logkit.contract import Log, Note, Record
 from reliamq.logkit.history import history_of
-from reliamq.logkit.share import EARLY, PERIOD, Progress, Share
+from reliamq.logkit.share import PERIOD_SECONDS, RETURN_EARLY_SECONDS, Progress, Share
 from reliamq.parts.data_loss import REPORT_INTERVAL_SECONDS, report_data_loss
 from reliamq.parts.presence import Presence
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.spi import BrokerUnavailable, ConfigurationError
 
 logger = logging.getLogger("reliamq.logkit")
-AT_ONCE = 16  # so few retries return to the log together, because each may be large
+
+RETRY_BATCH_SIZE = 16  # small, because each retry may be large
 PROGRESS_LOST = "the stored progress is older than the last confirmed write"
 TRUNCATED = "messages that the group had already read are gone, so it resumes after the last surviving one"
 
 
 class Ownership:
-    """Keeps the shares of one member.  readers: the tasks that read them, until each has ended."""
+    """The partitions that one consumer owns.
+
+    Attributes:
+        shares: The partitions, by number.
+        readers: The tasks that read partitions. Each is listed until it has ended.
+    """
 
     def __init__(
         self, log: Log, topic: str, group: str, member: Presence, redeclare: Callable[[], Awaitable[None]]
     ) -> None:
-        self._log, self._topic, self._group, self._member = log, topic, group, member
-        self.shares, self.readers = dict[int, Share](), dict[asyncio.Task[None], Share]()
+        self._log = log
+        self._topic = topic
+        self._group = group
+        self._member = member
+        self.shares = dict[int, Share]()
+        self.readers = dict[asyncio.Task[None], Share]()
         self._writing = asyncio.Lock()
         self._redeclare = redeclare
         self._history = history_of(log)
         self._reported_at = -inf
-        self._confirmed: dict[str, Note] = {}  # the last progress that this member stored, also of former partitions
+        self._confirmed: dict[str, Note] = {}  # the last committed progress, also of partitions that were lost since
 
     async def take(self, numbers: Collection[int], clock: float) -> None:
-        """Become the owner of shares, and begin to read them.  clock: the broker's time minus the monotonic time."""
+        """Acquire partitions, and start reading them. `clock` is the broker's time minus the monotonic time."""
         epoch = self._history.epoch()
-        notes = await progress_of(self._log, self._topic, name_of(self._group), numbers)
+        notes = await read_progress(self._log, self._topic, encode_name(self._group), numbers)
 
         taken = []
         for note in notes:
@@ -53,64 +64,80 @@ class Ownership:
                 self.report_loss(TRUNCATED, truncation.stored_at)
             taken.append(progress.taken_by(uuid.uuid4().hex, time.monotonic() + clock))
 
-        claims = [Note(note.place, one.packed(), note.revision) for note, one in zip(notes, taken, strict=True)]
+        claims = [
+            Note(note.place, progress.packed(), note.revision) for note, progress in zip(notes, taken, strict=True)
+        ]
         for note, progress, revision in zip(notes, taken, await self._log.write(claims), strict=True):
             if revision is not None:
                 share = Share(note.place, revision, progress, clock)
                 reader = asyncio.create_task(self._read(share, epoch), name=note.place)
                 reader.add_done_callback(self.readers.pop)
-                self.shares[share.number] = self.readers[reader] = share
+                self.shares[share.number] = share
+                self.readers[reader] = share
 
     def _check_against_confirmed(self, note: Note) -> None:
-        """Report a loss if a partition's progress is behind what this member stored before it lost the partition."""
+        """Report a loss if a partition's progress is behind what this consumer stored before it lost the partition."""
         confirmed = self._confirmed.pop(note.place, None)
         stored = Progress.read(note)
         if confirmed is not None and stored.finished < Progress.read(confirmed).finished:
             self.report_loss(PROGRESS_LOST, stored.written_at or None)
 
-    async def hand_over(self, shares: Collection[Share]) -> None:
-        """Store that shares have no owner, and drop them.  No handler may be working on their messages."""
+    async def release(self, shares: Collection[Share]) -> None:
+        """Record that partitions have no owner, and drop them. None of their handlers may be running."""
         for share in shares:
             share.release_all()
-            share.retiring, share.progress.owner, share.version = True, "", share.version + 1
+            share.retiring = True
+            share.progress.owner = ""
+            share.version = share.version + 1
+
         try:
             await self.store(shares)
         finally:
             self.drop(shares)
 
     def drop(self, shares: Collection[Share]) -> None:
-        """Forget shares, and stop reading them."""
+        """Forget partitions, and stop reading them."""
         for reader, share in self.readers.items():
             if share in shares and self.shares.get(share.number) is share:
                 del self.shares[share.number]
                 reader.cancel()
 
     async def store(self, shares: Collection[Share]) -> Collection[Share]:
-        """Store the progress of shares, together with all that others wait to store.  Return the lost shares."""
+        """Commit the progress of partitions, together with all other pending commits. Return the lost partitions."""
         versions = [(share, share.version) for share in shares]
         async with self._writing:
-            while any(one.written < version and self.shares.get(one.number) is one for one, version in versions):
+            while any(
+                share.written < version and self.shares.get(share.number) is share for share, version in versions
+            ):
                 await self._write([share for share in self.shares.values() if share.written < share.version])
+
         return {share for share, version in versions if share.written < version}
 
     async def _write(self, shares: Sequence[Share]) -> None:
         versions = [share.version for share in shares]
         now = time.monotonic()
         notes = [Note(share.place, share.packed(now + share.clock), share.revision) for share in shares]
-        # A long retry is stored before the progress that calls its record finished
-        for share, leaving in [(share, list(share.leaving)) for share in shares if share.leaving]:
-            await self._log.write(leaving)
-            del share.leaving[: len(leaving)]
-        for share, version, note, revision in zip(shares, versions, notes, await self._log.write(notes), strict=True):
+
+        # A long retry must be stored before the progress that marks its record as finished
+        for share, pending_retries in [
+            (share, list(share.pending_retries)) for share in shares if share.pending_retries
+        ]:
+            await self._log.write(pending_retries)
+            del share.pending_retries[: len(pending_retries)]
+
+        revisions = await self._log.write(notes)
+        for share, version, note, revision in zip(shares, versions, notes, revisions, strict=True):
             if revision is None:
-                await self._find_owner(share)
+                await self._handle_conflict(share)
             else:
-                share.revision, share.written = revision, version
+                share.revision = revision
+                share.written = version
                 share.progress.written_at = now + share.clock
                 self._confirmed[share.place] = note
-        self._member.changed.set()  # a share may have waited for this to deliver more
 
-    async def _find_owner(self, share: Share) -> None:
+        self._member.changed.set()  # a partition may have been waiting for this commit to deliver more
+
+    async def _handle_conflict(self, share: Share) -> None:
         """Find out why a write of a partition's progress was refused."""
         notes = await self._log.notes(share.place, 1)
         if notes and notes[0].revision == share.revision:
@@ -119,7 +146,7 @@ class Ownership:
         self._reconcile(share, notes)
 
     def _reconcile(self, share: Share, notes: Sequence[Note]) -> None:
-        """Keep a partition only if its stored progress is this member's last confirmed write, or a later one.
+        """Keep a partition only if its stored progress is this consumer's last confirmed write, or a later one.
 
         A later write is one whose reply was lost. An earlier write means that the broker went back in time. The
         partition is then dropped, so that its next owner resumes from the progress that has survived (S5).
@@ -134,7 +161,7 @@ class Ownership:
             share.revision = notes[0].revision or 0
 
     def report_loss(self, evidence: str, since: float | None) -> None:
-        """Log a data loss, unless another partition of this member has just shown it."""
+        """Log a data loss, unless another partition of this consumer has just reported it."""
         now = time.monotonic()
         if now - self._reported_at >= REPORT_INTERVAL_SECONDS:
             self._reported_at = now
@@ -147,7 +174,7 @@ class Ownership:
         if not self._owns(share):
             return
 
-        topic = name_of(self._topic)
+        topic = encode_name(self._topic)
         if truncation := await self._history.truncation(
             topic, share.number, share.read_to, share.progress.stored_until
         ):
@@ -158,8 +185,8 @@ class Ownership:
         return self.shares.get(share.number) is share
 
     async def _read(self, share: Share, verified_epoch: int) -> None:
-        """Fill the window of a share until it is dropped."""
-        pause = RetryDelay(first=0.1)
+        """Fill the window of a partition until the partition is dropped."""
+        backoff = RetryDelay(first=0.1)
         has_failed = False
         while self._owns(share):
             try:
@@ -172,8 +199,8 @@ class Ownership:
                     await self._verify(share)
 
                 epoch = self._history.epoch()
-                records = await self._log.read(name_of(self._topic), share.number, share.read_after)
-                newest = self._history.newest_read(name_of(self._topic), share.number)
+                records = await self._log.read(encode_name(self._topic), share.number, share.read_after)
+                newest = self._history.newest_read(encode_name(self._topic), share.number)
                 # After a reconnect, the records may not follow those in the window
                 if self._history.epoch() != verified_epoch:
                     await self._verify(share)
@@ -183,15 +210,17 @@ class Ownership:
 
                 self._accept(share, records, newest)
                 has_failed = False
-                pause.reset()
-                while share.progress.period <= (due := int((time.monotonic() + share.clock + EARLY) // PERIOD)):
+                backoff.reset()
+                while share.progress.period <= (
+                    due := int((time.monotonic() + share.clock + RETURN_EARLY_SECONDS) // PERIOD_SECONDS)
+                ):
                     await self._return_retries(share, due)
-            except Exception as error:  # the worker hears of it, and this goes on trying
+            except Exception as error:  # the error is passed to the worker, and this task retries
                 if not isinstance(error, BrokerUnavailable | ConfigurationError):
-                    logger.exception("%s: share %d cannot be read", self._member.label, share.number)
-                self._member.fail(f"share {share.number} of {self._member.label}", error)
+                    logger.exception("%s: partition %d cannot be read", self._member.label, share.number)
+                self._member.fail(f"partition {share.number} of {self._member.label}", error)
                 has_failed = True
-                await asyncio.sleep(pause.longer())
+                await asyncio.sleep(backoff.longer())
 
     def _accept(self, share: Share, records: Sequence[Record], newest: int) -> None:
         """Add records to the window of a partition. `newest` is the latest storage time among them."""
@@ -199,26 +228,35 @@ class Ownership:
         if not records:
             return
 
-        # Only the last record that was read tells the time until which all earlier ones were stored
+        # The time bounds all earlier records only if the batch ends at the highest position that was read
         if records[-1].position == share.read_to:
             share.progress.stored_until = max(share.progress.stored_until, newest)
         self._member.changed.set()
 
     async def _return_retries(self, share: Share, last: int) -> None:
-        """Move some retries of the share's next period to its log.  A crash in between doubles them, and loses none.
+        """Move a batch of retries from the partition's next period back to its log.
 
-        last: the latest period that is due.  If the share has no retries at all, the periods before it are skipped.
+        A crash in between duplicates the retries, but loses none.
+
+        Args:
+            share: The partition.
+            last: The latest period that is due. If the partition has no retries at all, earlier periods are skipped.
         """
-        if share.leaving:  # some of these may belong to the period
+        if share.pending_retries:  # some of these may belong to the period
             await self.store([share])
+
         period = share.progress.period
-        if not (notes := await self._log.notes(f"{share.retries}.{period}.*", AT_ONCE)):
-            skips = period < last and not await self._log.count(f"{share.retries}.*.*")
-            share.progress.period, share.version = last if skips else period + 1, share.version + 1
+        notes = await self._log.notes(f"{share.retries}.{period}.*", RETRY_BATCH_SIZE)
+        if not notes:
+            can_skip = period < last and not await self._log.count(f"{share.retries}.*.*")
+            share.progress.period = last if can_skip else period + 1
+            share.version += 1
             return
-        answers = await self._log.append(name_of(self._topic), [record_in(note) for note in notes])
-        if moved := [note for note, answer in zip(notes, answers, strict=True) if isinstance(answer, int)]:
+
+        results = await self._log.append(encode_name(self._topic), [unpack_record(note) for note in notes])
+        if moved := [note for note, result in zip(notes, results, strict=True) if isinstance(result, int)]:
             await self._log.write([Note(note.place, b"", note.revision) for note in moved])
-        for answer in answers:
-            if isinstance(answer, Exception):
-                raise self._member.unavailable("a long retry cannot return to its log", answer)
+
+        for result in results:
+            if isinstance(result, Exception):
+                raise self._member.unavailable("a long retry cannot return to its log", result)

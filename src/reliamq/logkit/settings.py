@@ -1,4 +1,4 @@
-"""The settings that every backend on the kit has."""
+"""The settings that all backends built on the kit share."""
 
 from pydantic import Field
 
@@ -7,12 +7,14 @@ from reliamq.parts.settings import CheckedSettings, ShareCount
 
 
 class LogSettings(CheckedSettings):
-    """How a topic is divided, and how its members work.
+    """The partitioning of topics, and the timing of consumers.
 
-    shares: how many workers of a group can work at once on a new topic.  A topic keeps the number that it began with.
-        The documented name of this setting is `partitions`; both spellings are accepted.
-    member_timeout_seconds: after this time without a sign of life, a worker's shares go to the others.
-    trim_interval_seconds: how often workers remove the messages that are finished and older than the retention.
+    Attributes:
+        shares: The number of partitions of a new topic, and so the maximum number of active workers in a group. A topic
+            keeps its initial number. The documented name of this setting is `partitions`; both spellings are accepted.
+        member_timeout_seconds: The session timeout. After this time without a heartbeat, a worker's partitions are
+            reassigned.
+        trim_interval_seconds: How often workers delete the acknowledged messages that are older than the retention.
     """
 
     shares: ShareCount = 4

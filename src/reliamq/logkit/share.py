@@ -1,4 +1,4 @@
-"""Keeps what a member knows of one share, and the progress from which the next owner goes on.  Nothing here awaits."""
+"""The in-memory state of one partition, and the progress from which its next owner resumes. This does no I/O."""
 
 from __future__ import annotations
 
@@ -14,34 +14,40 @@ from zlib import crc32
 
 from pydantic_core import from_json, to_json
 
-from reliamq.logkit.codec import RETRY, carried_by, message_of, pack, record_of
+from reliamq.logkit.codec import RETRY_ATTRIBUTE, message_of, pack, record_of, retry_state_of
 from reliamq.logkit.contract import Note, Record
 from reliamq.parts.window import Entry, Room, Window
 from reliamq.spi import Message, Retry
 
-STRIDE = 1_000
-"""An owner delivers at most this many messages beyond its stored progress.  After a crash, these are the suspects."""
-READ_AHEAD, MOST_MESSAGES, MOST_BYTES = 250, 5_000, 8 * 2**20
-PERIOD, EARLY = 20, 10
-"""A long retry waits in a note, filed under the period of PERIOD seconds in which it is due.
+MAX_UNCOMMITTED = 1_000
+"""An owner delivers at most this many messages beyond its stored progress. After a crash, they count as redelivered."""
+READ_AHEAD = 250
+MAX_BUFFERED_MESSAGES = 5_000
+MAX_BUFFERED_BYTES = 8 * 2**20
+PERIOD_SECONDS = 20
+"""A long retry is stored in a note, under the period of this length in which it is due."""
+RETURN_EARLY_SECONDS = 10
+"""The retries of a period return to the log this long before the period begins.
 
-Such notes return to the log EARLY seconds before their period begins.  PERIOD + EARLY must not exceed
-`reliamq.parts.shares.LONG`, so that no note is added to a period that is returning.
+`PERIOD_SECONDS + RETURN_EARLY_SECONDS` must not exceed `reliamq.parts.shares.LONG`, so that no note is added to a
+period that is being returned.
 """
 
 
 @dataclass(slots=True)
 class Progress:
-    """Holds what a group has stored about one share.
+    """The committed state of one group in one partition. The field names are part of the storage format.
 
-    owner: who has the share; empty after a clean hand-over.
-    top: every record up to this position is finished, except those in `open`.  No later record is finished.
-    attempts: for a position: failures, crashes, begun, gave way, due time (Unix seconds), redelivered.
-    suspect_to: a process that died may have had the records up to this position.
-    suspects: how many of the records after that position it may have had as well.
-    period: the retries of all earlier periods are back in the log; 0: the share never had an owner.
-    stored_until: no record up to `top` was stored later, in Unix nanoseconds; 0: unknown. See `.history`.
-    written_at: when the owner wrote this progress, in Unix seconds by the broker's clock; 0: unknown.
+    Attributes:
+        owner: The current owner, or empty after a clean release.
+        top: Every record up to this position is finished, except those in `open`. No later record is finished.
+        open: The unfinished positions up to `top`.
+        attempts: By position: failures, crashes, begun, non-blocking, due time (Unix seconds), redelivered.
+        suspect_to: The records up to this position may have been in flight in a process that crashed.
+        suspects: How many records after that position may have been in flight as well.
+        period: The retries of all earlier periods are back in the log. 0 if the partition has never had an owner.
+        stored_until: No record up to `top` was stored later, in Unix nanoseconds, or 0 if unknown. See `.history`.
+        written_at: When the owner wrote this progress, in Unix seconds by the broker's clock, or 0 if unknown.
     """
 
     owner: str = ""
@@ -58,19 +64,20 @@ class Progress:
     def read(cls, note: Note) -> Progress:
         values = from_json(note.content)
         # An earlier version stores fewer fields, and a later one may store more
-        return cls(**{known.name: values[known.name] for known in fields(cls) if known.name in values})
+        return cls(**{spec.name: values[spec.name] for spec in fields(cls) if spec.name in values})
 
     def packed(self) -> bytes:
         return to_json(self)
 
     def taken_by(self, owner: str, now: float) -> Progress:
-        """Return the progress that a new owner stores.  If the last one died, its messages are suspects (C4)."""
-        taken = replace(self, owner=owner, period=self.period or int(now // PERIOD), written_at=now)
+        """Return the progress that a new owner stores. If the previous owner crashed, mark its messages (C4)."""
+        taken = replace(self, owner=owner, period=self.period or int(now // PERIOD_SECONDS), written_at=now)
         if self.owner:
-            taken.suspect_to, taken.suspects = max(self.suspect_to, self.top), STRIDE
+            taken.suspect_to = max(self.suspect_to, self.top)
+            taken.suspects = MAX_UNCOMMITTED
             taken.attempts = {
-                position: [failures, crashes + begun, False, gave_way, due, due <= now]
-                for position, (failures, crashes, begun, gave_way, due, *_) in self.attempts.items()
+                position: [failures, crashes + begun, False, non_blocking, due, due <= now]
+                for position, (failures, crashes, begun, non_blocking, due, *_) in self.attempts.items()
             }
         return taken
 
@@ -91,19 +98,34 @@ class Progress:
 
 
 class Share(Window[Message]):
-    """Keeps the window of a share's messages for as long as a member has the share.
+    """The window of one partition, for as long as a consumer owns it.
 
-    place, revision: of the note with its progress.  written: the `version` of the window that this note holds.
-    progress: kept up to date, except `open` and `top`, which `packed` works out.  owner: as it was taken.
-    clock: the broker's time minus the monotonic time.  leaving: the notes of long retries that are not stored yet.
+    Attributes:
+        place: The key of the note that holds the progress.
+        revision: The revision of that note.
+        written: The `version` of the window that the note holds.
+        progress: Kept current, except for `open` and `top`, which `packed` computes.
+        owner: The owner id with which the partition was acquired.
+        clock: The broker's time minus the monotonic time.
+        leaving: The notes of long retries that are not stored yet.
     """
 
     def __init__(self, place: str, revision: int, progress: Progress, clock: float) -> None:
         super().__init__()
-        self.place, self.number, self.revision = place, int(place.rpartition(".")[2]), revision
-        self.progress, self.clock, self.written, self.leaving = progress, clock, 0, list[Note]()
-        self.owner, self.retiring, self.settled, self.drained = progress.owner, False, asyncio.Event(), asyncio.Event()
-        self._unread, self._open, self._read_to = deque(progress.open), dict[int, None](), progress.top
+        self.place = place
+        self.number = int(place.rpartition(".")[2])
+        self.revision = revision
+        self.progress = progress
+        self.clock = clock
+        self.written = 0
+        self.pending_retries = list[Note]()
+        self.owner = progress.owner
+        self.retiring = False
+        self.settled = asyncio.Event()
+        self.drained = asyncio.Event()
+        self._unread = deque(progress.open)
+        self._open = dict[int, None]()
+        self._read_to = progress.top
 
     @property
     def window(self) -> Share:
@@ -111,8 +133,12 @@ class Share(Window[Message]):
 
     @property
     def wants_more(self) -> bool:
-        """True if so few messages wait in memory that more should be read (C10)."""
-        return len(self._ready) < READ_AHEAD and len(self._open) < MOST_MESSAGES and self._kept_bytes < MOST_BYTES
+        """Whether the buffer has room, so that more records should be read (C10)."""
+        return (
+            len(self._ready) < READ_AHEAD
+            and len(self._open) < MAX_BUFFERED_MESSAGES
+            and self._kept_bytes < MAX_BUFFERED_BYTES
+        )
 
     @property
     def read_to(self) -> int:
@@ -121,7 +147,7 @@ class Share(Window[Message]):
 
     @property
     def read_after(self) -> int:
-        """The position after which to read next.  It jumps over the records that earlier owners have finished."""
+        """The position after which to read next. It skips the records that earlier owners have finished."""
         return self._unread[0] - 1 if self._unread else self._read_to
 
     def fetched(self, records: Sequence[Record], topic: str, group: str) -> None:
@@ -129,38 +155,46 @@ class Share(Window[Message]):
         for record in records:
             if self._is_unfinished(record.position):
                 message = message_of(topic, record)
-                only_group, *attempts = carried_by(record) or (message.only_group,)
+                only_group, *attempts = retry_state_of(record) or (message.only_group,)
                 if only_group is None or only_group == group:
                     self._add(Entry(record.position, message.key, message.size, message), attempts)
                 else:
-                    self.version += 1  # so that the progress is stored on a quiet topic, too
+                    self.version += 1  # so that the progress is stored on an idle topic, too
+
         if not records:
-            self.progress.suspects = 0  # the process that died cannot have had later ones
+            self.progress.suspects = 0  # the process that crashed cannot have received later records
 
     def _is_unfinished(self, position: int) -> bool:
         while self._unread and self._unread[0] <= position:
             if (unread := self._unread.popleft()) == position:
                 return True
-            self.progress.attempts.pop(str(unread), None)  # somebody has deleted its record
-        is_new, self._read_to = position > self._read_to, max(position, self._read_to)
+            self.progress.attempts.pop(str(unread), None)  # its record was deleted externally
+
+        is_new = position > self._read_to
+        self._read_to = max(position, self._read_to)
         return is_new
 
     def _add(self, entry: Entry[Message], carried: list[Any]) -> None:
-        """Add a message with its attempts.  carried: the attempts in its record, if it was put off before."""
+        """Add a message with its attempt state. `carried` is the state in the record of a returned long retry."""
         progress = self.progress
         if progress.suspects and entry.position > progress.suspect_to:
-            progress.suspects, progress.suspect_to = progress.suspects - 1, entry.position
+            progress.suspects -= 1
+            progress.suspect_to = entry.position
+
         entry.redelivered = entry.position <= progress.suspect_to
         if stored := progress.attempts and progress.attempts.get(str(entry.position)):
             entry.failures, entry.crashes, _, entry.apart, due, entry.redelivered, *_ = stored
             entry.due = due and due - self.clock
         elif carried:
-            entry.failures, entry.crashes, entry.apart, entry.due = *carried[:2], True, carried[2] - self.clock
+            entry.failures, entry.crashes, due = carried
+            entry.apart = True
+            entry.due = due - self.clock
+
         self._open[entry.position] = None
         self.add(entry)
 
     def may_be_new(self, entry: Entry[Message]) -> bool:
-        if self.version - self.written >= STRIDE:
+        if self.version - self.written >= MAX_UNCOMMITTED:
             return False
         self.version += 1  # the caller now takes the message, which moves `top`
         return True
@@ -184,23 +218,25 @@ class Share(Window[Message]):
         if self.progress.attempts:
             self.progress.attempts.pop(str(entry.position), None)
 
-    def put_off(self, entry: Entry[Message], retry: Retry) -> None:
-        """Finish a message here, and keep it in a note until its period begins, so that it holds up nothing (C6)."""
-        due, record = time.monotonic() + self.clock + retry.delay.total_seconds(), record_of(entry.content, self.number)
+    def postpone(self, entry: Entry[Message], retry: Retry) -> None:
+        """Finish a message here, and store it in a note until its period begins, so that it blocks nothing (C6)."""
+        due = time.monotonic() + self.clock + retry.delay.total_seconds()
+        record = record_of(entry.content, self.number)
         carried = json.dumps([retry.delivery.group, entry.failures + retry.counts, entry.crashes, due])
-        content = pack({}, replace(record, attributes={**record.attributes, RETRY: carried}))
-        period = max(int(due // PERIOD), self.progress.period)
+        content = pack({}, replace(record, attributes={**record.attributes, RETRY_ATTRIBUTE: carried}))
+
+        period = max(int(due // PERIOD_SECONDS), self.progress.period)
         name = f"{entry.position}-{crc32(entry.content.id.encode())}"  # a position may be used again after a data loss
-        self.leaving.append(Note(f"{self.retries}.{period}.{name}", content))
+        self.pending_retries.append(Note(f"{self.retries}.{period}.{name}", content))
         self.finish(entry)
 
     @property
     def retries(self) -> str:
-        """How the places of this share's long retries begin."""
+        """The key prefix of this partition's long retries."""
         return f"retry.{self.place.partition('.')[2]}"
 
     def packed(self, now: float) -> bytes:
-        """Return the progress to store.  now: the broker's time."""
+        """Return the serialized progress. `now` is the broker's time."""
         top = max(self.progress.top, self._ready[0].position - 1) if self._ready else self._read_to
         unfinished = [*takewhile(top.__ge__, self._open), *self._unread]
         return replace(self.progress, top=top, open=unfinished, written_at=now).packed()

@@ -1,11 +1,11 @@
-"""Works out how far behind groups are, from their stored progress and the extents of the logs."""
+"""Computes the lag of consumer groups from their stored progress and the extents of the logs."""
 
 from collections.abc import Sequence
 
-from reliamq.logkit.catalog import Declared, declared, progress_of, surviving_progress
-from reliamq.logkit.codec import name_of, place_of
+from reliamq.logkit.catalog import TopicDeclaration, read_declaration, read_progress, surviving_progress
+from reliamq.logkit.codec import encode_name, place_of
 from reliamq.logkit.contract import Log
-from reliamq.logkit.member import members_in
+from reliamq.logkit.member import live_members
 from reliamq.spi import GroupStatus, MemberStatus, TopicSpec
 
 
@@ -16,29 +16,47 @@ class LogStatus:
         self._log = log
 
     async def read(self, topics: Sequence[TopicSpec]) -> Sequence[GroupStatus]:
-        found = [(spec, known) for spec in topics if (known := await declared(self._log, spec.name))]
-        groups = [(spec.name, group.name, known) for spec, known in found for group in spec.groups]
-        return [await self._of(topic, group, known) for topic, group, known in groups if name_of(group) in known.groups]
+        found = [
+            (spec, declaration) for spec in topics if (declaration := await read_declaration(self._log, spec.name))
+        ]
+        groups = [(spec.name, group.name, declaration) for spec, declaration in found for group in spec.groups]
+        return [
+            await self._read_group(topic, group, declaration)
+            for topic, group, declaration in groups
+            if encode_name(group) in declaration.groups
+        ]
 
-    async def _of(self, topic: str, group: str, known: Declared) -> GroupStatus:
-        log, times, unread = self._log, list[float](), 0
-        notes = await progress_of(log, topic, name_of(group), range(known.shares))
+    async def _read_group(self, topic: str, group: str, declaration: TopicDeclaration) -> GroupStatus:
+        log = self._log
+        notes = await read_progress(log, topic, encode_name(group), range(declaration.shares))
         stored = [(await surviving_progress(log, topic, note))[0] for note in notes]
+
+        unread = 0
+        oldest_times: list[float] = []
         for share, progress in enumerate(stored):
-            extent = await log.measure(name_of(topic), share, progress.top)
-            oldest = await log.measure(name_of(topic), share, progress.finished) if progress.open else extent
-            unread, now = unread + extent.count, extent.now
-            times += [] if oldest.first_at is None else [oldest.first_at]
-        away = await log.count(place_of("retry", topic, group, None, None, None))
-        members = [members_in(note, now) for note in await log.notes(place_of("group", topic, group), 1)]
+            extent = await log.measure(encode_name(topic), share, progress.top)
+            oldest = await log.measure(encode_name(topic), share, progress.finished) if progress.open else extent
+            unread += extent.count
+            now = extent.now
+            if oldest.first_at is not None:
+                oldest_times.append(oldest.first_at)
+
+        long_retries = await log.count(place_of("retry", topic, group, None, None, None))
+        short_retries = sum(due > now for progress in stored for _, _, _, _, due, *_ in progress.attempts.values())
+        members = [
+            MemberStatus(name, tuple(entry["shares"]))
+            for note in await log.notes(place_of("group", topic, group), 1)
+            for name, entry in live_members(note, now).items()
+        ]
+
         return GroupStatus(
             topic,
             group,
-            unfinished=unread + away + sum(len(one.open) for one in stored),
-            oldest_seconds=max(0.0, now - min(times)) if times else None,
-            retrying=away + sum(due > now for one in stored for _, _, _, _, due, *_ in one.attempts.values()),
+            unfinished=unread + long_retries + sum(len(progress.open) for progress in stored),
+            oldest_seconds=max(0.0, now - min(oldest_times)) if oldest_times else None,
+            retrying=long_retries + short_retries,
             dead_letters=await log.count(place_of("dead", topic, group, None)),
-            members=tuple(MemberStatus(name, tuple(one[name]["shares"])) for one in members for name in one),
-            # Among the unread records there may be replays and long retries of other groups
-            estimates=frozenset({"unfinished"} if unread and len(known.groups) > 1 else ()),
+            members=tuple(members),
+            # The unread records may include replays and long retries of other groups
+            estimates=frozenset({"unfinished"} if unread and len(declaration.groups) > 1 else ()),
         )

@@ -1,10 +1,10 @@
-"""Receives and settles the messages of one member's shares."""
+"""Receives and settles the messages of one consumer's partitions."""
 
 from collections.abc import Collection, Sequence
 from datetime import timedelta
 
 from reliamq.logkit.contract import ERA
-from reliamq.logkit.member import SURE, Member, logger
+from reliamq.logkit.member import SAFE_TIMEOUT_FRACTION, Member, logger
 from reliamq.logkit.share import Share
 from reliamq.parts.shares import LONG, ShareSubscription
 from reliamq.parts.window import Entry, Window
@@ -12,12 +12,13 @@ from reliamq.spi import ConfigurationError, Delivery, Message, Retry, Settlement
 
 
 class LogSubscription(ShareSubscription[Share, Message]):
-    """See `reliamq.spi.Subscription`.  While the member may have lost its shares, no handler runs."""
+    """See `reliamq.spi.Subscription`. No handler runs while the consumer may have lost its partitions."""
 
     def __init__(self, member: Member, group: str, lease: timedelta, timeout: float) -> None:
         super().__init__(member, member.ownership.shares, group, lease, logger)
-        # The worker renews three times in this time, and so stops its handlers before others may take the shares
-        self._member, self.lease_seconds = member, min(self.lease_seconds, 3 * (1 - SURE) * timeout)
+        self._member = member
+        # The worker renews three times per lease, so it stops its handlers before the partitions can be reassigned
+        self.lease_seconds = min(self.lease_seconds, 3 * (1 - SAFE_TIMEOUT_FRACTION) * timeout)
 
     def message(self, share: Share, entry: Entry[Message]) -> tuple[Message, str]:
         return entry.content, f"{share.number}/{entry.position % ERA}"
@@ -27,13 +28,13 @@ class LogSubscription(ShareSubscription[Share, Message]):
 
     def apply(self, settlement: Settlement, window: Window[Message], entry: Entry[Message]) -> None:
         if isinstance(settlement, Retry) and isinstance(window, Share):
-            gives_way = entry.key is None or not settlement.keep_order
-            if gives_way and settlement.delay > LONG:
-                return window.put_off(entry, settlement)
+            is_non_blocking = entry.key is None or not settlement.keep_order
+            if is_non_blocking and settlement.delay > LONG:
+                return window.postpone(entry, settlement)
         return super().apply(settlement, window, entry)
 
     async def write(self, shares: Collection[Share]) -> Collection[Share]:
         try:
             return await self._member.ownership.store(shares)
-        except ConfigurationError as error:  # this worked before, and somebody may give the right back
+        except ConfigurationError as error:  # this has worked before, so the permission may be restored
             raise self._member.unavailable("the progress cannot be stored", error) from error

@@ -1,3 +1,3 @@
-"""Code that most backends need, written once.  A backend may do without it, but not without `reliamq.spi`."""
+"""Optional building blocks for backends. Only `reliamq.spi` is required."""
 
-import reliamq.spi  # noqa: F401  # first, because it offers some of these parts too
+import reliamq.spi  # noqa: F401  # imported first, because it re-exports some of these modules' names

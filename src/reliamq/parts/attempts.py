@@ -1,4 +1,4 @@
-"""What a backend stores about the attempts to handle an unfinished message."""
+"""The attempt state that a backend stores for an unacknowledged message."""
 
 from __future__ import annotations
 
@@ -9,13 +9,15 @@ __all__ = ["NONE", "Attempts"]
 
 @dataclass(frozen=True, slots=True)
 class Attempts:
-    """What is known about the attempts to handle one message.  Each backend has its own way to store this.
+    """The attempt state of one message. Each backend stores it in its own way.
 
-    failures, crashes: how many attempts failed, and how many were begun and never settled.
-    begun: the start of a handler was stored, and its end was not.
-    gave_way: later messages of the key do not wait for this message.
-    due: Unix time in seconds before which the message must not be delivered; 0: it may be delivered at once.
-    redelivered: an earlier delivery was never settled, and may have started a handler.
+    Attributes:
+        failures: How many attempts failed.
+        crashes: How many attempts were started but never settled.
+        begun: Whether the start of a handler was recorded, but not its end.
+        gave_way: Whether the message is in a non-blocking retry, so that later messages with its key do not wait.
+        due: The Unix time in seconds before which the message must not be delivered, or 0 for no delay.
+        redelivered: Whether an earlier delivery was never settled, and may have started a handler.
     """
 
     failures: int = 0

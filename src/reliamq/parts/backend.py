@@ -1,4 +1,4 @@
-"""A backend that is made of the functions that open its storage, its publishers and its other parts."""
+"""A base class that assembles a backend from the functions that open its components."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ Settings = TypeVar("Settings", bound=NetworkSettings)
 
 @dataclass(eq=False, repr=False)
 class NetworkBackend(Generic[Settings]):
-    """A `reliamq.spi.Backend`, to which a subclass adds `name` and `capabilities`.
+    """A `reliamq.spi.Backend` for a networked broker. A subclass adds `name` and `capabilities`.
 
-    Each function gets `settings`.  `open_subscription` also gets the topic, the group and the lease.  After
-    `with_foreign`, it and `open_publisher` also get the keyword `foreign`.
+    Each function is called with `settings`. `open_subscription` is also passed the topic, the group and the lease.
+    After `with_foreign`, `open_subscription` and `open_publisher` are also passed the keyword argument `foreign`.
     """
 
     settings: Settings
@@ -40,7 +40,7 @@ class NetworkBackend(Generic[Settings]):
         return f"<{type(self).__name__} {self.url}>"
 
     def with_foreign(self, topics: Mapping[str, Foreign]) -> Any:
-        """Return a backend that knows topics of other programs; see `reliamq.spi.JoinsForeign.with_foreign`."""
+        """Return a copy that supports these external topics; see `reliamq.spi.JoinsForeign.with_foreign`."""
         joined = copy(self)
         joined.open_publisher = partial(self.open_publisher, foreign=topics)
         joined.open_subscription = partial(self.open_subscription, foreign=topics)
@@ -55,23 +55,24 @@ class NetworkBackend(Generic[Settings]):
         return self.open_publisher(self.settings)
 
     def subscription(self, topic: str, group: str, *, lease: timedelta) -> AbstractAsyncContextManager[Subscription]:
-        """Join a declared group as a new member; see `reliamq.spi.Backend.subscription`.
+        """Join a declared group as a new consumer; see `reliamq.spi.Backend.subscription`.
 
-        Raises ConfigurationError if the lease is not above zero.
+        Raises:
+            ConfigurationError: The lease is not positive.
         """
         check_lease(topic, group, lease)
         return self.open_subscription(self.settings, topic, group, lease)
 
     def dead_letters(self) -> AbstractAsyncContextManager[DeadLetters]:
-        """Open the dead letters of all topics; see `reliamq.spi.Backend.dead_letters`."""
+        """Open the dead-letter queue of all topics; see `reliamq.spi.Backend.dead_letters`."""
         return self.open_dead_letters(self.settings)
 
     def status(self) -> AbstractAsyncContextManager[StatusReader]:
-        """Open a reader that tells how far groups are behind; see `reliamq.spi.TellsStatus.status`."""
+        """Open a reader of consumer lag; see `reliamq.spi.TellsStatus.status`."""
         return self.open_status(self.settings)
 
 
 def check_lease(topic: str, group: str, lease: timedelta) -> None:
-    """Raise ConfigurationError if the lease of a subscription is not above zero."""
+    """Raise ConfigurationError if the lease of a subscription is not positive."""
     if lease <= timedelta():
-        raise ConfigurationError(f"group '{group}' on '{topic}': a lease of {lease} is over before it began")
+        raise ConfigurationError(f"group '{group}' on '{topic}': the lease must be greater than zero, not {lease}")

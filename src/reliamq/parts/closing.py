@@ -1,4 +1,4 @@
-"""Opens a broker's client completely or not at all.  Closes it in limited time, even when the task was cancelled."""
+"""Opens and closes a broker's client in bounded time, without leaking connections on cancellation."""
 
 from __future__ import annotations
 
@@ -30,11 +30,16 @@ to_its_end = run_shielded
 async def start_whole(
     starting: Coroutine[Any, Any, None], close: Callable[[], Coroutine[Any, Any, None]], what: str
 ) -> None:
-    """Run `starting`, which connects a client.  Raises its errors; then the caller must close the client.
+    """Connect a client, shielded from cancellation.
 
-    close: returns a coroutine that closes the client.  what: the name of the client, for the log.
-    Cancelled: the client connects all the same, and is then closed, because otherwise a connection could stay open.
-    If this takes longer than 5 seconds, it goes on in the background.
+    If connecting fails, the error propagates and the caller must close the client. If the call is cancelled, the client
+    finishes connecting and is then closed, because a connection could otherwise stay open. If that takes longer than 5
+    seconds, it continues in the background.
+
+    Args:
+        starting: The coroutine that connects the client.
+        close: Returns a coroutine that closes the client.
+        what: The name of the client, for the log.
     """
     task = asyncio.ensure_future(starting)
     try:
@@ -54,13 +59,16 @@ async def _close_after(starting: asyncio.Task[None], close: Callable[[], Corouti
 
 
 async def close_in_time(closing: Coroutine[Any, Any, None], what: str) -> None:
-    """Close a client, and wait up to 5 seconds for it.  what: the name of the client, for the log.
+    """Close a client, and wait for up to 5 seconds. Its errors are logged, not raised.
 
-    After that the client goes on closing by itself, because cancelling it would leave tasks and connections behind.
-    Errors of the client are logged and not raised.
+    After the timeout, closing continues in the background, because cancelling it would leak tasks and connections.
+
+    Args:
+        closing: The coroutine that closes the client.
+        what: The name of the client, for the log.
     """
     task = asyncio.ensure_future(closing)
     keep_until_it_ends(task)
     await run_shielded(asyncio.wait({task}, timeout=CLOSE_SECONDS))
     if not task.done():
-        logger.warning("%s has not closed within %s s; it goes on doing so", what, CLOSE_SECONDS)
+        logger.warning("%s has not closed within %s s; closing continues in the background", what, CLOSE_SECONDS)

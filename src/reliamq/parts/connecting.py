@@ -1,6 +1,6 @@
-"""Reads the URL and the certificates of a networked broker, and explains why a connection to it failed.
+"""Parses the URL of a networked broker, loads its certificates, and explains connection failures.
 
-Errors say what is wrong and never show a password.  Nothing here connects to the broker.
+Error messages never show a password. Nothing here connects to the broker.
 """
 
 from __future__ import annotations
@@ -33,8 +33,14 @@ __all__ = [
 class BrokerUrl:
     """The parts of a broker's URL: `scheme://[user:password@]host[:port],host[:port]…[/path][?setting=value]`.
 
-    servers: each as `host:port`.  path: decoded, without its first slash; None if there is no path.
-    query: the settings.  plain: only the scheme and the servers, for errors.
+    Attributes:
+        scheme: The scheme.
+        servers: Each server as `host:port`.
+        username: The decoded user name, or None.
+        password: The decoded password, or None.
+        path: The decoded path without its leading slash, or None.
+        query: The settings in the query string.
+        plain: Only the scheme and the servers, for error messages.
     """
 
     scheme: str
@@ -66,34 +72,40 @@ class Secured(Protocol):
 
 
 def read_url(url: str, *, default_port: int) -> BrokerUrl:
-    """Split a broker's URL into its parts.  Raises ConfigurationError that says what is wrong."""
+    """Split a broker's URL into its parts.
+
+    Raises:
+        ConfigurationError: The URL is invalid.
+    """
     try:
         parts = urlsplit(url)
     except ValueError:  # its text may contain the password
-        raise _unreadable(url.partition("://")[0]) from None
+        raise _unparsable(url.partition("://")[0]) from None
     if "@" not in parts.netloc and "@" in parts.path + parts.query + parts.fragment:
-        raise _unreadable(parts.scheme)
-    return _read(parts, default_port)
+        raise _unparsable(parts.scheme)
+    return _parse(parts, default_port)
 
 
-def _unreadable(scheme: str) -> ConfigurationError:
-    """Return the error for a URL that cannot be read.  It shows only the scheme."""
+def _unparsable(scheme: str) -> ConfigurationError:
+    """Return the error for a URL that cannot be parsed. It shows only the scheme."""
     return ConfigurationError(
-        f"{scheme}://: the URL cannot be read, and is not shown because it may be the password that breaks it: in user "
+        f"{scheme}://: the URL cannot be read, and is not shown because its password may be the cause: in user "
         "and password percent-encode '/' as %2F, '?' as %3F, '#' as %23, '[' as %5B, and elsewhere '@' as %40"
     )
 
 
-def _read(parts: SplitResult, default_port: int) -> BrokerUrl:
+def _parse(parts: SplitResult, default_port: int) -> BrokerUrl:
     credentials, _, hosts = parts.netloc.rpartition("@")
     _check_separators(parts, hosts, default_port)
-    hosts = "".join(hosts.split())  # some people write a space after each comma
+    hosts = "".join(hosts.split())  # allow a space after each comma
     plain = f"{parts.scheme}://{hosts}"
-    if parts.fragment and not credentials:  # it may be the end of a password whose host is missing
-        raise _unreadable(parts.scheme)
+
+    if parts.fragment and not credentials:  # the fragment may be the end of a password in a URL without a host
+        raise _unparsable(parts.scheme)
     if parts.fragment:
         raise ConfigurationError(f"{plain}: '#' has no meaning there; in a password write '%23'")
-    servers = tuple(_server(plain, host, default_port, bool(credentials)) for host in hosts.split(","))
+
+    servers = tuple(_parse_server(plain, host, default_port, bool(credentials)) for host in hosts.split(","))
     user, colon, password = credentials.partition(":")
     return BrokerUrl(
         scheme=parts.scheme,
@@ -121,30 +133,40 @@ def _check_separators(parts: SplitResult, hosts: str, default_port: int) -> None
     raise ConfigurationError(f"{parts.scheme}://: {fault}; write {example}")
 
 
-def _server(url: str, host: str, default_port: int, has_user: bool) -> str:
-    """Return `host` with its port or the default one, or raise ConfigurationError.  has_user: the URL has a user."""
+def _parse_server(url: str, host: str, default_port: int, has_user: bool) -> str:
+    """Return `host:port`, with the default port if `host` has none. Raise ConfigurationError if it is invalid."""
     name, colon, port = host.rpartition(":")
     if not colon or host.endswith("]"):  # an IPv6 address has colons of its own, in brackets
-        name, port = host, str(default_port)
+        name = host
+        port = str(default_port)
+
     if not name or not port.isdecimal() or not port.isascii() or not 0 < int(port) < 65536:
         scheme = url.partition("://")[0]
         if not has_user:  # it may be a user and a password without a host
             host = f"{host.partition(':')[0]}:***"
             url = f"{scheme}://{host}"
         example = f"{scheme}://host1:{default_port},host2:{default_port}"
-        raise ConfigurationError(f"{url}: '{host}' is no host:port; write {example}")
+        raise ConfigurationError(f"{url}: '{host}' is not a valid host:port; write {example}")
+
     return f"{name}:{port}"
 
 
 def values_of(parts: BrokerUrl, section: Mapping[str, object], forbidden: Mapping[str, str]) -> dict[str, object]:
-    """Return the settings from the URL and from `section`, the backend's part of the configuration.  The URL wins.
+    """Merge the settings of a URL with those of the configuration. The URL takes precedence.
 
-    forbidden: settings that nobody may set, each with the reason.  Raises ConfigurationError if one of them is set.
+    Args:
+        parts: The parsed URL.
+        section: The backend's section of the configuration.
+        forbidden: The settings that must not be set, each with the reason.
+
+    Raises:
+        ConfigurationError: A forbidden setting is set.
     """
     values: dict[str, object] = {**without_overridden_spelling(section, parts.query), **parts.query}
     for name, why in forbidden.items():
         if name in values:
             raise ConfigurationError(f"{parts.plain}: '{name}' cannot be set: {why}")
+
     values["servers"] = parts.servers
     if parts.username is not None:
         values["username"] = parts.username
@@ -154,21 +176,22 @@ def values_of(parts: BrokerUrl, section: Mapping[str, object], forbidden: Mappin
 
 
 def described(faults: Iterable[Mapping[str, Any]]) -> str:
-    """Return the errors that pydantic found in settings, in one line.
+    """Format pydantic's validation errors as one line.
 
-    faults: the result of `error.errors(include_input=False, include_url=False)`, which shows no values.
+    Args:
+        faults: The result of `error.errors(include_input=False, include_url=False)`, which contains no values.
     """
     return "; ".join(f"{'.'.join(str(part) for part in fault['loc'])}: {fault['msg']}" for fault in faults)
 
 
 def contradictions(settings: Secured) -> Iterator[str]:
-    """Yield a sentence for each pair of settings that do not fit together."""
+    """Yield an error message for each pair of conflicting settings."""
     files = [name for name in ("ca_file", "cert_file", "key_file") if getattr(settings, name)]
     if files and not settings.tls:
         scheme = settings.url.partition("://")[0]
         yield f"'{files[0]}' is set and the connection is not encrypted; write {scheme}s://"
     if settings.key_file and not settings.cert_file:
-        yield "'key_file' is set and 'cert_file' is not; a key alone proves nothing"
+        yield "'key_file' is set and 'cert_file' is not; a client key requires its certificate"
     if settings.username and not settings.password:  # the name is not shown, because it may be a token
         yield "the user has no password; write user:password@ or set 'password'"
     if settings.password and not settings.username:
@@ -176,25 +199,31 @@ def contradictions(settings: Secured) -> Iterator[str]:
 
 
 def tls_context(settings: Secured) -> ssl.SSLContext:
-    """Make the TLS context.  Raises ConfigurationError if a certificate or a key cannot be used."""
-    context = ssl.create_default_context(cafile=_readable(settings, "ca_file"))
-    certificate, key = _readable(settings, "cert_file"), _readable(settings, "key_file")
+    """Create the TLS context.
+
+    Raises:
+        ConfigurationError: A certificate or a key cannot be used.
+    """
+    context = ssl.create_default_context(cafile=_checked_path(settings, "ca_file"))
+    certificate = _checked_path(settings, "cert_file")
+    key = _checked_path(settings, "key_file")
     if certificate is not None:
         try:
-            context.load_cert_chain(certificate, key, password=lambda: "")  # otherwise OpenSSL asks on the terminal
+            context.load_cert_chain(certificate, key, password=lambda: "")  # otherwise OpenSSL prompts for a password
         except OSError as error:
             raise ConfigurationError(
                 f"{settings.url}: 'cert_file' ({certificate}) and 'key_file' ({key or 'the same file'}) do not hold a "
-                f"certificate and its key, PEM and not encrypted: {_said(error)}"
+                f"certificate and its key, PEM and not encrypted: {_describe_os_error(error)}"
             ) from error
     return context
 
 
-def _readable(settings: Secured, name: str) -> str | None:
-    """Return the path in the setting `name`, or None.  Raises ConfigurationError if the file cannot be used."""
+def _checked_path(settings: Secured, name: str) -> str | None:
+    """Return the path in the setting `name`, or None. Raise ConfigurationError if the file cannot be used."""
     path: str | None = getattr(settings, name)
     if path is None:
         return None
+
     try:
         with open(path, "rb"):
             pass
@@ -202,16 +231,18 @@ def _readable(settings: Secured, name: str) -> str | None:
             ssl.create_default_context(cafile=path)
     except OSError as error:
         what = "certificates in PEM format" if isinstance(error, ssl.SSLError) else "a file that can be read"
-        raise ConfigurationError(f"{settings.url}: '{name}' must name {what}; '{path}': {_said(error)}") from error
+        raise ConfigurationError(
+            f"{settings.url}: '{name}' must name {what}; '{path}': {_describe_os_error(error)}"
+        ) from error
     return path
 
 
-def _said(error: OSError) -> str:
+def _describe_os_error(error: OSError) -> str:
     return error.strerror or str(error)
 
 
 def causes_of(error: BaseException) -> list[BaseException]:
-    """Return the error and the errors that led to it, the latest first."""
+    """Return an exception and its chain of causes, outermost first."""
     causes = [error]
     while len(causes) < 10 and (cause := causes[-1].__cause__ or causes[-1].__context__) is not None:
         causes.append(cause)
@@ -219,15 +250,22 @@ def causes_of(error: BaseException) -> list[BaseException]:
 
 
 def why_no_connection(settings: Secured, cause: BaseException, scheme: str) -> str:
-    """Explain an error of TLS or of the network, or return "" for other errors.  scheme: of a URL without TLS."""
+    """Explain a TLS or network error, or return an empty string for any other error.
+
+    Args:
+        settings: The settings of the connection.
+        cause: The error.
+        scheme: The backend's URL scheme for connections without TLS.
+    """
     match cause:
         case ssl.SSLCertVerificationError(verify_message=fault):
             by = f"'{settings.ca_file}'" if settings.ca_file else "the system's authorities"
-            return f"its certificate is not accepted by {by} ({fault}); set 'ca_file', name it as it does"
+            advice = "set 'ca_file', and use a host name that the certificate lists"
+            return f"its certificate is not accepted by {by} ({fault}); {advice}"
         case ssl.SSLError(reason=reason):
-            return f"no TLS could be agreed ({reason}); use its TLS port, or {scheme}://"
+            return f"the TLS handshake failed ({reason}); use its TLS port, or {scheme}://"
         case socket.gaierror():
-            return "there is no host of that name"
+            return "the host name cannot be resolved"
         case ConnectionRefusedError():
-            return "nobody listens there"
+            return "connection refused"
     return ""

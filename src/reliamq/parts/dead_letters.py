@@ -1,4 +1,4 @@
-"""Turns what is known about a dead letter into texts that a broker stores beside its message, and back."""
+"""Converts the metadata of a dead letter to and from strings that a broker stores with the message."""
 
 from __future__ import annotations
 
@@ -19,8 +19,18 @@ T = TypeVar("T")
 def encode_each(
     records: Sequence[DeadLetterRecord], encode: Callable[[DeadLetterRecord], T], why: str
 ) -> tuple[dict[int, T], dict[int, Outcome]]:
-    """Return the encoded dead letters, and a rejection wherever `encode` raises ValueError, both by index."""
-    encoded, rejected = dict[int, T](), dict[int, Outcome]()
+    """Encode dead letters.
+
+    Args:
+        records: The dead letters.
+        encode: Encodes one record.
+        why: The start of the detail of a rejection.
+
+    Returns:
+        The encoded records, and a rejection for each record for which `encode` raised `ValueError`, both by index.
+    """
+    encoded = dict[int, T]()
+    rejected = dict[int, Outcome]()
     for index, record in enumerate(records):
         try:
             encoded[index] = encode(record)
@@ -30,10 +40,12 @@ def encode_each(
 
 
 def facts_of(record: DeadLetterRecord, *, longest: int) -> dict[str, str]:
-    """Return what is known about a dead letter, as texts to store beside its message.
+    """Return the metadata of a dead letter as strings.
 
-    longest: how many bytes the reason may have, and how many the traceback.  A longer reason loses its end, and a
-        longer traceback its least useful parts, because a broker might refuse the message with a huge text.
+    Args:
+        record: The dead letter.
+        longest: The maximum size in bytes of the reason, and of the traceback, so that the broker does not reject the
+            message. A longer reason is truncated, and a longer traceback loses its least useful parts.
     """
     return {
         "handler": record.handler,
@@ -46,7 +58,12 @@ def facts_of(record: DeadLetterRecord, *, longest: int) -> dict[str, str]:
 
 
 def record_of(message: Message, group: str, facts: Mapping[str, str]) -> DeadLetterRecord:
-    """Make a dead letter from `facts`, which `facts_of` made.  Raises KeyError or ValueError for others."""
+    """Build a dead letter from the result of `facts_of`.
+
+    Raises:
+        KeyError: A field is missing from `facts`.
+        ValueError: A field is invalid.
+    """
     return DeadLetterRecord(
         message=message,
         group=group,

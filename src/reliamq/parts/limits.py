@@ -1,4 +1,4 @@
-"""The optional ability of a backend to tell, without I/O, that its broker can never accept a message."""
+"""An optional protocol by which a backend reports, without I/O, that its broker can never accept a message."""
 
 from __future__ import annotations
 

@@ -1,9 +1,10 @@
-"""Reads and removes dead letters page by page, also in a store that is no `reliamq.spi.PagedDeadLetters`."""
+"""Reads and deletes dead letters in pages, even if the store does not implement `reliamq.spi.PagedDeadLetters`."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Hashable, Iterator, Sequence
+from math import ceil
 from typing import TypeVar
 
 from reliamq.spi.contracts import DeadLetterRecord, DeadLetters
@@ -13,31 +14,38 @@ __all__ = ["PAGE", "pages_by_limit", "pages_of", "remove_from", "remove_pages", 
 
 T = TypeVar("T")
 PAGE = 500
-PARTS = 20
-"""A store without pages may read all its dead letters for each removal, so it is asked at most so many times."""
+MAX_REMOVE_CALLS = 20
+"""A store without paging may read all its dead letters on each call of `remove`, so the calls are limited."""
 
 
 def unheard(count: int) -> None:
-    """Take the place of `progress` if nobody wants to know it."""
+    """Do nothing. This is the default `progress` callback."""
 
 
 def pages_of(items: Sequence[T], size: int = PAGE) -> Iterator[Sequence[T]]:
-    """Yield the items in their order, `size` at a time."""
+    """Yield the items in order, in pages of `size`."""
     return (items[start : start + size] for start in range(0, len(items), size))
 
 
 async def pages_by_limit(
     first: Callable[[int], Awaitable[Sequence[T]]], name_of: Callable[[T], Hashable]
 ) -> AsyncGenerator[Sequence[T], None]:
-    """Yield all items of a source that can only return its `first` so many, by asking for more and more."""
-    seen, limit = set[Hashable](), PAGE
+    """Yield pages from a source that supports only a limit, by querying it with increasing limits.
+
+    Args:
+        first: Returns the first items, up to the given limit.
+        name_of: Returns the identity of an item, so that it is yielded only once.
+    """
+    seen = set[Hashable]()
+    limit = PAGE
     while True:
         found = await first(limit)
         for page in pages_of(found):
-            if new := [one for one in page if name_of(one) not in seen]:
+            if new := [item for item in page if name_of(item) not in seen]:
                 seen.update(map(name_of, new))
                 yield new
             await asyncio.sleep(0)
+
         if len(found) < limit:
             return
         limit *= 10
@@ -46,7 +54,7 @@ async def pages_by_limit(
 async def remove_pages(
     records: Sequence[T], remove: Callable[[Sequence[T]], Awaitable[int]], progress: Callable[[int], None], size: int
 ) -> int:
-    """Call `remove` with `size` records at a time, and return the sum of its answers."""
+    """Call `remove` with pages of `size` records, and return the sum of its results."""
     removed = 0
     for page in pages_of(records, size):
         removed += await remove(page)
@@ -62,7 +70,7 @@ def scan_of(
         return store.scan(topic=topic, group=group)
     return pages_by_limit(
         lambda limit: store.find(topic=topic, group=group, limit=limit),
-        lambda one: (one.message.topic, one.group, one.message.id, one.died_at),
+        lambda record: (record.message.topic, record.group, record.message.id, record.died_at),
     )
 
 
@@ -72,4 +80,6 @@ async def remove_from(
     """Remove dead letters from any store; see `reliamq.spi.PagedDeadLetters.remove`."""
     if isinstance(store, PagedDeadLetters):
         return await store.remove(records, progress=progress)
-    return await remove_pages(records, store.remove, progress, max(PAGE, -(-len(records) // PARTS)))
+
+    page_size = max(PAGE, ceil(len(records) / MAX_REMOVE_CALLS))
+    return await remove_pages(records, store.remove, progress, page_size)

@@ -1,4 +1,4 @@
-"""How long to wait before something that failed is tried again."""
+"""Retries with exponential backoff, and waits with a timeout."""
 
 from __future__ import annotations
 
@@ -20,22 +20,24 @@ Pause = RetryDelay
 
 
 async def until_reached(ask: Callable[[], Awaitable[T]], what: str, logger: logging.Logger | OutageLog) -> T:
-    """Return the result of `ask`.  While `ask` raises BrokerUnavailable, wait and call it again.
+    """Return the result of an operation, retrying with backoff for as long as it raises `BrokerUnavailable`.
 
-    what: a text for the log that says what cannot be done meanwhile.
-    logger: gets a warning for each failure.  An `OutageLog` limits their rate, also across calls.
+    Args:
+        ask: The operation.
+        what: A description of the failure, for the log.
+        logger: Receives a warning for each failure. An `OutageLog` limits their rate, also across calls.
     """
-    pause = RetryDelay(first=0.1)
+    backoff = RetryDelay(first=0.1)
     while True:
         try:
             return await ask()
         except BrokerUnavailable as error:
-            logger.warning("%s, trying again: %s", what, error)
-            await asyncio.sleep(pause.longer())
+            logger.warning("%s; retrying: %s", what, error)
+            await asyncio.sleep(backoff.longer())
 
 
 async def wait_for_event(event: asyncio.Event, seconds: float) -> bool:
-    """Wait until the event is set, but no longer than `seconds`.  Return False if the time ran out."""
+    """Wait for an event for at most `seconds`. Return False on timeout."""
     try:
         async with asyncio.timeout(seconds):  # wait_for may swallow a cancel (Python 3.11)
             return await event.wait()

@@ -1,7 +1,7 @@
-"""Keeps a member in its group only while its worker needs messages.
+"""Keeps a consumer in its group only while its worker requests messages.
 
-The members of a group divide its shares among them.  A member that needs no messages leaves the group, so that other
-members get its shares.  It joins again when its worker asks for messages.
+The consumers of a group divide its partitions among them. An idle consumer leaves the group, so that its partitions are
+reassigned. It rejoins when its worker requests messages again.
 """
 
 from __future__ import annotations
@@ -19,20 +19,27 @@ from reliamq.spi.errors import BrokerUnavailable, ConfigurationError
 __all__ = ["REJOIN_SECONDS", "Presence"]
 
 IDLE_SECONDS = 2.0
-"""After this time without a request and without a message a member leaves its group."""
-REJOIN_SECONDS, LONGEST_REJOIN_SECONDS = 0.2, 15.0
+"""A consumer leaves its group after this time without a request and without a delivery."""
+REJOIN_SECONDS = 0.2
+MAX_REJOIN_SECONDS = 15.0
 
 
 class Presence(ABC):
-    """Lets one member join its group when its worker asks for messages, and leave it when the worker needs none.
+    """Manages the group membership of one consumer: it joins on demand, and leaves when idle.
 
-    label: names the member in the log.
-    failures: the exceptions that the client raises when the broker or the network fails.
-    rejoin_seconds: the pause before the member joins again after a failure; it doubles each time, up to 15 s.
-    changed: an event that wakes whoever waits for messages: some came, shares changed their owner, or something failed.
-    stopping: the subscription sets it to True when worker and handlers have stopped.  Then the member leaves for good.
-    joined: the backend sets this to True when the member is in its group.  It is False again when `join` ends.
-    had_share: the backend sets this to True when the member gets a share.  It is False again when the member rejoins.
+    Args:
+        label: The name of the consumer in the log.
+        logger: The logger of the backend.
+        failures: The exceptions that the client raises when the broker or the network fails.
+        rejoin_seconds: The delay before rejoining after a failure. It doubles each time, up to 15 s.
+
+    Attributes:
+        changed: Wakes the tasks that wait for messages. It is set when messages arrive, when partitions are reassigned,
+            and on failure.
+        stopping: Set by the subscription when the worker and its handlers have stopped. The consumer then leaves
+            permanently.
+        joined: Set by the backend when the consumer is in its group. It is reset when `join` ends.
+        had_share: Set by the backend when the consumer is assigned a partition. It is reset before rejoining.
     """
 
     def __init__(
@@ -43,110 +50,129 @@ class Presence(ABC):
         *,
         rejoin_seconds: float = REJOIN_SECONDS,
     ) -> None:
-        self.label, self._logger, self._rejoin_seconds = label, logger, rejoin_seconds
+        self.label = label
+        self._logger = logger
+        self._rejoin_seconds = rejoin_seconds
         self._failures: tuple[type[Exception], ...] = (*failures, BrokerUnavailable, ConfigurationError)
         self.changed = asyncio.Event()
-        self.stopping = self.joined = self.had_share = self._has_worked = False
+        self.stopping = False
+        self.joined = False
+        self.had_share = False
+        self._has_worked = False
         self._wanted = asyncio.Event()
-        self._busy, self._asked_at = 0, time.monotonic()
+        self._busy = 0
+        self._last_request_at = time.monotonic()
         self._failure: BrokerUnavailable | ConfigurationError | None = None
 
-    # --- what the backend does -------------------------------------------------------------------------------------
+    # --- implemented by the backend --------------------------------------------------------------------------------
 
     @abstractmethod
     async def join(self) -> None:
         """Join the group, stay until `is_idle` returns True, and leave the group.
 
-        Raises BrokerUnavailable, ConfigurationError, and the errors in `failures`.  Cancelled: the group is left.
+        If the call is cancelled, it leaves the group. It may raise `BrokerUnavailable`, `ConfigurationError`, and the
+        exceptions in `failures`.
         """
 
     @abstractmethod
     def handed(self) -> int:
-        """Return how many unsettled deliveries this member has."""
+        """Return the number of this consumer's unsettled deliveries."""
 
     @abstractmethod
     def unavailable(self, what: str, error: BaseException) -> BrokerUnavailable:
-        """Make the error that callers get when the broker fails.  what: what failed, for the text."""
+        """Return the error that callers receive when the broker fails. `what` describes the failed operation."""
 
     @property
     def is_sure(self) -> bool:
-        """False while others may have taken all shares of this member.  Then nothing is delivered or started (C3)."""
+        """Whether the partition assignment is certainly still valid. If not, nothing is delivered or started (C3)."""
         return True
 
-    # --- who asks --------------------------------------------------------------------------------------------------
+    # --- demand ----------------------------------------------------------------------------------------------------
 
     @contextmanager
     def asking(self) -> Iterator[None]:
-        """Make `stay` join the group, and not leave it while the `with` block waits for messages."""
+        """Make `stay` join the group, and remain in it while the `with` block waits for messages."""
         self._wanted.set()
         with self.telling():
             yield
 
     @contextmanager
     def telling(self) -> Iterator[None]:
-        """Stay in the group while the `with` block settles deliveries, so that no other member gets them again."""
+        """Remain in the group while the `with` block settles deliveries, so that they are not redelivered elsewhere."""
         self._busy += 1
         try:
             yield
         finally:
             self._busy -= 1
-            self._asked_at = time.monotonic()
+            self._last_request_at = time.monotonic()
 
     def abandon(self) -> None:
-        """After deliveries lost their leases, let the member leave its group as soon as it is idle, without a pause."""
-        self._asked_at = time.monotonic() - IDLE_SECONDS
+        """After leases have expired, let the consumer leave its group as soon as it is idle, with no grace period."""
+        self._last_request_at = time.monotonic() - IDLE_SECONDS
         self.changed.set()
 
     def is_idle(self) -> bool:
-        """Return whether the member may leave: its worker has stopped, or has no deliveries and wanted none lately."""
+        """Return whether the consumer may leave: its worker has stopped, or has no deliveries and no recent request."""
         return self.stopping or (
-            not self._busy and not self.handed() and time.monotonic() - self._asked_at >= IDLE_SECONDS
+            not self._busy and not self.handed() and time.monotonic() - self._last_request_at >= IDLE_SECONDS
         )
 
-    # --- what keeps it away ----------------------------------------------------------------------------------------
+    # --- failures --------------------------------------------------------------------------------------------------
 
     def fail(self, what: str, error: BaseException) -> None:
-        """Let the next `check` raise BrokerUnavailable.  what: what failed, for the text of the error.
+        """Make the next call of `check` raise `BrokerUnavailable`.
 
-        Until the member has had a share, a ConfigurationError, such as a missing right, is raised as it is, and ends
-        the worker.  Later the worker waits instead, because somebody may give the right back.
+        Until the consumer has had a partition, a `ConfigurationError` such as a missing permission is raised unchanged,
+        and stops the worker. After that, the worker retries instead, because the permission may be restored.
+
+        Args:
+            what: The failed operation, for the error message.
+            error: The cause.
         """
-        starts = not (self._has_worked or self.had_share)
-        self._failure = error if starts and isinstance(error, ConfigurationError) else self.unavailable(what, error)
+        is_starting = not (self._has_worked or self.had_share)
+        if is_starting and isinstance(error, ConfigurationError):
+            self._failure = error
+        else:
+            self._failure = self.unavailable(what, error)
         self.changed.set()
 
     def check(self) -> None:
-        """Raise the latest error that `fail` was told of, if there is one, and forget it."""
-        failure, self._failure = self._failure, None
+        """Raise and clear the latest error that was passed to `fail`, if any."""
+        failure = self._failure
+        self._failure = None
         if failure is not None:
             raise failure
 
-    # --- in the group ----------------------------------------------------------------------------------------------
+    # --- membership ------------------------------------------------------------------------------------------------
 
     async def stay(self) -> None:
-        """Until cancelled, join the group whenever the worker asks for messages, and leave it when it needs none."""
-        pause = RetryDelay(first=self._rejoin_seconds, ceiling=LONGEST_REJOIN_SECONDS)
+        """Until cancelled, join the group whenever the worker requests messages, and leave it when idle."""
+        backoff = RetryDelay(first=self._rejoin_seconds, ceiling=MAX_REJOIN_SECONDS)
         while not self.stopping:  # the client may have swallowed the cancellation
             await self._wanted.wait()
-            began, self._has_worked = time.monotonic(), self._has_worked or self.had_share
+            began = time.monotonic()
+            self._has_worked = self._has_worked or self.had_share
             self.had_share = False
-            if await self._joined() or self.stopping:
-                if not self._busy:  # otherwise somebody asked while the member left
+
+            if await self._run_membership() or self.stopping:
+                if not self._busy:  # otherwise a request arrived while the consumer was leaving
                     self._wanted.clear()
                 continue
-            if self.had_share or time.monotonic() - began > LONGEST_REJOIN_SECONDS:
-                pause.reset()
-            await asyncio.sleep(pause.longer())
 
-    async def _joined(self) -> bool:
+            if self.had_share or time.monotonic() - began > MAX_REJOIN_SECONDS:
+                backoff.reset()
+            await asyncio.sleep(backoff.longer())
+
+    async def _run_membership(self) -> bool:
+        """Run `join`, and return whether it ended without an error."""
         try:
             await self.join()
         except self._failures as error:
-            self._logger.warning("%s: out of the group, joining again: %s", self.label, error)
+            self._logger.warning("%s: out of the group, rejoining: %s", self.label, error)
             self.fail(self.label, error)
-        except Exception as error:  # a fault in the code: the worker must hear of it, and not wait for ever
-            self._logger.exception("%s: out of the group, joining again", self.label)
-            self.fail(f"the member of {self.label} failed", error)
+        except Exception as error:  # a bug must reach the worker, which would otherwise wait forever
+            self._logger.exception("%s: out of the group, rejoining", self.label)
+            self.fail(f"the consumer of {self.label} failed", error)
         else:
             return True
         finally:

@@ -1,4 +1,4 @@
-"""The settings that every networked backend has, and one way to check all of them."""
+"""The settings that all networked backends share, and their validation."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from reliamq.spi.errors import ConfigurationError
 __all__ = ["CheckedSettings", "NetworkSettings", "ShareCount", "refuse_boolean_as_number"]
 
 
-def _number(given: object) -> object:
-    """Turn digits from a URL into a number, which pydantic does not do for a `Literal`."""
+def _parse_digits(given: object) -> object:
+    """Convert digits from a URL to an int, which pydantic does not do for a `Literal`."""
     return int(given) if isinstance(given, str) and given.isascii() and given.isdecimal() else given
 
 
-ShareCount = Annotated[Literal[1, 2, 4, 8, 16, 32, 64], BeforeValidator(_number)]
-"""Into how many shares the messages of a group are divided; each has one worker at a time."""
+ShareCount = Annotated[Literal[1, 2, 4, 8, 16, 32, 64], BeforeValidator(_parse_digits)]
+"""The number of partitions. Each partition has one consumer per group at a time."""
 
 
 def refuse_boolean_as_number(model: type[BaseModel], value: object, info: ValidationInfo) -> object:
@@ -34,38 +34,49 @@ def refuse_boolean_as_number(model: type[BaseModel], value: object, info: Valida
 
 
 class CheckedSettings(BaseModel):
-    """Settings of a backend that refuse unknown names, and whose errors show no values."""
+    """The base class of a backend's settings. It rejects unknown names, and its errors show no values."""
 
     model_config = ConfigDict(extra="forbid", frozen=True, hide_input_in_errors=True)
     _refuse_boolean_as_number = field_validator("*", mode="before")(classmethod(refuse_boolean_as_number))
 
     def contradictions(self) -> Iterator[str]:
-        """Yield a sentence for each pair of settings that do not fit together."""
+        """Yield an error message for each pair of conflicting settings."""
         yield from ()
 
     @classmethod
     def checked(cls, broker: str, url: str, values: Mapping[str, object]) -> Self:
-        """Make settings from `values`.  Raises ConfigurationError that names what is wrong, and shows no password.
+        """Validate `values`, and return the settings.
 
-        broker: the name of the broker, for people.  url: the URL without secrets.
+        Args:
+            broker: The name of the broker, for error messages.
+            url: The URL without secrets, for error messages.
+            values: The settings by name.
+
+        Raises:
+            ConfigurationError: A setting is invalid. The message names it, and shows no password.
         """
         try:
             settings = cls.model_validate(values)
         except ValidationError as error:
             faults = described(error.errors(include_input=False, include_url=False))
             raise ConfigurationError(f"{url}: settings of {broker}: {faults}") from error
+
         for fault in settings.contradictions():
             raise ConfigurationError(f"{url}: {fault}")
         return settings
 
 
 class NetworkSettings(CheckedSettings):
-    """Where the servers of a broker are, and how to connect to them.
+    """The addresses of a broker's servers, and how to connect to them.
 
-    servers: `host:port` of each server that the URL names.
-    username, password: for signing in.
-    tls: whether to encrypt.  ca_file: the authorities to trust; None: those of the system.  cert_file, key_file: the
-        client's own certificate and its key.
+    Attributes:
+        servers: `host:port` of each server in the URL.
+        username: The user name for authentication.
+        password: The password for authentication.
+        tls: Whether to use TLS.
+        ca_file: The certificate authorities to trust. If None, those of the system are used.
+        cert_file: The client certificate.
+        key_file: The private key of the client certificate.
     """
 
     servers: tuple[str, ...]
@@ -87,7 +98,11 @@ class NetworkSettings(CheckedSettings):
         return 0
 
     def ssl_context(self) -> ssl.SSLContext | None:
-        """Return the TLS context, or None without TLS.  Raises ConfigurationError for unusable certificates."""
+        """Return the TLS context, or None without TLS.
+
+        Raises:
+            ConfigurationError: A certificate or a key cannot be used.
+        """
         return tls_context(self) if self.tls else None
 
     def contradictions(self) -> Iterator[str]:

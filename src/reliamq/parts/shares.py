@@ -1,7 +1,7 @@
-"""A subscription for brokers that give each member whole shares of a group's messages, such as partitions or queues.
+"""A subscription for brokers that assign whole partitions ("shares") to consumers.
 
-Each share has a `reliamq.parts.window.Window`, which decides which message is delivered next.  Before
-`ShareSubscription.settle` returns, the backend stores what changed in the windows (C1).
+Each partition has a `reliamq.parts.window.Window`, which decides which message is delivered next. The backend persists
+the changes of the windows before `ShareSubscription.settle` returns (C1).
 """
 
 from __future__ import annotations
@@ -26,29 +26,31 @@ from reliamq.spi.outcomes import Ack, Release, Retry, Settlement
 
 __all__ = ["PostponingSubscription", "Share", "ShareSubscription", "foreign_message", "present", "receipt_of"]
 
-WATCH_SECONDS = 0.2
+LEASE_CHECK_SECONDS = 0.2
 LONG = timedelta(seconds=30)
-"""A message that gives way for longer than this waits outside its share."""
-REMEMBERED = 10_000  # settled receipts at least, so that settling twice is not reported as too late
+"""A non-blocking retry with a longer delay is stored outside its partition."""
+MIN_REMEMBERED_RECEIPTS = 10_000
+"""At least this many settled receipts are remembered, so that a repeated settlement is not reported as late."""
 MANY_DELAYED = 400
 """This many delayed messages nearly fill the smallest default read-ahead buffer of a partition."""
 DELAYED_CHECK_SECONDS = 2.0
 DELAYED_LOG_SECONDS = 60.0
-DELAYED = (
+DELAYED_WARNING = (
     "group '%s': %d messages of partition %d wait in memory for a retry, a rate limit or a circuit breaker, and may "
     "block later messages of other keys; give a handler that waits its own group, or use non-blocking retries"
 )
 Receipt = tuple[int, int, int]
-"""The share, the position in it, and the number of the delivery."""
+"""The partition, the position in it, and the number of the delivery."""
 Content = TypeVar("Content")
 
 
 class Share(Protocol[Content]):
-    """One share that a member has or waits for.
+    """A partition that a consumer owns or is waiting for.
 
-    number: tells the share from the others of its group.
-    retiring: True if another member wants the share.  Then no message is delivered, and no handler starts.
-    settled: an event that is set whenever a delivery ends.
+    Attributes:
+        number: Identifies the partition within its group.
+        retiring: Whether the partition is being revoked. If so, no message is delivered and no handler starts.
+        settled: Set whenever a delivery ends.
     """
 
     number: int
@@ -57,7 +59,7 @@ class Share(Protocol[Content]):
 
     @property
     def window(self) -> Window[Content] | None:
-        """The messages of the share.  None while another member has the share, which may change at any time."""
+        """The buffered messages, or None while another consumer owns the partition. This may change at any time."""
         ...
 
 
@@ -65,37 +67,53 @@ S = TypeVar("S", bound=Share[Any])
 
 
 class ShareSubscription(ABC, Generic[S, Content]):
-    """A `reliamq.spi.Subscription`, to which a backend adds `message` and `write`.
+    """A `reliamq.spi.Subscription` over partitions. A backend implements `message` and `write`.
 
-    shares: those that its member has or waits for, by their `number`.
+    Args:
+        presence: The consumer's group membership.
+        shares: The partitions that the consumer owns or is waiting for, by `number`.
+        group: The name of the consumer group.
+        lease: How long a delivery lasts without renewal.
+        logger: The logger of the backend.
     """
 
     def __init__(
         self, presence: Presence, shares: dict[int, S], group: str, lease: timedelta, logger: logging.Logger
     ) -> None:
-        self.lease_seconds = self._lease = lease.total_seconds()
-        self._presence, self._shares, self._group, self._logger = presence, shares, group, logger
-        self._hands = itertools.count(1)
-        self._applied: dict[Receipt, S] = {}  # the window knows, and the broker does not yet
-        self._settled, self._settled_earlier = set[Receipt](), set[Receipt]()
-        self._first = 0
+        self._lease = lease.total_seconds()
+        self.lease_seconds = self._lease
+        self._presence = presence
+        self._shares = shares
+        self._group = group
+        self._logger = logger
+        self._delivery_numbers = itertools.count(1)
+        self._applied: dict[Receipt, S] = {}  # settled in the window, but not yet on the broker
+        self._settled = set[Receipt]()
+        self._settled_earlier = set[Receipt]()
+        self._rotation = 0
         self._check_delayed_at = 0.0
 
-    # --- what the backend does -------------------------------------------------------------------------------------
+    # --- implemented by the backend --------------------------------------------------------------------------------
 
     @abstractmethod
     def message(self, share: S, entry: Entry[Content]) -> tuple[Message, str]:
-        """Return the message of an entry, and a text that tells people where the broker keeps it."""
+        """Return the message of an entry, and its human-readable position on the broker."""
 
     @abstractmethod
     async def write(self, shares: Collection[S]) -> Collection[S]:
-        """Store on the broker what changed in the windows of these shares.  Return those that the member has lost.
+        """Persist the changes of these partitions' windows on the broker.
 
-        Raises BrokerUnavailable.  Cancelled: the windows keep their changes, and the next call stores them.
+        If the call is cancelled, the windows keep their changes, and the next call persists them.
+
+        Returns:
+            The partitions that the consumer has lost.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached.
         """
 
     def apply(self, settlement: Settlement, window: Window[Content], entry: Entry[Content]) -> None:
-        """Tell a window how the delivery of one of its messages ended."""
+        """Apply a settlement to the window that holds its message."""
         if isinstance(settlement, Ack):
             window.finish(entry)
         elif isinstance(settlement, Release):
@@ -106,13 +124,13 @@ class ShareSubscription(ABC, Generic[S, Content]):
 
     @property
     def joined(self) -> bool:
-        """True while this member is in its group; see `reliamq.spi.TellsJoined`."""
+        """Whether this consumer is in its group; see `reliamq.spi.TellsJoined`."""
         return self._presence.joined
 
     # --- receiving -------------------------------------------------------------------------------------------------
 
     async def receive(self, limit: int, *, max_bytes: int, wait: timedelta) -> Sequence[Delivery]:
-        """Return deliveries from all shares of this member, as `reliamq.spi.Subscription.receive` promises."""
+        """Return deliveries from all partitions of this consumer; see `reliamq.spi.Subscription.receive`."""
         deadline = time.monotonic() + wait.total_seconds()
         with self._presence.asking():
             while limit > 0:
@@ -126,31 +144,37 @@ class ShareSubscription(ABC, Generic[S, Content]):
         return ()
 
     def _open(self) -> Iterable[tuple[S, Window[Content]]]:
-        """Yield the shares from which messages may be delivered."""
-        for share in self._shares.values() if self._presence.is_sure else ():
+        """Yield the partitions from which messages may be delivered."""
+        if not self._presence.is_sure:
+            return
+
+        for share in self._shares.values():
             if not share.retiring and (window := share.window) is not None:
                 yield share, window
 
     def _take(self, limit: int, max_bytes: int) -> Sequence[Delivery]:
-        """Return deliveries up to both limits, from one share after another.  Each call begins with another share."""
+        """Return deliveries up to both limits. The first partition rotates with each call, for fairness."""
         shares = list(self._open())
         if shares:
-            self._first = (self._first + 1) % len(shares)
+            self._rotation = (self._rotation + 1) % len(shares)
+
         now = time.monotonic()
-        room = Room[Content](limit, max_bytes, now + self._lease, self._hands)
+        room = Room[Content](limit, max_bytes, now + self._lease, self._delivery_numbers)
         deliveries: list[Delivery] = []
-        for share, window in shares[self._first :] + shares[: self._first]:
+        for share, window in shares[self._rotation :] + shares[: self._rotation]:
             window.take(room, now=now)
             deliveries += self._deliveries(share, room.taken[len(deliveries) :])
         return deliveries
 
     def _next_due(self) -> float:
-        """Return in how many seconds the next released or failed message may be delivered again; 1: there is none."""
+        """Return the seconds until the next requeued message is due, or 1 if there is none."""
         dues = [due for _, window in self._open() if (due := window.next_due()) is not None]
-        return max(0.001, min(dues) - time.monotonic()) if dues else WATCH_SECONDS * 5
+        return max(0.001, min(dues) - time.monotonic()) if dues else LEASE_CHECK_SECONDS * 5
 
     def _deliveries(self, share: S, entries: Iterable[Entry[Content]]) -> list[Delivery]:
-        deliveries, number, group = [], share.number, self._group
+        deliveries = []
+        number = share.number
+        group = self._group
         for entry in entries:
             message, place = self.message(share, entry)
             receipt = number, entry.position, entry.hand
@@ -159,7 +183,7 @@ class ShareSubscription(ABC, Generic[S, Content]):
             )
         return deliveries
 
-    # --- keeping ---------------------------------------------------------------------------------------------------
+    # --- ownership of deliveries -----------------------------------------------------------------------------------
 
     def _held(self, delivery: Delivery) -> tuple[S, Window[Content], Entry[Content]] | None:
         return self._find(receipt_of(delivery))
@@ -174,13 +198,13 @@ class ShareSubscription(ABC, Generic[S, Content]):
 
     @property
     def withholds(self) -> bool:
-        """False: releasing deliveries brings no other messages, because released ones stay in this member's memory."""
+        """Always False: released messages stay in this consumer's buffer, so releasing makes no room for others."""
         return False
 
     def may_start(self, delivery: Delivery) -> bool:
-        """Return whether this member still has the delivery, and no other member wants its share.
+        """Return whether this consumer still owns the delivery, and its partition is not being revoked.
 
-        After True, the handler counts as started.
+        If so, the handler counts as started.
         """
         held = self._find(receipt_of(delivery))
         if held is None or held[0].retiring or not self._presence.is_sure:
@@ -189,57 +213,66 @@ class ShareSubscription(ABC, Generic[S, Content]):
         return True
 
     async def begin(self, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
-        """Store that the handlers of these deliveries start (C4).  Return the deliveries that this member still has."""
+        """Record that the handlers of these deliveries are starting (C4). Return the deliveries still owned."""
         shares: set[S] = set()
         for share, window, entry in [held for delivery in deliveries if (held := self._held(delivery))]:
             window.begin(entry)
             shares.add(share)
+
         lost = await self.write(shares)
         return [delivery for delivery in deliveries if (held := self._held(delivery)) and held[0] not in lost]
 
     async def extend(self, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
-        """Renew leases.  Return the deliveries that this member still has."""
-        # The broker need not be asked, because the member that has a share has its messages, too
+        """Renew leases. Return the deliveries that this consumer still owns."""
+        # This needs no request to the broker, because the owner of a partition owns all its messages
         until = time.monotonic() + self._lease
         kept = []
         for delivery in deliveries:
             if held := self._held(delivery):
                 held[2].until = until
-            if held or receipt_of(delivery) in self._applied:  # the broker does not know yet that it is settled
+            if held or receipt_of(delivery) in self._applied:  # its settlement has not reached the broker yet
                 kept.append(delivery)
         return kept
 
     # --- settling --------------------------------------------------------------------------------------------------
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Settlement]:
-        """Store how deliveries ended.  Return the settlements that came after this member had lost the lease (C12)."""
-        receipts = [receipt_of(one.delivery) for one in settlements]
+        """Persist settlements. Return those that arrived after this consumer had lost the lease (C12)."""
+        receipts = [receipt_of(settlement.delivery) for settlement in settlements]
         applied, late = self._apply_all(settlements, receipts)
         shares = set(applied.values())
         for share in shares:
             share.settled.set()
             self._presence.changed.set()
-        # If this is cancelled or fails, the core settles the same deliveries again, and they are stored then.
+
+        # If this is cancelled or fails, the core repeats the same settlements, and they are persisted then
         with self._presence.telling():
             lost = await self.write(shares)
+
         for receipt in applied:
             self._applied.pop(receipt, None)
-        if lost:  # before the broker knew
+        if lost:  # before the broker had stored their settlements
             late.update(receipt for receipt, share in applied.items() if share in lost)
         self._remember(applied.keys() - late if late else applied)
-        return [one for one, receipt in zip(settlements, receipts, strict=True) if receipt in late] if late else []
+
+        if not late:
+            return []
+        return [settlement for settlement, receipt in zip(settlements, receipts, strict=True) if receipt in late]
 
     def _apply_all(
         self, settlements: Sequence[Settlement], receipts: Sequence[Receipt]
     ) -> tuple[dict[Receipt, S], set[Receipt]]:
-        """Tell the windows how deliveries ended.  Return the receipts to store with their shares, and late receipts."""
-        shares, applied, late = self._shares, dict[Receipt, S](), set[Receipt]()
-        # One look at each window is enough, because `write` finds out whether the member still has the share
+        """Apply settlements to the windows. Return the receipts to persist, with their partitions, and the late."""
+        shares = self._shares
+        applied = dict[Receipt, S]()
+        late = set[Receipt]()
+
+        # Each window is looked up only once, because `write` detects whether the partition is still owned
         windows = {number: share.window for number, share in shares.items()}
-        for one, receipt in zip(settlements, receipts, strict=True):
+        for settlement, receipt in zip(settlements, receipts, strict=True):
             number, position, hand = receipt
             if (window := windows.get(number)) is not None and (entry := window.held(position, hand)) is not None:
-                self.apply(one, window, entry)
+                self.apply(settlement, window, entry)
                 applied[receipt] = self._applied[receipt] = shares[number]
             elif receipt in self._applied:
                 applied[receipt] = self._applied[receipt]
@@ -248,20 +281,21 @@ class ShareSubscription(ABC, Generic[S, Content]):
         return applied, late
 
     def _remember(self, receipts: Iterable[Receipt]) -> None:
-        """Remember settled receipts.  The oldest are forgotten together, which is cheaper than one after another."""
-        if len(self._settled) >= REMEMBERED:
-            self._settled_earlier, self._settled = self._settled, set()
+        """Remember settled receipts. They are evicted by generation, which is cheaper than individually."""
+        if len(self._settled) >= MIN_REMEMBERED_RECEIPTS:
+            self._settled_earlier = self._settled
+            self._settled = set()
         self._settled.update(receipts)
 
     # --- leases ----------------------------------------------------------------------------------------------------
 
     async def watch(self) -> None:
-        """Until cancelled, take back the messages whose lease has ended, so that they are delivered again (C2)."""
+        """Until cancelled, requeue the messages whose lease has expired, so that they are redelivered (C2)."""
         while True:
-            await asyncio.sleep(WATCH_SECONDS)
+            await asyncio.sleep(LEASE_CHECK_SECONDS)
             for share in self._shares.values():
                 if (window := share.window) is not None and (lost := window.expire(time.monotonic())):
-                    self._logger.warning("group '%s': %d leases ran out; those come again", self._group, len(lost))
+                    self._logger.warning("group '%s': %d leases expired; redelivering", self._group, len(lost))
                     share.settled.set()
                     self._presence.abandon()
             self._report_delayed(time.monotonic())
@@ -274,47 +308,70 @@ class ShareSubscription(ABC, Generic[S, Content]):
         self._check_delayed_at = now + DELAYED_CHECK_SECONDS
         for share in self._shares.values():
             if (window := share.window) is not None and (count := window.count_delayed(now)) >= MANY_DELAYED:
-                self._logger.warning(DELAYED, self._group, count, share.number)
+                self._logger.warning(DELAYED_WARNING, self._group, count, share.number)
                 self._check_delayed_at = now + DELAYED_LOG_SECONDS
                 return
 
 
 class PostponingSubscription(ShareSubscription[S, Content]):
-    """A subscription whose backend stores a message outside its share if it gives way for over 30 seconds (C6)."""
+    """A subscription that stores non-blocking retries of over 30 seconds outside their partition (C6)."""
 
     @abstractmethod
     async def postpone(self, leaving: Mapping[Hashable, tuple[S, Content, Attempts, timedelta]]) -> Collection[object]:
-        """Store messages that come back after their delays, by receipt.  Return the receipts of those stored."""
+        """Store messages, given by receipt, for redelivery after their delays. Return the receipts of those stored."""
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Settlement]:
-        """Postpone long retries, and then settle as the base class does.  A postponed message is finished here."""
+        """Postpone long retries, and then settle as the base class does. A postponed message is acknowledged."""
         leaving = {}
-        for one in settlements:
-            if not isinstance(one, Retry) or one.keep_order or one.delay <= LONG:
+        for settlement in settlements:
+            if not isinstance(settlement, Retry) or settlement.keep_order or settlement.delay <= LONG:
                 continue
-            if held := self._held(one.delivery):
+            if held := self._held(settlement.delivery):
                 share, _, entry = held
-                attempts = Attempts(entry.failures + one.counts, entry.crashes)
-                leaving[one.delivery.receipt] = share, entry.content, attempts, one.delay
+                attempts = Attempts(entry.failures + settlement.counts, entry.crashes)
+                leaving[settlement.delivery.receipt] = share, entry.content, attempts, settlement.delay
+
         if not leaving:
             return await super().settle(settlements)
-        away = await self.postpone(leaving)  # after a crash or a cancellation, a message may come from both places
-        told = [Ack(one.delivery) if one.delivery.receipt in away else one for one in settlements]
-        late = {one.delivery.receipt for one in await super().settle(told)}
-        return [one for one in settlements if one.delivery.receipt in late]
+
+        # After a crash or a cancellation between these two steps, a message may be delivered from both places
+        postponed = await self.postpone(leaving)
+        effective = [
+            Ack(settlement.delivery) if settlement.delivery.receipt in postponed else settlement
+            for settlement in settlements
+        ]
+        late = {settlement.delivery.receipt for settlement in await super().settle(effective)}
+        return [settlement for settlement in settlements if settlement.delivery.receipt in late]
 
 
 def foreign_message(topic: str, place: str, broker: str, body: bytes, headers: Mapping[str, str]) -> Message:
-    """Return the message for something that is no CloudEvent: it keeps its body, and its type is empty (C11).
+    """Wrap a record that is not a CloudEvent in a message with its body and an empty type (C11).
 
-    place: names the message within its topic, in the same way for all its deliveries.
+    Args:
+        topic: The name of the topic.
+        place: Identifies the record within its topic. It must be the same in every delivery.
+        broker: The `source` of the message.
+        body: The body of the record.
+        headers: The headers of the record.
     """
-    name, now, unknown = f"{topic}/{place}", datetime.now(UTC), "application/octet-stream"
-    return Message(topic, body, id=name, type="", source=broker, time=now, content_type=unknown, headers=headers)
+    return Message(
+        topic,
+        body,
+        id=f"{topic}/{place}",
+        type="",
+        source=broker,
+        time=datetime.now(UTC),
+        content_type="application/octet-stream",
+        headers=headers,
+    )
 
 
 def receipt_of(delivery: Delivery) -> tuple[Any, ...]:
-    """Return the receipt of a delivery.  Raises TypeError if it is no tuple, because another broker made it."""
+    """Return the receipt of a delivery.
+
+    Raises:
+        TypeError: The receipt is not a tuple, so another backend created it.
+    """
     receipt = delivery.receipt
     if not isinstance(receipt, tuple):
         raise TypeError(f"delivery of message {delivery.message.id} has a receipt of another broker: {receipt!r}")
@@ -323,10 +380,12 @@ def receipt_of(delivery: Delivery) -> tuple[Any, ...]:
 
 @asynccontextmanager
 async def present(presence: Presence, *work: Coroutine[Any, Any, None], name: str) -> AsyncIterator[None]:
-    """Let a member receive messages while the `with` block runs.  Then it leaves its group and releases them.
+    """Run a consumer for the duration of the `with` block. On exit, it leaves its group and releases its messages.
 
-    presence: joins the group and leaves it.  name: of the tasks, for debugging.
-    work: coroutines that run meanwhile as tasks, such as `ShareSubscription.watch`.
+    Args:
+        presence: Joins and leaves the group.
+        *work: Coroutines to run as background tasks, such as `ShareSubscription.watch`.
+        name: The name of the tasks, for debugging.
     """
     async with background_tasks(*work, presence.stay(), name=name):
         try:

@@ -1,7 +1,8 @@
-"""Finds the position up to which all messages are finished, although handlers finish in any order.
+"""Tracks the position up to which all messages are finished, although handlers finish in any order.
 
-Kafka's offsets and RabbitMQ's `multiple=True` acknowledge all messages up to a position.  A position is the number
-that the broker gave to a message, such as its offset.  Numbers may be missing, for example after compaction.
+Kafka's offset commits and RabbitMQ's `multiple=True` are cumulative: they acknowledge all messages up to a position. A
+position is the number that the broker assigned to a message, such as its offset. Positions may have gaps, for example
+after compaction.
 """
 
 from __future__ import annotations
@@ -12,7 +13,10 @@ __all__ = ["Watermark"]
 
 
 class Watermark:
-    """Tracks the position up to which all is finished.  `len()`: the messages delivered above it, finished or not."""
+    """The low watermark for cumulative acknowledgements.
+
+    `len()` is the number of delivered messages above the watermark, whether finished or not.
+    """
 
     def __init__(self) -> None:
         self._window: deque[int] = deque()
@@ -23,7 +27,11 @@ class Watermark:
         return len(self._window)
 
     def deliver(self, position: int) -> None:
-        """Remember that the message at a position was delivered.  Positions must grow; otherwise raises ValueError."""
+        """Record that the message at a position was delivered.
+
+        Raises:
+            ValueError: The position is not higher than the previous one.
+        """
         if self._newest is not None and position <= self._newest:
             raise ValueError(f"position {position} was delivered after {self._newest}")
         self._newest = position
@@ -31,11 +39,11 @@ class Watermark:
         self._open.add(position)
 
     def finish(self, position: int) -> None:
-        """Remember that the message at a position is finished.  Unknown and finished positions are ignored (C12)."""
+        """Record that the message at a position is finished. Unknown and finished positions are ignored (C12)."""
         self._open.discard(position)
 
     def advance(self) -> int | None:
-        """Return the position up to which all messages are finished.  None: it is the same as at the last call."""
+        """Return the position up to which all messages are finished, or None if unchanged since the last call."""
         last: int | None = None
         while self._window and self._window[0] not in self._open:
             last = self._window.popleft()

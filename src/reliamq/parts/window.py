@@ -1,15 +1,16 @@
-"""The messages of one share that a member has in memory, and which of them may be delivered next.
+"""Buffers the messages of one partition in memory, and decides which may be delivered next.
 
-A share is a part of a group's keys that belongs to one member at a time: a partition, a stream, a queue.  The window
-delivers the messages of a key in order (C3), and keeps the attempts of a message that comes back (C4).  It awaits
-nothing, and the caller tells it the time.  The backend fetches messages and stores what must survive.
+A partition ("share" in identifiers) is a subset of a group's keys that belongs to one consumer at a time, such as a
+Kafka partition, a stream or a queue. The window delivers the messages of a key in order (C3), and keeps the attempt
+counts of a message across redeliveries (C4). It does no I/O, and the caller supplies the time. The backend fetches
+messages and persists the state.
 
-A message is in one of three places:
+A message is in one of three states:
 
-- ready: the message was not delivered since the backend fetched it.
-- handed: the message is delivered and not settled.
-- back: the message was released, lost its lease, or waits for its retry; or it waits behind such a message of its key.
-  A message without a key, or one that gave way, waits alone.
+- ready: not delivered since the backend fetched it.
+- in flight (`handed`): delivered, but not settled.
+- requeued (`back`): released, expired or waiting for a retry, or blocked behind such a message with the same key. A
+  message without a key, or in a non-blocking retry, blocks no other.
 """
 
 from __future__ import annotations
@@ -26,12 +27,18 @@ Content = TypeVar("Content")
 
 
 class Entry(Generic[Content]):
-    """An unfinished message of a share.  All times are in monotonic seconds.
+    """An unacknowledged message of a partition. All times are in monotonic seconds.
 
-    position: its place in the share.  size: its bytes, for limits.  content: what the backend keeps of the message.
-    hand: the number of the current delivery; 0: it is not delivered.  until: when the lease of the delivery ends.
-    started: its handler was allowed to start.  begun: the broker is told that its handler starts.
-    due: when it may be delivered.  apart: it gave way to later messages of its key.
+    Attributes:
+        position: Its position in the partition.
+        size: Its size in bytes, for limits.
+        content: The backend's representation of the message.
+        hand: The number of the current delivery, or 0 if the message is not in flight.
+        until: When the lease of the delivery expires.
+        started: Whether its handler was allowed to start.
+        begun: Whether the start of its handler is recorded on the broker.
+        due: The earliest time of its next delivery.
+        apart: Whether it is in a non-blocking retry, so that later messages with its key do not wait.
     """
 
     __slots__ = (
@@ -51,100 +58,123 @@ class Entry(Generic[Content]):
     )
 
     def __init__(self, position: int, key: bytes | None, size: int, content: Content) -> None:
-        self.position, self._key, self.size, self.content = position, key, size, content
-        self.failures = self.crashes = self.hand = 0
-        self.started = self.begun = self.apart = self.redelivered = False
-        self.due = self.until = 0.0
+        self.position = position
+        self._key = key
+        self.size = size
+        self.content = content
+        self.failures = 0
+        self.crashes = 0
+        self.hand = 0
+        self.started = False
+        self.begun = False
+        self.apart = False
+        self.redelivered = False
+        self.due = 0.0
+        self.until = 0.0
 
     @property
     def key(self) -> bytes | None:
-        """The key whose order the message keeps.  None if it has no key, or gave way to later messages of its key."""
+        """The ordering key, or None if the message has no key or is in a non-blocking retry."""
         return None if self.apart else self._key
 
     def __lt__(self, other: Entry[Content]) -> bool:
         return self.position < other.position
 
 
-class _Hold(Generic[Content]):
-    """The messages of one key that came back, and later ones that wait behind them, in order of position.
+class _KeyQueue(Generic[Content]):
+    """The requeued messages of one key, and the later messages that they block, in order of position.
 
-    out: how many messages of the key are delivered and not settled.  The messages here wait until it is 0.
+    Attributes:
+        in_flight: The number of unsettled deliveries of the key. The entries wait until it is 0.
     """
 
-    __slots__ = ("entries", "out")
+    __slots__ = ("entries", "in_flight")
 
-    def __init__(self, out: int) -> None:
+    def __init__(self, in_flight: int) -> None:
         self.entries: list[Entry[Content]] = []
-        self.out = out
+        self.in_flight = in_flight
 
 
 class Room(Generic[Content]):
     """A batch of deliveries that is being filled, and its limits.
 
-    limit: the most messages.  max_bytes: how many bytes are left.  The first message fits, however large it is.
-    until: when the leases of the deliveries end, in monotonic seconds.  hands: yields a new number for each delivery.
+    Args:
+        limit: The maximum number of messages.
+        max_bytes: The remaining bytes. The first message always fits, whatever its size.
+        until: When the leases of the deliveries expire, in monotonic seconds.
+        hands: Yields a new number for each delivery.
     """
 
     __slots__ = ("hands", "limit", "max_bytes", "taken", "until")
 
     def __init__(self, limit: int, max_bytes: int, until: float, hands: Iterator[int]) -> None:
-        self.limit, self.max_bytes, self.until, self.hands = limit, max_bytes, until, hands
+        self.limit = limit
+        self.max_bytes = max_bytes
+        self.until = until
+        self.hands = hands
         self.taken: list[Entry[Content]] = []
 
     def admits(self, entry: Entry[Content]) -> bool:
-        """Return whether this batch of deliveries has room for one more message, by number and by bytes."""
+        """Return whether one more message fits within the batch's count and size limits."""
         return not self.taken or (len(self.taken) < self.limit and entry.size <= self.max_bytes)
 
     def take(self, entry: Entry[Content]) -> None:
-        """Add a message to this batch of deliveries, and give its delivery a number and a lease."""
+        """Add a message to the batch, and assign it a delivery number and a lease."""
         self.max_bytes -= entry.size
         self.taken.append(entry)
-        entry.hand, entry.until = next(self.hands), self.until
+        entry.hand = next(self.hands)
+        entry.until = self.until
 
 
 class Window(Generic[Content]):
-    """Keeps the unfinished messages of one share, and decides which of them to deliver next.
+    """Holds the unacknowledged messages of one partition, and decides which to deliver next.
 
-    version: grows whenever a delivery ends, so that a backend sees whether it has stored the latest state.
-    A subclass may forbid deliveries (`may_go`, `may_be_new`), and learns which attempts it must store
-    (`note`, `forget`).
+    A subclass can hold back deliveries (`may_go`, `may_be_new`), and is notified of the attempt state that it must
+    persist (`note`, `forget`).
+
+    Attributes:
+        version: Increases whenever a delivery ends, so that a backend can check whether it has stored the latest state.
     """
 
     def __init__(self) -> None:
         self._ready: deque[Entry[Content]] = deque()
         self._handed: dict[int, Entry[Content]] = {}
-        self._holds: dict[bytes, _Hold[Content]] = {}
+        self._holds: dict[bytes, _KeyQueue[Content]] = {}
         self._alone: list[tuple[float, int, Entry[Content]]] = []
-        self._kept = self._kept_bytes = 0  # the messages that are not delivered: how many, and their bytes
+        # The number and the total size of the messages that are not in flight
+        self._kept = 0
+        self._kept_bytes = 0
         self.version = 0
 
-    # --- what a subclass decides -----------------------------------------------------------------------------------
+    # --- hooks for subclasses --------------------------------------------------------------------------------------
 
     def may_go(self, entry: Entry[Content]) -> bool:
-        """Return whether a message may be delivered now.  If not, it waits, and messages behind it may wait, too."""
+        """Return whether a message may be delivered now. If not, it waits, and may block the messages behind it."""
         return True
 
     def may_be_new(self, entry: Entry[Content]) -> bool:
-        """Return whether a message may be delivered for the first time now.  If not, all first deliveries wait."""
+        """Return whether a message may be delivered for the first time now. If not, all first deliveries wait."""
         return True
 
     def note(self, entry: Entry[Content]) -> None:
-        """Called when the attempts or the due time of a message may have changed, so that a subclass can store them."""
+        """Called when a message's attempt counts or due time may have changed, so that a subclass can store them."""
 
     def forget(self, entry: Entry[Content]) -> None:
-        """Called when a message is finished, so that a subclass can remove what it stored about the attempts."""
+        """Called when a message is acknowledged, so that a subclass can delete its stored attempt state."""
 
-    # --- what is here ----------------------------------------------------------------------------------------------
+    # --- contents --------------------------------------------------------------------------------------------------
 
     def add(self, entry: Entry[Content], *, waits: bool = False) -> None:
-        """Add a message to the window.  Its position must be higher than that of every message added before.
+        """Add a message to the window.
 
-        waits: True: only this message waits until it is due, and later ones overtake it.  This is allowed only if it
-            has no key or gave way to later messages.
+        Args:
+            entry: The message. Its position must be higher than that of every message added before.
+            waits: If true, only this message waits until it is due, and later messages overtake it. This is allowed
+                only if it has no key or is in a non-blocking retry.
         """
-        self._keep(entry)
+        self._count_buffered(entry)
         if waits:
-            self._put_back(entry)
+            self._enqueue_waiting(entry)
         else:
             self._ready.append(entry)
 
@@ -155,7 +185,7 @@ class Window(Generic[Content]):
         yield from self.back()
 
     def back(self) -> Iterator[Entry[Content]]:
-        """Yield the messages that came back, and those that wait behind them, in any order."""
+        """Yield the requeued messages, and the messages that they block, in any order."""
         for _, _, entry in self._alone:
             yield entry
         for hold in self._holds.values():
@@ -170,66 +200,72 @@ class Window(Generic[Content]):
     # --- delivering ------------------------------------------------------------------------------------------------
 
     def take(self, room: Room[Content], *, now: float) -> Sequence[Entry[Content]]:
-        """Add the messages that may be delivered now to the batch `room`, while they fit.  Return the whole batch."""
-        self._take_alone(room, now)
+        """Fill the batch `room` with the messages that may be delivered now, and return the whole batch."""
+        self._take_unordered(room, now)
         for key in list(self._holds):
-            self._take_held(key, room, now)
+            self._take_requeued(key, room, now)
         self._take_ready(room, now)
         return room.taken
 
-    def _hand(self, entry: Entry[Content], room: Room[Content]) -> None:
+    def _deliver(self, entry: Entry[Content], room: Room[Content]) -> None:
         room.take(entry)
         self._handed[entry.position] = entry
         self._kept -= 1
         self._kept_bytes -= entry.size
 
-    def _take_alone(self, room: Room[Content], now: float) -> None:
-        while self._alone and self._alone[0][0] <= now and self._goes(self._alone[0][2], room):
-            self._hand(heapq.heappop(self._alone)[2], room)
+    def _take_unordered(self, room: Room[Content], now: float) -> None:
+        while self._alone and self._alone[0][0] <= now and self._can_deliver(self._alone[0][2], room):
+            self._deliver(heapq.heappop(self._alone)[2], room)
 
-    def _take_held(self, key: bytes, room: Room[Content], now: float) -> None:
+    def _take_requeued(self, key: bytes, room: Room[Content], now: float) -> None:
         hold = self._holds[key]
-        if hold.out:  # a message of the key is being handled, and may come back
+        if hold.in_flight:  # a message with this key is in flight, and may be requeued
             return
-        while hold.entries and hold.entries[0].due <= now and self._goes(hold.entries[0], room):
-            self._hand(hold.entries.pop(0), room)
-            hold.out += 1
+        while hold.entries and hold.entries[0].due <= now and self._can_deliver(hold.entries[0], room):
+            self._deliver(hold.entries.pop(0), room)
+            hold.in_flight += 1
         if not hold.entries:
             del self._holds[key]
 
     def _take_ready(self, room: Room[Content], now: float) -> None:
-        # Every message passes here, so what `_goes` and `_hand` do is written out
-        ready, taken, handed, hands = self._ready, room.taken, self._handed, room.hands
+        # This runs for every message, so `_can_deliver` and `_deliver` are inlined
+        ready = self._ready
+        taken = room.taken
+        handed = self._handed
+        hands = room.hands
         while ready and self.may_go(entry := ready[0]):
             if (taken and (len(taken) >= room.limit or entry.size > room.max_bytes)) or not self.may_be_new(entry):
                 return
+
             ready.popleft()
             if entry.due > now or (self._holds and entry.key in self._holds):
-                self._put_back(entry)
+                self._enqueue_waiting(entry)
                 continue
-            entry.hand, entry.until = next(hands), room.until
+
+            entry.hand = next(hands)
+            entry.until = room.until
             handed[entry.position] = entry
             taken.append(entry)
             room.max_bytes -= entry.size
             self._kept -= 1
             self._kept_bytes -= entry.size
 
-    def _goes(self, entry: Entry[Content], room: Room[Content]) -> bool:
+    def _can_deliver(self, entry: Entry[Content], room: Room[Content]) -> bool:
         return self.may_go(entry) and room.admits(entry)
 
     def next_due(self) -> float | None:
-        """Return the monotonic time when a released or failed message may be delivered next; None: there is none."""
-        # Messages that wait until another delivery of their key has ended have no time yet
-        dues = [hold.entries[0].due for hold in self._holds.values() if hold.entries and not hold.out]
+        """Return the monotonic time at which the next requeued message is due, or None if there is none."""
+        # Messages that wait for another delivery of their key to end have no due time yet
+        dues = [hold.entries[0].due for hold in self._holds.values() if hold.entries and not hold.in_flight]
         if self._alone:
             dues.append(self._alone[0][0])
         return min(dues, default=None)
 
-    # --- what is delivered -----------------------------------------------------------------------------------------
+    # --- in flight -------------------------------------------------------------------------------------------------
 
     @property
     def handed(self) -> int:
-        """How many messages are delivered and not settled."""
+        """The number of unsettled deliveries."""
         return len(self._handed)
 
     @property
@@ -243,7 +279,7 @@ class Window(Generic[Content]):
         return entry if entry is not None and entry.hand == hand else None
 
     def begin(self, entry: Entry[Content]) -> None:
-        """Remember that the handler of a message starts, and let a subclass store it (`note`)."""
+        """Record that the handler of a message is starting, and let a subclass persist that (`note`)."""
         entry.begun = True
         self.note(entry)
 
@@ -253,79 +289,92 @@ class Window(Generic[Content]):
         self.forget(entry)
 
     def retry(self, entry: Entry[Content], *, due: float, apart: bool, counts: bool) -> None:
-        """Take back a message whose attempt failed, and deliver it again later.
+        """Requeue a message whose attempt has failed.
 
-        Later messages of its key come back too, and wait for it.  If `apart` is True, they go on without it.
-        due: when it may be delivered again, in monotonic seconds.  counts: whether the attempt counts as a failure.
+        Args:
+            entry: The message.
+            due: When it may be redelivered, in monotonic seconds.
+            apart: Whether the retry is non-blocking. Otherwise the later messages with its key are requeued too, and
+                wait for it.
+            counts: Whether the attempt counts as a failure.
         """
         self._unhand(entry)
         entry.failures += counts
-        entry.due, entry.apart = due, entry.apart or apart
-        entry.begun = entry.redelivered = False
-        self._back(entry, self._behind(entry))
+        entry.due = due
+        entry.apart = entry.apart or apart
+        entry.begun = False
+        entry.redelivered = False
+        self._requeue(entry, self._recall_later(entry))
 
     def release(self, entry: Entry[Content]) -> None:
-        """Take back a message that was not handled, and the later messages of its key that no handler works on."""
-        # A handler may work on one if this message was given up, but could not be stored as a dead letter
+        """Requeue an unhandled message, and the later messages with its key whose handlers have not started."""
+        # A later handler may have started if this message was to be dead-lettered, but storing the dead letter failed
         self._unhand(entry)
-        self._back(entry, self._behind(entry, started=False))
+        self._requeue(entry, self._recall_later(entry, started=False))
 
     def release_all(self) -> None:
-        """Take back all delivered messages.  Call this only when no handler works on any of them."""
+        """Requeue all messages that are in flight. Call this only when none of their handlers is running."""
         for entry in list(self._handed.values()):
-            if entry.hand:  # otherwise it came back with an earlier message
+            if entry.hand:  # otherwise it was requeued with an earlier message
                 self.release(entry)
 
     def expire(self, now: float) -> Sequence[Entry[Content]]:
-        """Take back the messages whose lease ended, and the later messages of their keys.  Return all of them (C2)."""
+        """Requeue and return the messages whose lease has expired, and the later messages with their keys (C2)."""
         lost: list[Entry[Content]] = []
         for entry in [entry for entry in self._handed.values() if entry.until <= now]:
-            if entry.hand:  # otherwise it came back with an earlier message
+            if entry.hand:  # otherwise it was requeued with an earlier message
                 self._unhand(entry)
-                lost += (entry, *self._behind(entry))
+                lost += (entry, *self._recall_later(entry))
+
         for entry in lost:
             entry.crashes += entry.begun
             entry.redelivered = True
-            self._back(entry, ())
+            self._requeue(entry, ())
         return lost
 
     def _unhand(self, entry: Entry[Content]) -> None:
         self.version += 1
-        entry.hand, entry.started = 0, False
+        entry.hand = 0
+        entry.started = False
         del self._handed[entry.position]
         if self._holds and entry.key is not None and (hold := self._holds.get(entry.key)) is not None:
-            hold.out -= 1
+            hold.in_flight -= 1
 
-    def _behind(self, entry: Entry[Content], *, started: bool = True) -> Sequence[Entry[Content]]:
-        """End the deliveries of later messages of the same key, and return these messages.
+    def _recall_later(self, entry: Entry[Content], *, started: bool = True) -> Sequence[Entry[Content]]:
+        """End the deliveries of the later messages with the same key, and return these messages.
 
-        started: also of those on which a handler may be working.
+        Args:
+            entry: The earlier message.
+            started: Whether to include messages whose handler may be running.
         """
         if entry.key is None:
             return ()
+
         later = (other for other in self._handed.values() if other.key == entry.key and entry < other)
         behind = [other for other in later if started or not other.started]
         for other in behind:
             self._unhand(other)
         return behind
 
-    def _back(self, entry: Entry[Content], behind: Sequence[Entry[Content]]) -> None:
-        for one in (entry, *behind):
-            one.begun = False
-            self._keep(one)
-            self.note(one)
-            self._put_back(one)
+    def _requeue(self, entry: Entry[Content], behind: Sequence[Entry[Content]]) -> None:
+        for requeued in (entry, *behind):
+            requeued.begun = False
+            self._count_buffered(requeued)
+            self.note(requeued)
+            self._enqueue_waiting(requeued)
 
-    def _put_back(self, entry: Entry[Content]) -> None:
+    def _enqueue_waiting(self, entry: Entry[Content]) -> None:
         if entry.key is None:
             heapq.heappush(self._alone, (entry.due, entry.position, entry))
             return
+
         hold = self._holds.get(entry.key)
         if hold is None:
-            out = sum(other.key == entry.key for other in self._handed.values())
-            hold = self._holds[entry.key] = _Hold(out)
+            in_flight = sum(other.key == entry.key for other in self._handed.values())
+            hold = _KeyQueue(in_flight)
+            self._holds[entry.key] = hold
         insort(hold.entries, entry)
 
-    def _keep(self, entry: Entry[Content]) -> None:
+    def _count_buffered(self, entry: Entry[Content]) -> None:
         self._kept += 1
         self._kept_bytes += entry.size

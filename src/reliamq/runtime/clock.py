@@ -1,4 +1,4 @@
-"""The clock of an application, which a test can replace with one that it moves."""
+"""The clock of an application, which tests can replace with a fake clock."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ __all__ = ["Clock"]
 
 
 class Clock:
-    """Tells the time for whatever waits on purpose: delayed messages, schedules and pauses.
+    """The time source for intentional waits: delayed messages, schedules and pauses.
 
-    Leases and time limits do not ask it, because they guard against real standstills.
+    Leases and timeouts do not use it, because they guard against real stalls.
     """
 
     def now(self) -> float:
-        """Return this machine's time in seconds since 1970."""
+        """Return this machine's Unix time in seconds."""
         return time.time()
 
     def monotonic(self) -> float:
-        """Return seconds that never decrease, to measure a length of time."""
+        """Return monotonic seconds, for measuring durations."""
         return time.monotonic()
 
     def shared(self, database_time: float) -> float:

@@ -10,7 +10,7 @@ INTERVAL_SECONDS = 30.0
 
 
 class OutageLog:
-    """Logs the first failure of one operation as a warning, and then one in 30 seconds. The others are debug lines."""
+    """Logs the failures of one operation: at most one warning every 30 seconds, and the rest at debug level."""
 
     def __init__(self, logger: logging.Logger | logging.LoggerAdapter[logging.Logger]) -> None:
         self._logger = logger

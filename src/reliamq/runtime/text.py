@@ -1,4 +1,4 @@
-"""Makes a text from outside safe to show on a page, on a terminal or in a log."""
+"""Makes untrusted text safe to show on a web page, on a terminal or in a log."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ __all__ = ["visible"]
 
 
 def visible(text: str, keep: str = "") -> str:
-    """Spell out the characters that cannot be seen, such as a newline or a right-to-left mark, except those to keep."""
+    """Escape non-printable characters, such as a newline or a right-to-left mark, except those in `keep`."""
     if text.isprintable():
         return text
-    return "".join(one if one.isprintable() or one in keep else ascii(one)[1:-1] for one in text)
+    return "".join(char if char.isprintable() or char in keep else ascii(char)[1:-1] for char in text)

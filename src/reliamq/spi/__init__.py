@@ -1,8 +1,8 @@
-"""The contracts between reliamq and its backends, which each connect it to one kind of broker.
+"""The service provider interface (SPI): the contracts between reliamq and its broker backends.
 
-Read the modules in this order: messages, outcomes, contracts, stores, durability, capabilities, errors, hooks, status,
-foreign.  Code that most backends need is in `reliamq.parts`.  This package loads only pluggy and the standard
-library.
+Read the modules in this order: `messages`, `outcomes`, `contracts`, `stores`, `durability`, `capabilities`, `errors`,
+`hooks`, `status`, `foreign`. Shared building blocks for backends are in `reliamq.parts`. This package imports only
+pluggy and the standard library.
 """
 
 from reliamq.spi.capabilities import Capabilities as Capabilities
@@ -109,6 +109,6 @@ from reliamq.spi.stores import (
     ProcessedId as ProcessedId,
 )
 
-# Released here; below the contracts, which these need
+# These names were released here. They are imported last, because their modules need the contracts.
 from reliamq.parts.watermark import Watermark as Watermark  # isort: skip
 from reliamq.parts.window import Entry as Entry, Room as Room, Window as Window  # isort: skip

@@ -1,7 +1,7 @@
-"""What a broker can do, as flags.
+"""The capability flags of a broker.
 
-reliamq asks for a flag and never for the name of a backend.  The flags also choose the tests that a backend must pass
-(`reliamq.testing.conformance`), and the command `reliamq backends` prints them.
+reliamq checks these flags, and never the name of a backend. They also select the conformance tests that a backend must
+pass (`reliamq.testing.conformance`). The command `reliamq backends` prints them.
 """
 
 from __future__ import annotations
@@ -15,18 +15,23 @@ __all__ = ["Capabilities"]
 
 @dataclass(frozen=True, slots=True)
 class Capabilities:
-    """Says what one backend can do.
+    """The features and guarantees that a backend supports.
 
-    durability: the strongest durability that is possible.  An application that asks for more does not start.
-    networked: the broker runs on other machines, so `Durability.REPLICATED` is the default.
-    survives_restart: stored messages are still there after every process of the broker was killed.
-    shared_between_processes: several processes can publish and consume by one URL.
-    deduplicates: a message that is published twice with one id is stored once, within the topic's retention (P4).
-    keeps_finished: messages that all groups have finished are kept for the topic's retention, for new groups (C9).
-    waits_in_order: `Retry(keep_order=True)` keeps the order of the key for delays of any length (C6).
-    default_durability: what an application requires unless it says otherwise; None: `networked` decides.
-    drains_when_full: members can finish messages while the broker is full, and then it takes new messages again (C9).
-    only_own_topics: no other program makes topics on this broker, so a foreign topic is like any other there (C13).
+    Attributes:
+        durability: The highest supported durability. An application that requires more does not start.
+        networked: The broker runs on other machines, so `Durability.REPLICATED` is the default.
+        survives_restart: Stored messages survive when every process of the broker is killed.
+        shared_between_processes: Several processes can publish and consume through the same URL.
+        deduplicates: A message that is published twice with the same id is stored once, within the topic's retention
+            (P4).
+        keeps_finished: Messages that all groups have acknowledged are retained for new groups, for the topic's
+            retention (C9).
+        waits_in_order: Blocking retries (`Retry(keep_order=True)`) preserve key order for delays of any length (C6).
+        default_durability: The durability that an application requires by default. If None, `networked` decides.
+        drains_when_full: Consumers can acknowledge messages while the broker is full, after which it accepts new
+            messages again (C9).
+        only_own_topics: No external system creates topics on this broker, so an external topic is treated like any
+            other (C13).
     """
 
     durability: Durability

@@ -1,3 +1,3 @@
-"""The old name of `reliamq.parts.chains`, which still works."""
+"""Forwards the old module name to `reliamq.parts.chains`."""
 
 from reliamq.parts.chains import *  # noqa: F403

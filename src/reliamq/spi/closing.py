@@ -1,3 +1,3 @@
-"""The old name of `reliamq.parts.closing`, which still works."""
+"""Forwards the old module name to `reliamq.parts.closing`."""
 
 from reliamq.parts.closing import *  # noqa: F403

@@ -1,3 +1,3 @@
-"""The old name of `reliamq.parts.connecting`, which still works."""
+"""Forwards the old module name to `reliamq.parts.connecting`."""
 
 from reliamq.parts.connecting import *  # noqa: F403

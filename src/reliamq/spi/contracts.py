@@ -1,10 +1,10 @@
-"""The contracts that a backend fulfils, in the order in which a message meets them.
+"""The protocols that a backend implements, in the order in which a message passes through them.
 
-The author of a backend writes these five classes, and the functions of `reliamq.spi.BackendHooks`.  Methods
-take a batch, because brokers store many messages at once much faster than one by one.  An empty batch does nothing.
-reliamq adds what callers want besides, such as single messages, retries and deadlines.
+A backend consists of these five classes and the hooks of `reliamq.spi.BackendHooks`. Methods take batches, because
+brokers store a batch much faster than single messages. An empty batch is a no-op. reliamq builds conveniences such as
+single messages, retries and deadlines on top.
 
-Letters with a number, such as P1, are the promises in `docs/promises.md`.
+Labels such as P1 refer to the promises in `docs/promises.md`.
 """
 
 from __future__ import annotations
@@ -24,142 +24,191 @@ __all__ = ["Backend", "DeadLetterRecord", "DeadLetters", "Publisher", "Storage",
 
 
 class Storage(Protocol):
-    """Creates topics and groups on the broker, and checks whether their messages are safe there."""
+    """Creates topics and consumer groups on the broker, and audits their durability."""
 
     async def declare(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
-        """Create the topics and groups that are missing, with the durability that `topics` ask for (S1).
+        """Create the missing topics and groups, with the durability that `topics` require (S1).
 
-        Several processes may do this at once.  Topics and groups that exist are never weakened or deleted.
-        A group gets every message that is published from now on.  If its `start` is "earliest", a new group also gets
-        the older messages that the topic still keeps (C9).
-        Returns a finding for each thing whose settings still differ from those in `topics`.
-        Raises BrokerUnavailable, NotPermitted, and ConfigurationError for a name that the broker does not allow.
-        After an error or a cancellation, some topics and groups may have been created; another call creates the rest.
+        Several processes may call this concurrently. Existing topics and groups are never weakened or deleted. A group
+        receives every message that is published from now on. If its `start` is "earliest", a new group also receives
+        the older messages that the topic still retains (C9).
+
+        After an error or a cancellation, some topics and groups may have been created. Another call creates the rest.
+
+        Returns:
+            A finding for each resource whose settings still differ from those in `topics`.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached.
+            NotPermitted: The user lacks a permission.
+            ConfigurationError: The broker does not allow a name.
         """
         ...
 
     async def audit(self, topics: Sequence[TopicSpec]) -> Sequence[Finding]:
-        """Read the broker's live settings, and return a finding for each that is unsafe (S2).  Change nothing.
+        """Check the broker's live settings, without changing anything (S2).
 
-        A setting that cannot be read is a finding too (`Severity.UNSEEN`).
-        Raises BrokerUnavailable, and NotPermitted if this user may read too little for an audit.
+        Returns:
+            A finding for each setting that is unsafe, or that cannot be read (`Severity.UNSEEN`).
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached.
+            NotPermitted: The user may not read enough for an audit.
         """
         ...
 
 
 class Publisher(Protocol):
-    """Stores messages on the broker, and says for each whether it is stored.
+    """Stores messages on the broker, and reports an outcome for each.
 
-    Messages with the same `route` are sent one batch after another.  Otherwise a batch that must be sent again
-    could be overtaken by the next one (P5).
-    gathering_rounds: how many turns of the event loop reliamq waits between two batches.  Meanwhile callers who
-        have just got an outcome can publish messages for the next batch.  Use 1 if a small batch is cheap, and more if
-        a batch costs the same whatever its size.
+    reliamq sends the batches of one `route` sequentially. Otherwise the next batch could overtake a batch that must be
+    retried (P5).
+
+    Attributes:
+        gathering_rounds: How many event loop iterations reliamq lingers between two batches, so that callers that have
+            just received an outcome can add messages to the next batch. Use 1 if small batches are cheap, and more if
+            the cost of a batch does not depend on its size.
     """
 
     gathering_rounds: int
 
     def route(self, message: Message) -> Hashable:
-        """Return the place where the broker stores a message.  It is always the same for messages of one topic and key.
+        """Return where the broker stores a message, such as its partition.
 
-        When an application publishes, each batch has messages of one route only, so a place that is stuck, such as one
-        partition, delays no other.  A batch from the outbox may mix routes.
-        Return a constant if the backend stores all messages in one place.
-        reliamq asks for every message, so this must be quick and must not ask the broker.
+        The route is always the same for messages of one topic and key. Return a constant if the backend stores all
+        messages in one place. This is called for every message, so it must be fast and must not contact the broker.
+
+        When an application publishes directly, each batch has a single route, so a stalled partition delays no other. A
+        batch from the outbox may mix routes.
         """
         ...
 
     async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
-        """Store a batch of messages.  Wait until the fate of each message is known or the deadline passes.
+        """Publish a batch, and wait until each message has an outcome or the deadline passes.
 
-        Returns one outcome for each message, in the given order (P2):
-        Confirmation: stored to the durability of the topic (P1), for every group of the topic (P3).
-        Rejection: certainly not stored; the message may be forgotten or corrected.
-        InDoubt: perhaps stored; the caller sends the message again with the same id (P4).
-        Messages of one key are stored in the given order, across calls too (P5).
-        Raises BrokerUnavailable if no message could be tried.  If a single message fails, that is an outcome.
-        Cancelled: every message without an outcome is in doubt.
-        deadline: seconds of `time.monotonic()`.  After it, stop waiting, but cancel no call of the client library.
-        chained: if a message is not confirmed, store no later message of its key in this call.  Reject those messages
-            with `RejectionReason.BEHIND` (O3).  `reliamq.parts.chains` does that.
+        Messages with the same key are stored in the given order, also across calls (P5). The failure of a single
+        message is an outcome, not an exception. If the call is cancelled, every message without an outcome is in doubt.
+
+        Args:
+            batch: The messages.
+            deadline: When to stop waiting, in seconds of `time.monotonic()`. Do not cancel calls of the client library
+                when it passes.
+            chained: If true and a message is not confirmed, this call must not store later messages with the same key.
+                Reject them with `RejectionReason.BEHIND` (O3). `reliamq.parts.chains` implements this.
+
+        Returns:
+            One outcome per message, in input order (P2). `Confirmation`: stored with the topic's durability (P1), for
+                every group of the topic (P3). `Rejection`: certainly not stored, so it may be discarded or corrected.
+                `InDoubt`: possibly stored, so the caller retries with the same id (P4).
+
+        Raises:
+            BrokerUnavailable: Sending could not be attempted for any message.
         """
         ...
 
 
 class Subscription(Protocol):
-    """Receives and settles the messages of one topic for one member of a group.  A member is one worker.
+    """Receives and settles the messages of one topic, for one consumer (worker) of a group.
 
-    lease_seconds: how long a delivery belongs to this member if `extend` does not renew it.
+    Attributes:
+        lease_seconds: How long this consumer owns a delivery unless `extend` renews the lease.
     """
 
     lease_seconds: float
 
     @property
     def withholds(self) -> bool:
-        """True if messages are waiting that cannot be delivered until some current deliveries are released.
+        """Whether pending messages cannot be delivered until some current deliveries are released.
 
-        reliamq then releases the deliveries that wait behind a slow message of their key (C3).
+        If true, reliamq releases the deliveries that are queued behind a slow message with the same key (C3).
         """
         ...
 
     async def receive(self, limit: int, *, max_bytes: int, wait: timedelta) -> Sequence[Delivery]:
-        """Return up to `limit` deliveries (C10).  If there are none yet, wait up to `wait` for the first one.
+        """Return the next deliveries (C10).
 
-        Their messages have at most `max_bytes` together, but a single message is returned even if it is larger.
-        The messages of a key come in order.  While one is not settled, later ones go to the same member or wait (C3).
-        Receiving acknowledges nothing (C1).  A message that nobody settles is delivered again when its lease ends,
-        marked `redelivered`, with the number of its attempts (C2, C4).
-        A message that cannot be read is delivered as it is (C11).
-        Raises BrokerUnavailable; reliamq waits and calls again.  Other errors, such as NotPermitted, end the worker.
-        Cancelled: messages that were taken are delivered again after their lease, and no attempt counts.
+        Messages with the same key are delivered in order. While a message is unsettled, later messages with its key go
+        to the same consumer or wait (C3). Receiving acknowledges nothing (C1). An unsettled message is delivered again
+        when its lease expires, marked `redelivered` and with its attempt counts (C2, C4). A malformed message is
+        delivered as it is (C11).
+
+        If the call is cancelled, messages that were already fetched are redelivered when their lease expires, and no
+        attempt is counted.
+
+        Args:
+            limit: The maximum number of deliveries.
+            max_bytes: The maximum total size of their messages. A single message is returned even if it is larger.
+            wait: How long to wait for the first message if none is available.
+
+        Raises:
+            BrokerUnavailable: reliamq waits and calls again. Any other error, such as `NotPermitted`, stops the worker.
         """
         ...
 
     def may_start(self, delivery: Delivery) -> bool:
-        """Return whether the handler of a delivery may start: only while the delivery belongs to this member.
+        """Return whether this consumer still owns a delivery, so that its handler may start.
 
-        reliamq asks before each start, so this must be quick and must not ask the broker.  After False it releases the
-        delivery at once.
-        A backend that must hand a share of the keys to another member returns False for all messages of that share.  It
-        waits, as long as it can, for handlers that have started (C3).
+        reliamq calls this before each handler, so it must be fast and must not contact the broker. If it returns False,
+        reliamq releases the delivery immediately.
+
+        During a rebalance, a backend returns False for all messages of a partition that is being revoked. It waits as
+        long as it can for the handlers that have already started (C3).
         """
         ...
 
     async def begin(self, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
-        """Store that the handlers of these deliveries start (C4).  Return the deliveries that this member still has.
+        """Record on the broker that the handlers of these deliveries are starting (C4).
 
-        If nobody settles a delivery after that, it counts as a crash: the next delivery has `crashes` one higher.
-        reliamq calls this only for messages that were delivered before, so a first delivery costs nothing extra.
-        Cancelled: the start may be stored, and then it counts.
+        If a delivery is never settled after that, it counts as a crash: `crashes` is one higher in the next delivery.
+        reliamq calls this only for redelivered messages, so a first delivery has no extra cost.
+
+        If the call is cancelled, the start may have been recorded, and then it counts.
+
+        Returns:
+            The deliveries that this consumer still owns.
         """
         ...
 
     async def extend(self, deliveries: Sequence[Delivery]) -> Sequence[Delivery]:
-        """Renew leases (C7).  Return the deliveries that this member still has.  Cancelled: some leases are renewed."""
+        """Renew the leases of deliveries (C7).
+
+        If the call is cancelled, only some of the leases may have been renewed.
+
+        Returns:
+            The deliveries that this consumer still owns.
+        """
         ...
 
     async def settle(self, settlements: Sequence[Settlement]) -> Sequence[Settlement]:
-        """Tell the broker how deliveries ended.  When this returns, the broker has stored all settlements.
+        """Acknowledge, retry or release deliveries. On return, the broker has stored all settlements.
 
-        Returns the settlements that came after the lease was lost.  They changed nothing for the new owner (C12).
-        Settling a delivery twice is the same as settling it once.
-        `Retry(keep_order=True)` also releases later messages of the key that this member holds.  They are delivered
-        again, after the failed message.
-        Raises BrokerUnavailable; reliamq repeats the same settlements.
-        Cancelled: some deliveries are settled; the others are delivered again after their lease.
+        Settling a delivery is idempotent. `Retry(keep_order=True)` also releases the later messages with the same key
+        that this consumer holds. They are redelivered after the failed message.
+
+        If the call is cancelled, some deliveries may be settled. The others are redelivered when their lease expires.
+
+        Returns:
+            The settlements that arrived after their lease was lost. They had no effect on the new owner (C12).
+
+        Raises:
+            BrokerUnavailable: reliamq retries with the same settlements.
         """
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class DeadLetterRecord:
-    """A message that a group gave up, and why (C5).
+    """A message that a group has dead-lettered, and the reason (C5).
 
-    message: the message as it was published, with its body and headers.
-    group: the group that gave it up.  handler: the name of the group's handler; empty if none was chosen.
-    reason: class and text of the exception, or how often the process died.  traceback: empty, or perhaps only its end.
-    attempts: how many attempts there were.  died_at: when the group gave the message up.
-    position: where the broker kept the message before.
+    Attributes:
+        message: The message as it was published, with its body and headers.
+        group: The group that dead-lettered it.
+        handler: The name of the handler, or empty if none was selected.
+        reason: The class and message of the exception, or how often the process crashed.
+        traceback: The traceback, which may be truncated or empty.
+        attempts: The number of attempts.
+        died_at: When the message was dead-lettered.
+        position: The message's original position on the broker.
     """
 
     message: Message
@@ -173,37 +222,49 @@ class DeadLetterRecord:
 
 
 class DeadLetters(Protocol):
-    """Keeps the messages that groups gave up, by topic, group and message id.  They do not expire (C5)."""
+    """The dead-letter queue, keyed by topic, group and message id. Dead letters do not expire (C5)."""
 
     async def add(self, records: Sequence[DeadLetterRecord], *, deadline: float) -> Sequence[Outcome]:
-        """Store dead letters, and return outcomes as `Publisher.send` does.  deadline: in monotonic seconds.
+        """Store dead letters.
 
-        If the message has a dead letter already, that is replaced: a process may have died before acknowledging it.
+        An existing dead letter of the same message is replaced, because a process may have crashed before it
+        acknowledged the message.
+
+        Args:
+            records: The dead letters.
+            deadline: When to stop waiting, in seconds of `time.monotonic()`.
+
+        Returns:
+            One outcome per record, as for `Publisher.send`.
         """
         ...
 
     async def find(
         self, *, topic: str | None = None, group: str | None = None, message_id: str | None = None, limit: int = 100
     ) -> Sequence[DeadLetterRecord]:
-        """Return up to `limit` dead letters, oldest first.  Each argument that is not None must match."""
+        """Return up to `limit` dead letters, oldest first. Each filter that is not None must match."""
         ...
 
     async def remove(self, records: Sequence[DeadLetterRecord]) -> int:
-        """Remove dead letters for good and return how many existed.
+        """Delete dead letters permanently, and return how many of them existed.
 
-        reliamq calls this after a dead letter was published again and confirmed, or when a person asks for it.
-        If the group gave up the same message again after `find`, `died_at` differs and the dead letter stays.
+        reliamq calls this after the replay of a dead letter was confirmed, or when an operator drops it. If the group
+        has dead-lettered the same message again since `find`, `died_at` differs and the new dead letter is kept.
         """
         ...
 
 
 @runtime_checkable
 class Backend(Protocol):
-    """Connects reliamq to the broker at one URL.  Making a backend connects to nothing yet.
+    """Connects reliamq to the broker at one URL. Creating a backend opens no connection.
 
-    Each method returns a context manager that connects when it is entered and cleans up when it is left.  Entering it
-    may raise BrokerUnavailable, and NotPermitted if this user lacks a right.
-    name: the name of the plugin.  url: the URL without secrets.  capabilities: what the broker can do.
+    Each method returns a context manager that connects on entry and cleans up on exit. Entering it may raise
+    `BrokerUnavailable`, or `NotPermitted` if the user lacks a permission.
+
+    Attributes:
+        name: The name of the plugin.
+        url: The URL without secrets.
+        capabilities: What the broker supports.
     """
 
     name: str
@@ -211,20 +272,23 @@ class Backend(Protocol):
     capabilities: Capabilities
 
     def storage(self) -> AbstractAsyncContextManager[Storage]:
-        """Open a `Storage`.  Entering the context raises BrokerUnavailable if the broker does not answer."""
+        """Open a `Storage`. Entering the context raises `BrokerUnavailable` if the broker does not respond."""
         ...
 
     def publisher(self) -> AbstractAsyncContextManager[Publisher]:
-        """Open a `Publisher`.  Leaving the context need not wait: reliamq has all outcomes by then (P7)."""
+        """Open a `Publisher`. Exiting the context need not flush, because reliamq has all outcomes by then (P7)."""
         ...
 
     def subscription(self, topic: str, group: str, *, lease: timedelta) -> AbstractAsyncContextManager[Subscription]:
-        """Join a declared group as a new member.  Leaving the context releases the deliveries that the member has (C8).
+        """Join a declared group as a new consumer. Exiting the context releases its unsettled deliveries (C8).
 
-        lease: how long a delivery belongs to the member if `Subscription.extend` does not renew it.
+        Args:
+            topic: The name of the topic.
+            group: The name of the consumer group.
+            lease: How long the consumer owns a delivery unless `Subscription.extend` renews the lease.
         """
         ...
 
     def dead_letters(self) -> AbstractAsyncContextManager[DeadLetters]:
-        """Open the dead letters of all topics."""
+        """Open the dead-letter queue of all topics."""
         ...

@@ -1,7 +1,7 @@
-"""What an application requires of a broker, and what an audit found there.
+"""What an application requires of a broker, and the findings of an audit.
 
-`Storage.declare` creates topics from a `TopicSpec`, and `Storage.audit` compares the live broker with it
-(S1, S2).  A `Finding` is one difference, written for somebody who was woken at night.
+`Storage.declare` creates topics from a `TopicSpec`, and `Storage.audit` compares the live broker with it (S1, S2). A
+`Finding` describes one difference, in terms that an on-call operator can act on.
 """
 
 from __future__ import annotations
@@ -18,33 +18,41 @@ __all__ = ["Durability", "Finding", "GroupSpec", "Severity", "TopicSpec"]
 
 
 class Durability(IntEnum):
-    """How safely messages are stored: what a confirmed message survives (P1).  Each level includes the lower ones."""
+    """The failures that a confirmed message survives (P1). Each level includes the lower ones."""
 
     DEVELOPMENT = 0
-    """One node has the message, perhaps only in memory.  Not for data that matters (S3)."""
+    """One node has the message, possibly only in memory. Not for production data (S3)."""
     FSYNCED = 1
-    """The message is on the disk of one machine.  It survives a crash of the machine, but not the loss of its disk."""
+    """The message is on the disk of one machine. It survives a crash of the machine, but not the loss of its disk."""
     REPLICATED = 2
-    """The message is on several machines and survives the loss of any one.  The default for networked brokers."""
+    """The message is on several machines and survives the loss of any one. The default for networked brokers."""
 
     @classmethod
     def named(cls, what: str, name: object) -> Durability:
-        """Return the durability with this name, in upper or lower case.  A Durability is returned as it is.
+        """Parse the name of a durability level.
 
-        Raises ConfigurationError for anything else, such as a number.  what: the name of the parameter, for the error.
+        Args:
+            what: The name of the parameter, for the error message.
+            name: The name of a level, in any case, or a `Durability`, which is returned unchanged.
+
+        Raises:
+            ConfigurationError: `name` is anything else, such as a number.
         """
         if isinstance(name, cls):
             return name
-        word = name.strip().upper() if isinstance(name, str) else ""  # nobody knows what a number means in a file
-        need(word in cls.__members__, what, f"one of {', '.join(one.name.lower() for one in cls)}", name)
+
+        word = name.strip().upper() if isinstance(name, str) else ""  # a number would be obscure in a settings file
+        need(word in cls.__members__, what, f"one of {', '.join(level.name.lower() for level in cls)}", name)
         return cls[word]
 
 
 @dataclass(frozen=True, slots=True)
 class GroupSpec:
-    """Describes a group: a named subscriber that gets every message of its topic, and whose workers share them.
+    """A consumer group. It receives every message of its topic, and its workers divide the messages among them.
 
-    start: whether a new group begins with the earliest message that the topic keeps, or after the latest (C9).
+    Attributes:
+        name: The name of the group.
+        start: Whether a new group starts at the earliest retained message, or after the latest (C9).
     """
 
     name: str
@@ -57,12 +65,17 @@ class GroupSpec:
 
 @dataclass(frozen=True, slots=True)
 class TopicSpec:
-    """Describes a topic that the application needs.
+    """A topic that the application needs.
 
-    retention: how long messages that all groups have finished are kept for new groups.  Others are always kept.
-    max_message_bytes: the largest `reliamq.spi.Message.size` that is accepted (P6).
-    keyed: messages have keys, so their order matters.
-    foreign: how to use the topic, if another program made it (C13).  Only a `JoinsForeign` gets such topics.
+    Attributes:
+        name: The name of the topic.
+        groups: Its consumer groups.
+        durability: The required durability.
+        retention: How long messages that all groups have acknowledged are retained for new groups. Unacknowledged
+            messages never expire.
+        max_message_bytes: The maximum `reliamq.spi.Message.size` (P6).
+        keyed: Whether messages have keys, so that their order matters.
+        foreign: How to use the topic if it is external (C13). Only a `JoinsForeign` backend is given such topics.
     """
 
     name: str
@@ -75,28 +88,33 @@ class TopicSpec:
 
 
 class Severity(StrEnum):
-    """How bad a finding of an audit is."""
+    """The severity of an audit finding."""
 
     LOSES = "loses-messages"
-    """Messages can be lost now.  The audit fails, and an application does not start (S3)."""
+    """Messages can be lost now. The audit fails, and an application does not start (S3)."""
     RISKS = "risks-messages"
     """Messages are safe now, and can be lost after one more fault."""
     UNSEEN = "could-not-be-seen"
-    """The value could not be read, so nobody knows whether messages are safe."""
+    """The setting could not be read, so it is unknown whether messages are safe."""
     NOTE = "note"
-    """Worth knowing.  No messages can be lost."""
+    """Informational. No messages can be lost."""
 
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """One result of an audit: a value on the broker that is not as it should be (S2).
+    """A result of an audit: a broker setting that differs from the required value (S2).
 
-    subject: the thing that was audited, such as `topic orders` or `/var/lib/orders.db`.
-    setting: the name of the unsafe value.
-    found, required: the live value, and the least value that is safe.
-    why: how messages get lost.  fix: what to do.
-    passing: the value usually becomes safe by itself, for example when a restarted server has caught up.  An
-        application waits for that when it starts.
+    Attributes:
+        severity: How serious the finding is.
+        subject: The audited resource, such as `topic orders` or `/var/lib/orders.db`.
+        setting: The name of the setting.
+        found: The live value.
+        required: The minimum safe value.
+        why: How messages can be lost.
+        fix: What to do.
+        promise: The label of the affected promise.
+        passing: Whether the finding is usually transient, for example until a restarted server has caught up. At
+            startup, an application waits for such findings to clear.
     """
 
     severity: Severity

@@ -1,23 +1,23 @@
-"""All errors of reliamq.
+"""The exception hierarchy of reliamq.
 
     ReliamqError
-    ├─ ConfigurationError      code, settings or rights must be corrected first
+    ├─ ConfigurationError      code, settings or permissions must be corrected first
     │  ├─ UnknownScheme · MissingExtra · BrokenPlugin · NotPermitted
     │  └─ HandlerSignatureError · DuplicateHandler
     ├─ DurabilityError         the broker could lose messages: .findings
     ├─ PublishError            .topic .message_id
-    │  ├─ Rejected             certain: not stored (Unroutable · TooLarge · InvalidMessage · StorageFull)
-    │  └─ Unconfirmed          unknown: perhaps stored; publish it again with the same id
+    │  ├─ Rejected             certainly not stored (Unroutable · TooLarge · InvalidMessage · StorageFull)
+    │  └─ Unconfirmed          possibly stored; retry with the same id
     ├─ DeliveryError           .group .message_id: LeaseLost · Undecodable
     ├─ OutboxError             TransactionRequired
-    ├─ NotSupported            the broker cannot do this
-    ├─ StoreUnavailable        leases or locks cannot be reached; the request may have been carried out
-    └─ BrokerUnavailable       nothing was published; it is safe to wait and try again
+    ├─ NotSupported            the broker does not support the operation
+    ├─ StoreUnavailable        the lease or lock store is unreachable; the request may have been executed
+    └─ BrokerUnavailable       nothing was published; it is safe to retry
 
-`Rejected` and `Unconfirmed` are different classes, because only a rejected message may be forgotten (P2).
+`Rejected` and `Unconfirmed` are different classes, because only a rejected message may be discarded (P2).
 
-`RetryAfter` and `DeadLetter`, which a handler raises on purpose, are no errors: a user's `except ReliamqError`
-must not catch them.  They are in `reliamq.handlers`.
+`RetryAfter` and `DeadLetter` in `reliamq.handlers` are signals that a handler raises deliberately. They are outside
+this hierarchy, so that `except ReliamqError` does not catch them.
 """
 
 from __future__ import annotations
@@ -33,69 +33,90 @@ if TYPE_CHECKING:  # durability checks its values, and so imports the errors
 
 
 class ReliamqError(Exception):
-    """The base of all errors that reliamq raises."""
+    """The base class of all errors that reliamq raises."""
 
 
 class ConfigurationError(ReliamqError):
-    """Code or settings ask for something impossible.  The same call fails again until somebody corrects them."""
+    """The code or the settings are invalid. Retrying fails until they are corrected."""
 
 
 class UnknownScheme(ConfigurationError):
-    """No installed backend serves this kind of URL, such as `kafka://`."""
+    """No installed backend supports the scheme of a URL, such as `kafka://`."""
 
     def __init__(self, scheme: str, known: Sequence[str]) -> None:
-        self.scheme, self.known = scheme, tuple(known)
+        self.scheme = scheme
+        self.known = tuple(known)
         super().__init__(f"no backend serves '{scheme}://'; installed backends serve: {', '.join(known) or 'none'}")
 
 
 class MissingExtra(ConfigurationError):
-    """A client library is not installed.  backend: the backend, or the kind of database, that needs it."""
+    """A client library is not installed.
+
+    Args:
+        backend: The backend, or the kind of database, that needs the library.
+        module: The missing module.
+        install: The command that installs it.
+    """
 
     def __init__(self, backend: str, module: str, install: str) -> None:
-        self.backend, self.module, self.install = backend, module, install
+        self.backend = backend
+        self.module = module
+        self.install = install
         super().__init__(f"'{backend}' needs the module '{module}', which is not installed; run: {install}")
 
 
 class BrokenPlugin(ConfigurationError):
-    """An installed backend cannot be loaded, or does not do what `reliamq.spi.BackendHooks` asks."""
+    """An installed backend cannot be loaded, or does not implement `reliamq.spi.BackendHooks` correctly."""
 
     def __init__(self, plugin: str, fault: str) -> None:
-        self.plugin, self.fault = plugin, fault
+        self.plugin = plugin
+        self.fault = fault
         super().__init__(f"plugin '{plugin}' is broken: {fault}")
 
 
 class NotPermitted(ConfigurationError):
-    """The broker or database refuses this user something that reliamq needs.
+    """The broker or database denies the user a permission that reliamq needs.
 
-    When a process starts, this error ends it at once, because waiting does not help.  When the process has worked
-    before, a backend raises BrokerUnavailable instead and tries again, because somebody may give the right back.
-    url: the URL of the server, without secrets.
-    right: the missing right in the words of the server, such as `Write on topic 'orders'`.
-    remedy: the command that grants the right, or where to read about it.
+    At startup, this error stops the process immediately, because retrying does not help. If the process has worked
+    before, a backend raises `BrokerUnavailable` instead and retries, because the permission may be restored.
+
+    Args:
+        url: The URL of the server, without secrets.
+        right: The missing permission in the server's terms, such as `Write on topic 'orders'`.
+        remedy: The command that grants the permission, or where to read about it.
     """
 
     def __init__(self, url: str, right: str, remedy: str) -> None:
-        self.url, self.right, self.remedy = url, right, remedy
-        super().__init__(f"{url}: this user lacks a right: {right}; {remedy}")
+        self.url = url
+        self.right = right
+        self.remedy = remedy
+        super().__init__(f"{url}: this user lacks a permission: {right}; {remedy}")
 
 
 class HandlerSignatureError(ConfigurationError):
-    """A function was registered as a handler, but reliamq cannot call it, or has no value for a parameter.
+    """reliamq cannot call a function that was registered as a handler, or has no value for one of its parameters.
 
-    parameter: the name of the wrong parameter; None: the function as a whole is wrong.
+    Args:
+        handler: The name of the handler.
+        parameter: The name of the invalid parameter, or None if the problem concerns the whole function.
+        fault: A description of the problem.
     """
 
     def __init__(self, handler: str, parameter: str | None, fault: str) -> None:
-        self.handler, self.parameter, self.fault = handler, parameter, fault
+        self.handler = handler
+        self.parameter = parameter
+        self.fault = fault
         subject = "it" if parameter is None else f"parameter '{parameter}'"
         super().__init__(f"handler {handler}: {subject} {fault}")
 
 
 class DuplicateHandler(ConfigurationError):
-    """Two handlers of one group are registered for the same type of message."""
+    """Two handlers of one group are registered for the same message type."""
 
     def __init__(self, topic: str, group: str, message_type: str, first: str, second: str) -> None:
-        self.topic, self.group, self.message_type = topic, group, message_type
+        self.topic = topic
+        self.group = group
+        self.message_type = message_type
         super().__init__(
             f"topic '{topic}', group '{group}': type '{message_type}' is handled by {first} and again by {second}; "
             "give the second its own group, or one of them another type"
@@ -112,7 +133,7 @@ class DurabilityError(ReliamqError):
 
     @property
     def passing(self) -> bool:
-        """True if all findings usually disappear by themselves, so that waiting helps."""
+        """Whether all findings are usually transient, so that waiting may help."""
         return all(finding.passing for finding in self.findings)
 
 
@@ -120,12 +141,14 @@ class PublishError(ReliamqError):
     """The broker did not confirm a message."""
 
     def __init__(self, topic: str, message_id: str, detail: str) -> None:
-        self.topic, self.message_id, self.detail = topic, message_id, detail
+        self.topic = topic
+        self.message_id = message_id
+        self.detail = detail
         super().__init__(f"message {message_id} to topic '{topic}': {detail}")
 
 
 class Rejected(PublishError):
-    """The message is certainly not stored.  It may be forgotten or corrected."""
+    """The message is certainly not stored. It may be discarded or corrected."""
 
 
 class Unroutable(Rejected):
@@ -137,7 +160,7 @@ class TooLarge(Rejected):
 
 
 class InvalidMessage(Rejected):
-    """The message is not stored, because its body, key, id or headers are wrong, or the broker finds it malformed."""
+    """The message is not stored, because its body, key, id or headers are invalid, or the broker finds it malformed."""
 
 
 class StorageFull(Rejected):
@@ -145,42 +168,49 @@ class StorageFull(Rejected):
 
 
 class Unconfirmed(PublishError):
-    """Nobody knows whether the message is stored.  Publish it again with the same id, and never drop it."""
+    """The message may or may not be stored. Publish it again with the same id, and never discard it."""
 
 
 class DeliveryError(ReliamqError):
-    """A message was delivered to a group and cannot be handled now.  The two subclasses say why."""
+    """A delivered message cannot be handled now. The subclass gives the reason."""
 
     def __init__(self, group: str, message_id: str, detail: str) -> None:
-        self.group, self.message_id, self.detail = group, message_id, detail
+        self.group = group
+        self.message_id = message_id
+        self.detail = detail
         where = f" in group '{group}'" if group else ""
         super().__init__(f"message {message_id}{where}: {detail}")
 
 
 class LeaseLost(DeliveryError):
-    """The lease of an effect or a lock ran out; another worker may have it.  For a lock, `message_id` is its name."""
+    """The lease of an effect or a lock has expired, and another worker may hold it.
+
+    For a lock, `message_id` is the name of the lock.
+    """
 
 
 class Undecodable(DeliveryError):
-    """The bytes of a message do not fit the models of its topic.  The message becomes a dead letter at once (C11)."""
+    """A message does not match the models of its topic. It is dead-lettered immediately (C11)."""
 
 
 class OutboxError(ReliamqError):
-    """The outbox was used in a way in which it cannot keep its promises."""
+    """The outbox was used in a way that would break its guarantees."""
 
 
 class TransactionRequired(OutboxError):
-    """A message was added to the outbox without a transaction (O1), or a handler ended that of its session (I2)."""
+    """A message was added to the outbox outside a transaction (O1), or a handler ended its own transaction (I2)."""
 
 
 class NotSupported(ReliamqError):
-    """The broker cannot do what was asked."""
+    """The broker does not support the operation."""
 
 
 class BrokerUnavailable(ReliamqError):
-    """The broker cannot be reached or opened.  Nothing was published, and it is safe to wait and try again.
+    """The broker cannot be reached or opened. Nothing was published, and it is safe to retry.
 
-    url: the URL of the broker, without secrets.
+    Args:
+        url: The URL of the broker, without secrets.
+        detail: A description of the failure.
     """
 
     def __init__(self, url: str, detail: str) -> None:
@@ -190,10 +220,13 @@ class BrokerUnavailable(ReliamqError):
 
 
 class StoreUnavailable(ReliamqError):
-    """The store of leases or locks cannot be reached, or does not keep them as safely as it must.
+    """The lease or lock store cannot be reached, or is less durable than required.
 
-    The request may have been carried out.  Asking again is safe, because a lease that was granted runs out by itself.
-    url: the URL of the store, without secrets.
+    The request may have been executed. Retrying is safe, because a lease that was granted expires by itself.
+
+    Args:
+        url: The URL of the store, without secrets.
+        detail: A description of the failure.
     """
 
     def __init__(self, url: str, detail: str) -> None:
@@ -211,7 +244,7 @@ _BY_REASON: dict[RejectionReason, type[Rejected]] = {
 
 
 def publish_error(topic: str, outcome: Rejection | InDoubt) -> PublishError:
-    """Return the exception that tells the publisher of a message why it was not confirmed (P2)."""
+    """Return the exception that corresponds to an unconfirmed outcome (P2)."""
     kind = _BY_REASON.get(outcome.reason, Rejected) if isinstance(outcome, Rejection) else Unconfirmed
     error = kind(topic, outcome.message_id, outcome.detail)
     error.__cause__ = outcome.cause

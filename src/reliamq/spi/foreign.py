@@ -1,8 +1,8 @@
-"""Topics that another program made, which reliamq reads and writes without changing them (C13).
+"""External topics: topics that another system owns, and that reliamq uses without reconfiguring them (C13).
 
-Such a topic has the broker's own shape: a Kafka topic, a RabbitMQ exchange, a Redis stream.  Nothing but what the user
-publishes is ever written to it.  A message that must come again, after a long retry or as a replayed dead letter,
-arrives through a second topic, which is reliamq's own.
+An external topic is a native object of the broker, such as a Kafka topic, a RabbitMQ exchange or a Redis stream.
+reliamq writes nothing to it except what the user publishes. Long retries and replayed dead letters are delivered
+through a separate return topic, which reliamq owns.
 """
 
 from __future__ import annotations
@@ -22,17 +22,20 @@ __all__ = ["NO_FOREIGN", "Foreign", "JoinsForeign", "redirected", "return_topic"
 
 @dataclass(frozen=True, slots=True)
 class Foreign:
-    """Tells a backend how to read and write a topic of another program.
+    """Describes to a backend how to read and write an external topic.
 
-    read: takes a message as the broker has it, and returns it with its id, its type and its key.  It raises nothing; a
-        message that it cannot read keeps an empty type (C11).  What is no CloudEvent is given with an empty type, with
-        all its headers as text, and with an id that is the same at each delivery: its place, if the broker has places.
-        No other message of the topic may ever have the same place.
-    plain: True if messages have no CloudEvents attributes: none are looked for, and none are written.
-    by_place: True if the place of a plain message stays its id.  A broker without places refuses such a topic.
-    body_field: where a message consists of fields, the one with the body; None: the fields are a JSON object's.
-    routes: the routing keys or subjects to receive, as patterns of the broker; empty: all.
-    queue: the name of a queue that another program declared, and from which the topic's only group receives.
+    Attributes:
+        read: Takes a message as it is stored on the broker, and returns it with its id, type and key. It never raises:
+            a malformed message keeps an empty type (C11). Pass a message that is not a CloudEvent with an empty type,
+            all its headers as text, and an id that is the same in every delivery. That id is its position, if the
+            broker has positions. No other message of the topic may ever have the same position.
+        plain: Whether messages have no CloudEvents attributes, so that none are read or written.
+        by_place: Whether the position of a plain message remains its id. A broker without positions rejects such a
+            topic.
+        body_field: If messages consist of fields, the field that holds the body. If None, the fields form a JSON
+            object.
+        routes: The routing keys or subjects to receive, in the broker's pattern syntax. If empty, all are received.
+        queue: The name of an externally declared queue from which the topic's only group consumes.
     """
 
     read: Callable[[Message], Message]
@@ -47,32 +50,34 @@ NO_FOREIGN: Mapping[str, Foreign] = MappingProxyType({})
 
 
 def return_topic(topic: str) -> str:
-    """Return the name of reliamq's own topic through which the messages of a foreign topic come again.
+    """Return the name of the topic through which the messages of an external topic are redelivered.
 
-    reliamq declares it with the same groups, and workers consume it beside the foreign topic.
+    reliamq declares it with the same groups, and workers consume it alongside the external topic.
     """
     return f"reliamq.again.{topic}"
 
 
 def redirected(batch: Sequence[Message], foreign: Container[str]) -> Sequence[Message]:
-    """Return a batch in which each replay for a foreign topic has the return topic instead.  Publishers call this.
+    """Return the batch with each replay for an external topic redirected to its return topic. Publishers call this.
 
-    Only a dead letter from the time before its topic was declared as foreign still names that topic.
+    Only a dead letter that was stored before its topic was declared as external still names that topic.
     """
     return [
-        replace(one, topic=return_topic(one.topic)) if one.only_group is not None and one.topic in foreign else one
-        for one in batch
+        replace(message, topic=return_topic(message.topic))
+        if message.only_group is not None and message.topic in foreign
+        else message
+        for message in batch
     ]
 
 
 @runtime_checkable
 class JoinsForeign(Protocol):
-    """A backend that can use topics of other programs.  Its storage and its status know them by `TopicSpec.foreign`.
+    """A backend that supports external topics. Its storage and status reader identify them by `TopicSpec.foreign`.
 
-    `declare` changes no setting of such a topic and removes nothing from it.  `audit` has a finding with the
-    promise C13 for everything that cannot be promised there, such as a retention that removes unread messages.
+    `declare` changes no setting of an external topic, and deletes nothing from it. `audit` returns a finding with the
+    promise C13 for every guarantee that does not hold there, such as a retention that deletes unread messages.
     """
 
     def with_foreign(self, topics: Mapping[str, Foreign]) -> Backend:
-        """Return a backend like this one, whose publishers and subscriptions treat these topics as foreign."""
+        """Return a copy of this backend whose publishers and subscriptions treat these topics as external."""
         ...

@@ -1,3 +1,3 @@
-"""The old name of `reliamq.parts.holding`, which still works."""
+"""Forwards the old module name to `reliamq.parts.holding`."""
 
 from reliamq.parts.holding import *  # noqa: F403

@@ -1,7 +1,7 @@
-"""How reliamq finds and makes a backend: by functions that the backend's plugin module defines, called through pluggy.
+"""The pluggy hooks through which reliamq discovers and creates backends.
 
-An entry point in the group `reliamq.backends` has the name of the backend and names that module.  Messages never pass
-through pluggy.
+A backend registers an entry point in the group `reliamq.backends`. The entry point has the backend's name, and refers
+to the module that implements the hooks. Messages never pass through pluggy.
 """
 
 from __future__ import annotations
@@ -19,37 +19,47 @@ __all__ = ["ENTRY_POINT_GROUP", "WORKER_NUMBER", "BackendHooks", "hookimpl", "ho
 
 ENTRY_POINT_GROUP = "reliamq.backends"
 WORKER_NUMBER = "RELIAMQ_WORKER_NUMBER"
-"""An environment variable with the number, from 0, of a worker process of `reliamq run`.
+"""The environment variable that holds the zero-based number of a worker process of `reliamq run`.
 
-A restarted process has the number of the old one.  Backends that name their members use it."""
+A restarted process gets the number of the process that it replaces. Backends use it for stable consumer names.
+"""
 hookspec = pluggy.HookspecMarker("reliamq")
 hookimpl = pluggy.HookimplMarker("reliamq")
 
 
 class BackendHooks:
-    """The functions of a backend's plugin module, each marked with `hookimpl`.  `reliamq_leases` is optional."""
+    """The functions of a backend's plugin module, each marked with `hookimpl`. `reliamq_leases` is optional."""
 
     @hookspec
     def reliamq_schemes(self) -> Mapping[str, Capabilities]:  # type: ignore[empty-body]  # a specification has no body
-        """Return the URL schemes that the backend serves, such as `redis`, each with what the backend can do there.
+        """Return the URL schemes that the backend supports, such as `redis`, each with its capabilities.
 
-        The backend that is made for a URL may have weaker `capabilities` than its scheme here, but no stronger ones.
+        The backend for a particular URL may have weaker `capabilities` than its scheme, but not stronger ones.
         """
 
     @hookspec(firstresult=True)
-    def reliamq_backend(self, url: str, settings: Mapping[str, object]) -> Backend:  # type: ignore[empty-body]  # as there
-        """Make the backend for `url`, without connecting.
+    def reliamq_backend(self, url: str, settings: Mapping[str, object]) -> Backend:  # type: ignore[empty-body]  # as above
+        """Create the backend for a URL, without connecting.
 
-        settings: the section of the configuration that belongs to the backend; nobody has checked it.
-        Raises ConfigurationError that names the wrong setting or part of the URL.
+        Args:
+            url: The URL of the broker.
+            settings: The backend's section of the configuration, not yet validated.
+
+        Raises:
+            ConfigurationError: A setting or a part of the URL is invalid. The message names it.
         """
 
     @hookspec(firstresult=True)
-    def reliamq_leases(  # type: ignore[empty-body]  # as there
+    def reliamq_leases(  # type: ignore[empty-body]  # as above
         self, url: str, settings: Mapping[str, object], durability: Durability
     ) -> Leases:
-        """Make the `Leases` for `url`, without connecting.  A backend that keeps no leases leaves this out.
+        """Create the `Leases` for a URL, without connecting. A backend that cannot store leases omits this hook.
 
-        durability: what a lease and the mark of an effect must survive.
-        settings: the backend's section of the configuration.  Raises ConfigurationError for a wrong setting or URL.
+        Args:
+            url: The URL of the server.
+            settings: The backend's section of the configuration.
+            durability: The failures that leases and processed ids must survive.
+
+        Raises:
+            ConfigurationError: A setting or the URL is invalid.
         """

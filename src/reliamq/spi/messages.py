@@ -1,7 +1,7 @@
 """A message, as it is published, and a delivery, as a group receives it.
 
 Messages carry the attributes of CloudEvents 1.0 (id, source, type, time), so that programs in other languages can read
-them.  Each backend adds the prefix that its broker uses, such as `ce_id` or `cloudEvents:id`.
+them. Each backend adds the prefix that its broker uses, such as `ce_id` or `cloudEvents:id`.
 """
 
 from __future__ import annotations
@@ -23,26 +23,28 @@ CLOUDEVENTS_VERSION = "1.0"
 JSON = "application/json"
 STRUCTURED_MODE = "application/cloudevents"
 NO_HEADERS: Mapping[str, str] = MappingProxyType({})
-MAX_ID_CHARACTERS = 200  # what the outbox and the tables of processed ids hold
+MAX_ID_CHARACTERS = 200  # the column width in the outbox and inbox tables
 UUID = re.compile("[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 
 
 @value
 class Message:
-    """One message as it is published.
+    """A message as it is published.
 
-    topic: the name of the stream that the message goes to.
-    body: the payload.  No backend reads it.  content_type: its media type.
-    id: identifies the message.  It stays the same when the message is sent again (P4) or replayed.
-    type: the kind of the payload.  It decides which handler gets the message.
-    source: a URI reference that names the publishing application.
-    time: when the message was made, with a time zone.
-    key: messages with the same key are handled one after another, in order (C3).  None: no order is needed.
-    sequence: a number from the outbox that grows within the key, with gaps (O3).  It reveals late duplicates.
-    only_group: deliver the message only to this group.  A replayed dead letter has it, because the other groups have
-        handled the message.
-    headers: headers of the user, all text.
-    size: what counts for every limit: the bytes of body and key, and the characters of the headers.
+    Attributes:
+        topic: The name of the destination topic.
+        body: The payload, which is opaque to backends.
+        id: Identifies the message. It stays the same when the message is retried (P4) or replayed.
+        type: The type of the payload, which selects the handler.
+        source: A URI reference that identifies the publishing application.
+        time: When the message was created, with a time zone.
+        key: Messages with the same key are handled sequentially, in order (C3). None if order does not matter.
+        content_type: The media type of the body.
+        sequence: A number from the outbox that increases within a key, with gaps (O3). It reveals late duplicates.
+        only_group: If set, only this group receives the message. A replayed dead letter has it, because the other
+            groups have already handled the message.
+        headers: The user's headers, as text.
+        size: The size to which all limits apply: the bytes of body and key, plus the characters of the headers.
     """
 
     topic: str
@@ -60,10 +62,10 @@ class Message:
 
     def __post_init__(self) -> None:
         size = len(self.body) + len(self.key or b"")
-        if self.headers:  # a header that is no text is refused later, with a reason
+        if self.headers:  # a header that is not a string is rejected later, with a clear error
             for name in self.headers:
                 size += len(f"{name}{self.headers[name]}")
-        self.size = size  # type: ignore[misc]  # frozen for others
+        self.size = size  # type: ignore[misc]  # frozen only for type checkers
 
 
 def _blank_message() -> Message:
@@ -72,16 +74,21 @@ def _blank_message() -> Message:
 
 @value
 class Delivery:
-    """One hand-over of a message to one member of a group.
+    """One delivery of a message to one consumer of a group.
 
-    message: the message as it was published.  group: the subscriber that gets it.
-    failures: how many attempts ended in a `reliamq.spi.Retry` that counts (C4).
-    crashes: how many attempts were begun (`reliamq.spi.Subscription.begin`) and never settled, because the
-        process died or the lease ended.
-    redelivered: an earlier delivery was not settled, so reliamq calls `begin` before the handler starts.
-    position: where the broker keeps the message, for people.
-    receipt: identifies this delivery.  Only the backend knows what it means.
-    A backend gives the first four fields.  Their defaults are for tests that call a handler: `Delivery(failures=2)`.
+    A backend sets at least `message`, `group`, `position` and `receipt`. Their defaults are for tests that call a
+    handler directly: `Delivery(failures=2)`.
+
+    Attributes:
+        message: The message as it was published.
+        group: The consumer group that receives it.
+        position: The message's position on the broker, in human-readable form.
+        receipt: Identifies this delivery. It is opaque to everything but the backend.
+        failures: How many attempts ended in a `reliamq.spi.Retry` that counts (C4).
+        crashes: How many attempts were started (`reliamq.spi.Subscription.begin`) but never settled, because the
+            process died or the lease expired.
+        redelivered: Whether an earlier delivery was left unsettled. If so, reliamq calls `begin` before the handler
+            starts.
     """
 
     message: Message = field(default_factory=_blank_message)
@@ -94,27 +101,30 @@ class Delivery:
 
     @property
     def attempt(self) -> int:
-        """The number of this attempt, from 1.  Earlier failures and crashes count, whichever worker had them (C4)."""
+        """The number of this attempt, starting at 1. Earlier failures and crashes on any worker count (C4)."""
         return self.failures + self.crashes + 1
 
 
 def rfc3339(time: datetime) -> str:
-    """Return `time.isoformat()`, the form that CloudEvents need, in a quarter of the time."""
-    global _second
+    """Return `time.isoformat()`, the format that CloudEvents requires, about four times as fast."""
+    global _cached_second
     microsecond = time.microsecond
     if time.tzinfo is not UTC or not microsecond:
         return time.isoformat()
-    first, last, text = _second
+
+    first, last, text = _cached_second
     if not first <= time <= last:
-        first, last = time.replace(microsecond=0), time.replace(microsecond=999_999)
+        first = time.replace(microsecond=0)
+        last = time.replace(microsecond=999_999)
         text = time.isoformat()[:19]  # without the fraction of the second
-        _second = first, last, text
-    return f"{text}.{THOUSAND[microsecond // 1000]}{THOUSAND[microsecond % 1000]}+00:00"
+        _cached_second = first, last, text
+
+    return f"{text}.{THREE_DIGITS[microsecond // 1000]}{THREE_DIGITS[microsecond % 1000]}+00:00"
 
 
-THOUSAND = tuple(f"{number:03}" for number in range(1000))
-_second = (datetime.max.replace(tzinfo=UTC), datetime.min.replace(tzinfo=UTC), "")
-"""The last second that was formatted: its first and last moment, and its text.  The next message often has it too."""
+THREE_DIGITS = tuple(f"{number:03}" for number in range(1000))
+_cached_second = (datetime.max.replace(tzinfo=UTC), datetime.min.replace(tzinfo=UTC), "")
+"""The start, end and text of the second that was formatted last. Consecutive messages often share it."""
 
 
 def format_sequence(sequence: int) -> str:
@@ -138,7 +148,7 @@ def structured_content_type(headers: Mapping[str, str]) -> str | None:
 def cloudevent_attributes(message: Message) -> dict[str, str]:
     """Return the CloudEvents attributes of a message, without a prefix (CloudEvents 1.0, binary mode).
 
-    The key becomes the attribute `partitionkey`.  A key that is not UTF-8 is left out, because attributes are text;
+    The key becomes the attribute `partitionkey`. A key that is not UTF-8 is left out, because attributes are text;
     the broker carries it in its own field.
     """
     attributes = {
@@ -162,17 +172,25 @@ def cloudevent_attributes(message: Message) -> dict[str, str]:
 def message_from_attributes(
     topic: str, body: bytes, key: bytes | None, attributes: Mapping[str, str], headers: Mapping[str, str]
 ) -> Message:
-    """Make a message from its CloudEvents attributes, even if another program than reliamq wrote them.
+    """Build a message from its CloudEvents attributes, which an external producer may have written.
 
-    Other programs choose ids that are unique only within their source, so the source is put before such an id.  A UUID
-    stays as it is, and so does every id in a message that has the form of reliamq's own.
-    Raises KeyError with the name of a missing attribute, and ValueError for a wrong one.  The backend then delivers the
-    message as it is (C11), and `why_unreadable` explains the fault to people.
+    External ids are unique only within their source, so they are prefixed with the source. A UUID is left unchanged,
+    and so is the id of any message in reliamq's own format.
+
+    If this raises, the backend delivers the message as it is (C11), and `why_unreadable` describes the problem.
+
+    Raises:
+        KeyError: An attribute is missing. The error contains its name.
+        ValueError: An attribute is invalid.
     """
-    message_id, message_type, source = attributes["id"], attributes["type"], attributes["source"]
-    time, sequence = attributes.get("time"), attributes.get("sequence")
-    # reliamq always writes a media type, and times that end in an offset such as +00:00.  Its own ids must never
-    # change, or effects would be repeated; so ids of programs that do the same stay as they are, too.
+    message_id = attributes["id"]
+    message_type = attributes["type"]
+    source = attributes["source"]
+    time = attributes.get("time")
+    sequence = attributes.get("sequence")
+
+    # reliamq always writes a media type, and times that end in an offset such as +00:00. Its own ids must never
+    # change, or effects would be repeated. So the ids of external producers that use this format are kept as well.
     if time is None or time[-1:] in "Zz" or "datacontenttype" not in attributes or not message_id:
         if not (message_id and message_type):  # a dead letter of reliamq's own may have no type
             raise ValueError(f"attribute '{'type' if message_id else 'id'}' is empty")
@@ -189,13 +207,13 @@ def message_from_attributes(
     if content_type is None:
         content_type = structured_content_type(headers) or "application/octet-stream"
 
-    return Message(  # arguments by name would double the time, and every message passes here
+    return Message(  # keyword arguments would take twice as long, and this runs for every message
         topic,
         body,
         message_id,
         message_type,
         source,
-        datetime.now(UTC) if time is None else _time_of(time),
+        datetime.now(UTC) if time is None else _parse_time(time),
         key,
         content_type,
         number,
@@ -205,25 +223,28 @@ def message_from_attributes(
 
 
 def with_source(source: str, message_id: str) -> str:
-    """Return an id that no message from another source has: a UUID as it is, or else the source and the id."""
+    """Return an id that is unique across sources: a UUID unchanged, and any other id prefixed with the source."""
     if UUID.fullmatch(message_id):
         return message_id
-    whole = f"{source} {message_id}"  # a source is a URI-reference, which has no space
-    # Tables hold no longer ids
-    return whole if len(whole) <= MAX_ID_CHARACTERS else blake2b(whole.encode(), digest_size=16).hexdigest()
+
+    qualified = f"{source} {message_id}"  # a source is a URI reference, which contains no space
+    if len(qualified) <= MAX_ID_CHARACTERS:
+        return qualified
+    return blake2b(qualified.encode(), digest_size=16).hexdigest()
 
 
-def _time_of(text: str) -> datetime:
+def _parse_time(text: str) -> datetime:
     try:
         return datetime.fromisoformat(text.upper())  # RFC 3339 allows a lower-case t and z
     except ValueError as error:
-        raise ValueError(f"attribute 'time' is no time as RFC 3339 writes it: '{text}'") from error
+        raise ValueError(f"attribute 'time' is not an RFC 3339 timestamp: '{text}'") from error
 
 
 def why_unreadable(headers: Mapping[str, str]) -> str:
-    """Explain to people why `message_from_attributes` could not read a message.
+    """Describe why `message_from_attributes` could not read a message.
 
-    headers: all headers of the message; the attributes are among them, with the prefix of the broker.
+    Args:
+        headers: All headers of the message, including the attributes with the broker's prefix.
     """
     attributes = {re.split("[_:]", name)[-1]: text for name, text in headers.items()}
     try:
@@ -232,4 +253,5 @@ def why_unreadable(headers: Mapping[str, str]) -> str:
         return f"it has no CloudEvents attribute {error}"
     except ValueError as error:
         return f"its CloudEvents {error}"
-    return "its headers are not all text" if attributes["type"] else "it does not say what it is (attribute 'type')"
+
+    return "its headers are not all text" if attributes["type"] else "its CloudEvents attribute 'type' is empty"

@@ -1,7 +1,7 @@
-"""Outcomes of sending a message, and settlements of a delivery.
+"""The outcomes of publishing a message, and the settlements of a delivery.
 
-Sending has three outcomes in three classes, because only a rejected message may be forgotten (P2).  There is no
-settlement for a message that was given up: reliamq stores it as a dead letter, and then acknowledges it (C5).
+The three outcomes are separate classes, because only a rejected message may be discarded (P2). There is no settlement
+for dead-lettering: reliamq stores the dead letter, and then acknowledges the message (C5).
 """
 
 from __future__ import annotations
@@ -15,10 +15,12 @@ from reliamq.spi.values import value
 
 @value
 class Confirmation:
-    """The message is stored to the durability of its topic (P1).
+    """The message is stored with the durability of its topic (P1).
 
-    position: where the broker stored it, or None if the broker has no positions.
-    duplicate: the broker had a message with this id already and stored nothing new (P4).
+    Attributes:
+        message_id: The id of the message.
+        position: Where the broker stored it, or None if the broker has no positions.
+        duplicate: Whether the broker already had a message with this id, and stored nothing new (P4).
     """
 
     message_id: str
@@ -26,8 +28,10 @@ class Confirmation:
     duplicate: bool = False
 
 
-NOBODY_RECEIVES = "so nobody would receive it; start its consumer once, or name its groups: app.topic(…, groups=['…'])"
-"""The end of the detail of an unroutable message, after the name of the topic or group that is missing (P3)."""
+NOBODY_RECEIVES = (
+    "so no consumer would receive it; start its consumer once, or name its groups: app.topic(…, groups=['…'])"
+)
+"""The end of the error detail for an unroutable message. It follows the name of the missing topic or group (P3)."""
 
 
 class RejectionReason(StrEnum):
@@ -38,19 +42,22 @@ class RejectionReason(StrEnum):
     TOO_LARGE = "too-large"
     """The message is larger than the limit of the topic or the broker (P6)."""
     INVALID = "invalid"
-    """The broker or its client refuses the message as malformed."""
+    """The broker or its client rejects the message as malformed."""
     REFUSED = "refused"
     """This user may not publish, or a policy of the broker forbids the message."""
     STORAGE_FULL = "storage-full"
     """The disk or the memory of the broker is full."""
     UNAVAILABLE = "unavailable"
-    """The broker could not take any message, for example because too few replicas were connected."""
+    """The broker could not accept any message, for example because too few replicas were connected."""
     BEHIND = "behind"
-    """Nobody tried, because an earlier message of the key was not confirmed, or the deadline had passed."""
+    """Sending was not attempted: an earlier message with the same key was not confirmed, or the deadline had passed."""
 
     @property
     def judges_message(self) -> bool:
-        """Whether the message itself is refused.  If the broker was full, away or not asked, no attempt counts (O5)."""
+        """Whether the message itself is the cause. Only such a rejection counts as an attempt (O5).
+
+        False if the broker was full or unavailable, or if sending was not attempted.
+        """
         return self not in (RejectionReason.STORAGE_FULL, RejectionReason.UNAVAILABLE, RejectionReason.BEHIND)
 
 
@@ -58,8 +65,11 @@ class RejectionReason(StrEnum):
 class Rejection:
     """The message is certainly not stored.
 
-    detail: one sentence for people: what happened, why, and what to do.
-    cause: the exception of the client, if there was one.
+    Attributes:
+        message_id: The id of the message.
+        reason: The kind of rejection.
+        detail: One human-readable sentence: what happened, why, and what to do.
+        cause: The exception of the client library, if any.
     """
 
     message_id: str
@@ -70,7 +80,13 @@ class Rejection:
 
 @value
 class InDoubt:
-    """Nobody knows whether the message is stored.  The sender sends it again with the same id."""
+    """The message may or may not be stored. The sender retries with the same id.
+
+    Attributes:
+        message_id: The id of the message.
+        detail: A human-readable description of the failure.
+        cause: The exception of the client library, if any.
+    """
 
     message_id: str
     detail: str
@@ -82,20 +98,29 @@ Outcome = Confirmation | Rejection | InDoubt
 
 @value
 class Ack:
-    """Says that the handler finished and its effect is durable (C1).  The group does not get the message again."""
+    """Acknowledges a delivery: the handler has finished, and its effect is durable (C1).
+
+    The group does not receive the message again.
+
+    Attributes:
+        delivery: The delivery to acknowledge.
+    """
 
     delivery: Delivery
 
 
 @value
 class Retry:
-    """Says that the attempt failed.  The message comes again after a delay, even if everything crashes meanwhile (C6).
+    """Requests redelivery after a failed attempt. The retry survives a crash of any process (C6).
 
-    delay: how long the message waits.  It is no time of day, because the clocks of worker and broker may differ (O8).
-    keep_order: True: later messages of the key wait for this one.  False: they go first, because this one gives way.
-    counts: True: `failures` grows by one.  False: it does not, for example because the handler could not start while
-        another worker had the lease of the effect.
-    reason: one sentence for people, stored if the broker has a place for it.
+    Attributes:
+        delivery: The delivery that failed.
+        delay: How long to wait. It is a duration, because the clocks of worker and broker may differ (O8).
+        keep_order: True for a blocking retry: later messages with the same key wait. False for a non-blocking retry:
+            they are delivered first.
+        counts: Whether `failures` is incremented. It is not if, for example, the handler could not start because
+            another worker held the lease of the effect.
+        reason: One human-readable sentence, which is stored if the broker supports that.
     """
 
     delivery: Delivery
@@ -107,7 +132,13 @@ class Retry:
 
 @value
 class Release:
-    """Gives a message back unhandled.  Any member may get it at once, in its old place, and no attempt counts (C8)."""
+    """Returns an unhandled message to the broker, without counting an attempt (C8).
+
+    The message keeps its position, and any consumer may receive it immediately.
+
+    Attributes:
+        delivery: The delivery to release.
+    """
 
     delivery: Delivery
 

@@ -1,3 +1,3 @@
-"""The old name of `reliamq.parts.presence`, which still works."""
+"""Forwards the old module name to `reliamq.parts.presence`."""
 
 from reliamq.parts.presence import *  # noqa: F403

@@ -1,3 +1,3 @@
-"""The old name of `reliamq.parts.shares`, which still works."""
+"""Forwards the old module name to `reliamq.parts.shares`."""
 
 from reliamq.parts.shares import *  # noqa: F403

@@ -1,6 +1,6 @@
-"""Defines the optional contracts through which a backend reports how far behind its groups are.
+"""The optional contracts through which a backend reports consumer lag.
 
-If a backend lacks them, `reliamq status` and the metrics show only the outbox and the workers' own counts.
+Without them, `reliamq status` and the metrics show only the outbox and the workers' own counters.
 """
 
 from __future__ import annotations
@@ -17,7 +17,12 @@ __all__ = ["GroupStatus", "MemberStatus", "StatusReader", "TellsJoined", "TellsS
 
 @dataclass(frozen=True, slots=True)
 class MemberStatus:
-    """Describes one member of a group.  shares: the numbers of the member's shares; empty if the broker has none."""
+    """One consumer of a group.
+
+    Attributes:
+        name: The name of the consumer.
+        shares: The numbers of its assigned partitions. Empty if the broker has no partitions.
+    """
 
     name: str
     shares: tuple[int, ...] = ()
@@ -25,17 +30,20 @@ class MemberStatus:
 
 @dataclass(frozen=True, slots=True)
 class GroupStatus:
-    """Describes how far behind one group is on one topic.
+    """The lag of one consumer group on one topic.
 
-    unfinished: the number of messages that are waiting, are being handled, or are waiting for a retry.
-    oldest_seconds: how long the oldest unfinished message has been on the broker.  If the broker records no time, the
-        age counts from the message's creation.  A message that gave way may be left out until its retry is due.  The
-        value is None if there is no message to measure.  It is also None if the age is unknown, and then `estimates`
-        names this field.
-    retrying: the number of unfinished messages that are waiting for a retry that is not due yet.
-    dead_letters: the number of messages that the group gave up; None if this user may not count them.
-    members: the workers that are in the group now.
-    estimates: the names of the fields that the broker does not know exactly.
+    Attributes:
+        topic: The name of the topic.
+        group: The name of the group.
+        unfinished: The lag: the number of messages that are pending, in flight or waiting for a retry.
+        oldest_seconds: How long the oldest of these messages has been on the broker. If the broker records no time, the
+            age counts from the message's creation. A message in a non-blocking retry may be omitted until it is due.
+            None if there is no message to measure, or if the age is unknown, in which case `estimates` names this
+            field.
+        retrying: How many of these messages are waiting for a retry that is not due yet.
+        dead_letters: The number of the group's dead letters, or None if the user may not count them.
+        members: The current consumers of the group.
+        estimates: The names of the fields whose values are approximate.
     """
 
     topic: str
@@ -49,36 +57,39 @@ class GroupStatus:
 
 
 class StatusReader(Protocol):
-    """Asks a broker how far behind groups are.  It may remember answers, so that the next question costs less."""
+    """Reads consumer lag from a broker. It may cache results to make later reads cheaper."""
 
     async def read(self, topics: Sequence[TopicSpec]) -> Sequence[GroupStatus]:
-        """Return the status of each group of these topics, in the order given.  Leave out undeclared groups.
+        """Return the status of each declared group of these topics, in input order.
 
-        This creates no topic, joins no group, and receives none of the messages that wait for a group (S4).  reliamq
-        asks every ten seconds, so the cost must not grow with the number of unfinished messages.
-        Raises BrokerUnavailable, and NotPermitted if this user lacks a permission.  After an error or a cancellation,
-        reliamq opens a new reader.
+        This creates no topic, joins no group, and consumes none of a group's pending messages (S4). reliamq calls it
+        every ten seconds, so its cost must not grow with the lag. After an error or a cancellation, reliamq opens a new
+        reader.
+
+        Raises:
+            BrokerUnavailable: The broker cannot be reached.
+            NotPermitted: The user lacks a permission.
         """
         ...
 
 
 @runtime_checkable
 class TellsStatus(Protocol):
-    """A `reliamq.spi.Backend` implements this if it can report how far behind its groups are."""
+    """A `reliamq.spi.Backend` that can report consumer lag."""
 
     def status(self) -> AbstractAsyncContextManager[StatusReader]:
-        """Open a `StatusReader`.  Entering the context may raise BrokerUnavailable and NotPermitted."""
+        """Open a `StatusReader`. Entering the context may raise BrokerUnavailable and NotPermitted."""
         ...
 
 
 @runtime_checkable
 class TellsJoined(Protocol):
-    """A `reliamq.spi.Subscription` implements this if it may be open without being in its group.
+    """A `reliamq.spi.Subscription` that may be open without being a member of its group.
 
-    For example, the subscription may join some time after it was opened, or drop out later.
+    For example, it may join some time after it was opened, or lose its membership later.
     """
 
     @property
     def joined(self) -> bool:
-        """True while the broker counts this member in its group, with or without shares.  Reading this does no I/O."""
+        """Whether this consumer is a member of its group, with or without partitions. Reading this does no I/O."""
         ...

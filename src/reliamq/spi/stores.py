@@ -1,7 +1,7 @@
-"""Contracts for what is stored beside the broker: the outbox, and the processed ids, leases and locks of handlers.
+"""Contracts for the state outside the broker: the outbox, the inbox, leases and locks.
 
-They do not depend on a broker.  Sessions of the user's database have the type `Any` here, because this package does
-not import SQLAlchemy.
+They are independent of the broker. Database sessions are typed as `Any`, because this package does not import
+SQLAlchemy.
 """
 
 from __future__ import annotations
@@ -17,19 +17,21 @@ from reliamq.spi.outcomes import Rejection
 from reliamq.spi.values import value
 
 CLAIM_BYTES = 4 * 2**20
-"""The default limit for the bodies of the rows that a relay claims at once, in bytes."""
+"""The default limit on the total body size of the rows in one claim, in bytes."""
 
 # --- outbox -----------------------------------------------------------------------------------------------------------
 
 
 @value
 class OutboxRow:
-    """A row of the outbox that a relay has claimed.
+    """An outbox row that a relay has claimed.
 
-    position: the row's number, also `Message.sequence`.  It grows within a key in the order of commits (O3).
-    attempts: how often a broker has rejected the message (O5).
-    replays: identifies the outbox's last replay when the row was claimed, or is 0.  If there was another one since, a
-        confirmation of this claim does not count, because the broker may have lost the message (O7).
+    Attributes:
+        position: The row's number, which is also `Message.sequence`. Within a key, it increases in commit order (O3).
+        message: The message to publish.
+        attempts: How often a broker has rejected the message (O5).
+        replays: Identifies the outbox's latest replay at the time of the claim, or is 0. If another replay has happened
+            since, a confirmation of this claim is ignored, because the broker may have lost the message (O7).
     """
 
     position: int
@@ -40,7 +42,13 @@ class OutboxRow:
 
 @dataclass(frozen=True, slots=True)
 class ParkedRow:
-    """A row of the outbox that is not sent any more, because the broker rejected it at every attempt (O5)."""
+    """An outbox row that is no longer sent, because the broker rejected it on every attempt (O5).
+
+    Attributes:
+        row: The row.
+        error: The last error.
+        parked_at: When the row was parked.
+    """
 
     row: OutboxRow
     error: str
@@ -49,12 +57,16 @@ class ParkedRow:
 
 @dataclass(frozen=True, slots=True)
 class OutboxStatus:
-    """How many rows the outbox has, and how old they are.
+    """The size and age of the outbox's backlog.
 
-    waiting: rows that are not sent yet.  parked: rows that the broker rejected at every attempt.
-    oldest_seconds: the age of the oldest waiting row, by the clock of the database.
-    kept: sent rows that can be sent again.  kept_since: when the oldest of them was sent (O7).
-    retrying: waiting rows that the broker has rejected.  attempts: the highest number of attempts among them (O5).
+    Attributes:
+        waiting: The number of pending rows.
+        parked: The number of rows that the broker rejected on every attempt.
+        oldest_seconds: The age of the oldest pending row, by the database's clock.
+        kept: The number of sent rows that are retained for replay (O7).
+        kept_since: When the oldest retained row was sent.
+        retrying: The number of pending rows that the broker has rejected at least once.
+        attempts: The highest number of attempts among these rows (O5).
     """
 
     waiting: int
@@ -68,7 +80,14 @@ class OutboxStatus:
 
 @dataclass(frozen=True, slots=True)
 class KeptTopic:
-    """The kept rows of one topic: how many, and when the first and the last were sent, by the clock of the database."""
+    """The retained rows of one topic. Times are by the database's clock.
+
+    Attributes:
+        topic: The name of the topic.
+        rows: The number of rows.
+        first_sent_at: When the first row was sent.
+        last_sent_at: When the last row was sent.
+    """
 
     topic: str
     rows: int
@@ -78,12 +97,14 @@ class KeptTopic:
 
 @dataclass(frozen=True, slots=True)
 class KeptWindow:
-    """The sent rows of a period that the outbox still keeps, so that they can be sent again (O7).
+    """The sent rows of a time range that the outbox retains for replay (O7).
 
-    since, until: the beginning and the end of the period.  If `until` is None, it has no end.
-    complete_from: rows that were sent before this moment may be gone, because they are kept for a limited time.
-    oldest_sent_at: when the oldest kept row was sent, of any topic and period; None: no rows are kept.
-    topics: the rows of the period, by topic.
+    Attributes:
+        since: The start of the range.
+        until: The end of the range, or None if it is open-ended.
+        complete_from: Rows that were sent before this time may have expired.
+        oldest_sent_at: When the oldest retained row of any topic and time range was sent, or None if there is none.
+        topics: The rows in the range, by topic.
     """
 
     since: datetime
@@ -94,52 +115,63 @@ class KeptWindow:
 
     @property
     def rows(self) -> int:
-        """The number of kept rows of the period, in all topics."""
+        """The number of retained rows in the range, across all topics."""
         return sum(topic.rows for topic in self.topics)
 
 
 class OutboxClaims(Protocol):
-    """Gives a relay its next rows, and stores what became of them.  All times are by the clock of the database (O8).
+    """Lets a relay claim rows and record their outcomes. All times are by the database's clock (O8).
 
-    If the methods raise OSError or an error of SQLAlchemy, the relay waits and tries again.  Other errors end it.
+    If a method raises `OSError` or a SQLAlchemy error, the relay waits and retries. Any other error stops the relay.
     """
 
     async def claim(
         self, relay: str, *, limit: int, lease: timedelta, max_bytes: int = CLAIM_BYTES, resting: Sequence[str] = ()
     ) -> Sequence[OutboxRow]:
-        """Claim the next rows for a relay, and return them in the order of each key (O3).
+        """Claim the next rows for a relay.
 
-        Keys that another relay has claimed, or whose first row waits for its retry, are left out.  The claim of a relay
-        that died ends with its lease.  On return no lock is held and no transaction is open.
-        limit: the most rows.  max_bytes: once the bodies of the rows have this many bytes, no further row is claimed.
-        relay: the name of the relay.  resting: topics from which no rows are claimed.
-        Cancelled: a claim that was made ends with its lease.
+        A key is skipped if another relay has claimed it, or if its first row is waiting for a retry. On return, no lock
+        is held and no transaction is open. If the relay crashes or the call is cancelled, a claim that was made expires
+        with its lease.
+
+        Args:
+            relay: The name of the relay.
+            limit: The maximum number of rows.
+            lease: How long the claim lasts.
+            max_bytes: No further row is claimed once the bodies reach this total size.
+            resting: Topics to exclude, because they are backing off.
+
+        Returns:
+            The rows, in order within each key (O3).
         """
         ...
 
     async def settle(
         self, relay: str, *, confirmed: Sequence[OutboxRow], rejected: Sequence[tuple[OutboxRow, Rejection]]
     ) -> None:
-        """Store in one transaction what the broker answered, and end the claim of `relay`.
+        """Record the broker's outcomes in one transaction, and end the claim of `relay`.
 
-        A confirmed row leaves the table, even if the claim was lost (O2).  If sent rows are kept, it can be replayed
-        from then on.  There is one exception: a row that was claimed before the last replay stays and is sent again
-        (O7).  A rejected row is sent again later, and is parked after its last attempt.  A rejection counts as an
-        attempt only if the message itself was refused (O5).  All other rows of the claim are free for any relay.
-        Cancelled: everything is stored, or nothing.
+        A confirmed row leaves the table, even if the claim was lost (O2). If sent rows are retained, it can be replayed
+        from then on. The exception is a row that was claimed before the latest replay: it stays, and is sent again
+        (O7).
+
+        A rejected row is retried later, and is parked after its last attempt. A rejection counts as an attempt only if
+        the message itself was the cause (O5). All other rows of the claim are released to any relay.
+
+        If the call is cancelled, either everything is stored or nothing.
         """
         ...
 
     async def clean(self, *, limit: int) -> int:
-        """Remove up to `limit` sent rows that were kept long enough, oldest first.  Return how many were removed."""
+        """Delete up to `limit` sent rows whose retention has expired, oldest first, and return how many."""
         ...
 
 
 class OutboxStore(OutboxClaims, Protocol):
-    """The outbox as people use it: they count its rows, look at them, send them again and remove them."""
+    """The outbox with its administrative operations: count, inspect, requeue, purge and replay rows."""
 
     async def status(self) -> OutboxStatus:
-        """Return how many rows wait, are parked, and are kept."""
+        """Return the numbers of pending, parked and retained rows."""
         ...
 
     async def parked(self, *, limit: int) -> Sequence[ParkedRow]:
@@ -147,32 +179,41 @@ class OutboxStore(OutboxClaims, Protocol):
         ...
 
     async def requeue(self, message_ids: Sequence[str] | None, *, topics: Collection[str] | None = None) -> int:
-        """Let parked rows with these ids be sent again, as if never tried, and return how many.  None: all ids.
+        """Make parked rows pending again, with their attempts reset, and return how many.
 
-        topics: leaves rows of other topics alone, because topics may share an id.  None: all topics.
+        Args:
+            message_ids: The ids of the rows, or None for all ids.
+            topics: Affect only rows of these topics, because an id may occur in several. None means all topics.
         """
         ...
 
     async def purge(self, message_ids: Sequence[str] | None, *, topics: Collection[str] | None = None) -> int:
-        """Remove parked rows for good, unsent, and return how many.  The arguments are those of `requeue`."""
+        """Delete parked rows without sending them, and return how many. The arguments are those of `requeue`."""
         ...
 
     async def kept(
         self, *, since: datetime | timedelta, until: datetime | timedelta | None = None, topic: str | None = None
     ) -> KeptWindow:
-        """Count the rows that `replay` would send again with the same arguments.  Raises the same errors."""
+        """Count the rows that `replay` would resend with the same arguments. It raises the same errors."""
         ...
 
     async def replay(
         self, *, since: datetime | timedelta, until: datetime | timedelta | None = None, topic: str | None = None
     ) -> int:
-        """Let the relay send again the kept rows that were sent from `since` until `until`.  Return how many (O7).
+        """Queue the retained rows that were sent in a time range for sending again, and return how many (O7).
 
-        The messages have their old ids and sequence numbers.  The rows of a key go in their old order, before its
-        waiting rows.  A row is left out if a row with the same id is waiting already.
-        since, until: a moment, or how long ago it was.  topic: only rows of this topic.
-        Raises ConfigurationError if sent rows are not kept, a moment has no time zone, or a timedelta is not above 0.
-        Cancelled: all of it is stored, or nothing.
+        The messages keep their ids and sequence numbers. The rows of a key are sent in their original order, before its
+        pending rows. A row is skipped if a row with the same id is already pending.
+
+        If the call is cancelled, either everything is stored or nothing.
+
+        Args:
+            since: The start of the range, as a time or as a duration before now.
+            until: The end of the range, in the same form.
+            topic: Replay only the rows of this topic.
+
+        Raises:
+            ConfigurationError: Sent rows are not retained, a time has no time zone, or a duration is not positive.
         """
         ...
 
@@ -182,10 +223,14 @@ class OutboxStore(OutboxClaims, Protocol):
 
 @value
 class ProcessedId:
-    """Identifies an effect that must happen once: one message of a topic, handled by one group (I1).
+    """The deduplication key of an effect: one message of a topic, handled by one group (I1).
 
-    message_type: tells apart two kinds of message with the same id, such as "placed" and "cancelled".  The name of the
-        handler is not used, because it may change while messages are on their way.
+    Attributes:
+        topic: The name of the topic.
+        group: The name of the consumer group.
+        message_type: Distinguishes messages with the same id, such as "placed" and "cancelled". The handler's name is
+            not used, because it may change while messages are in flight.
+        message_id: The id of the message.
     """
 
     topic: str
@@ -196,9 +241,11 @@ class ProcessedId:
 
 @dataclass(frozen=True, slots=True)
 class FencingToken:
-    """A number that grows with each owner of a lease, so that other systems can refuse smaller, older ones (I3).
+    """A number that increases with each owner of a lease, so that other systems can reject a stale owner (I3).
 
-    name: the lock or the effect.  value: up to 63 bits.  The store decides where it begins, and by how much it grows.
+    Attributes:
+        name: The name of the lock or the effect.
+        value: A number of up to 63 bits. The store chooses the initial value and the increments.
     """
 
     name: str
@@ -206,9 +253,9 @@ class FencingToken:
 
 
 class EffectBusy(Exception):
-    """A message cannot take effect now: another attempt is working on it, or the store cannot be reached.
+    """An effect cannot be applied now, because another attempt is in progress or the store is unreachable.
 
-    The message is tried again after `retry_after`, and no attempt counts.
+    The message is retried after `retry_after`, and no attempt is counted.
     """
 
     def __init__(self, retry_after: timedelta, why: str = "in progress elsewhere") -> None:
@@ -217,31 +264,48 @@ class EffectBusy(Exception):
 
 
 class EffectGuard(Protocol):
-    """Runs handlers' effects.  Each value of `effects=` has its guard; that of "repeatable" remembers nothing."""
+    """Makes a handler idempotent. Each value of `effects=` has a guard; the guard for "repeatable" stores nothing."""
 
     async def apply(self, identity: ProcessedId, effect: Callable[[Any], Awaitable[None]]) -> bool:
-        """Run `effect` unless it has happened before.  Return whether it ran; then it is durable, and marked as done.
+        """Run an effect unless it has already been applied.
 
-        The argument of `effect` depends on the guard: a FencingToken, None, or a database session whose transaction
-        also stores the mark.  The mark is never stored before the effect (I1).
-        Raises EffectBusy if the effect cannot start yet, and whatever `effect` raises.  Then nothing is marked, and
-        the transaction is rolled back.  Raises LeaseLost if another worker has taken the lease meanwhile.
-        Cancelled: the transaction is rolled back.  But if a cancellation or an outage comes during the commit, only the
-        next delivery shows whether the effect is marked.
+        The processed id is never stored before the effect (I1). If `effect` raises, the exception propagates, no
+        processed id is stored, and the transaction is rolled back.
+
+        If the call is cancelled, the transaction is rolled back. But after a cancellation or an outage during the
+        commit, only the next delivery shows whether the processed id was stored.
+
+        Args:
+            identity: The deduplication key.
+            effect: Its argument depends on the guard: a `FencingToken`, None, or a database session whose transaction
+                also stores the processed id.
+
+        Returns:
+            Whether the effect ran. If so, it is durable and recorded as processed.
+
+        Raises:
+            EffectBusy: The effect cannot start yet. Nothing is recorded, and the transaction is rolled back.
+            LeaseLost: Another worker has taken the lease in the meantime.
         """
         ...
 
     async def apply_in_thread(self, identity: ProcessedId, effect: Callable[[Any], None]) -> bool:
-        """Do what `apply` does, but run a plain function in a thread.  If it gets a session, that is synchronous.
+        """Like `apply`, but run a synchronous function in a thread. If it takes a session, the session is synchronous.
 
-        Cancelled: a function that has started runs on in its thread, and may still take effect.
+        If the call is cancelled, a function that has started keeps running in its thread, and may still take effect.
         """
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class LeaseGrant:
-    """The lease of one effect.  token: its fencing token.  seconds: how long the lease lasts without renewal."""
+    """The lease of one effect.
+
+    Attributes:
+        identity: The deduplication key of the effect.
+        token: The fencing token.
+        seconds: How long the lease lasts without renewal.
+    """
 
     identity: ProcessedId
     token: int
@@ -250,9 +314,12 @@ class LeaseGrant:
 
 @dataclass(frozen=True, slots=True)
 class LeaseState:
-    """Why there is no lease: the effect is done, or another worker has the lease for `busy_seconds` more.
+    """The reason why a lease was not granted.
 
-    result: the bytes that `IdempotencyStore.complete` stored for a finished effect.
+    Attributes:
+        done: Whether the effect is complete. If not, another worker holds the lease.
+        result: The bytes that `IdempotencyStore.complete` stored for a completed effect.
+        busy_seconds: The remaining time of the other worker's lease.
     """
 
     done: bool
@@ -261,66 +328,76 @@ class LeaseState:
 
 
 class IdempotencyStore(Protocol):
-    """Keeps leases and marks for handlers whose effects are not in a database (I3).  Its own clock says when they end.
+    """Stores leases and processed ids for handlers whose effects are outside a database (I3).
 
-    The methods raise StoreUnavailable, OSError or an error of SQLAlchemy when the store cannot be reached.  After such
-    an error, or a cancellation, the call may still have been carried out.
+    Both expire by the store's own clock. The methods raise `StoreUnavailable`, `OSError` or a SQLAlchemy error if the
+    store is unreachable. After such an error or a cancellation, the call may still have been executed.
     """
 
     async def acquire(self, identity: ProcessedId, *, lease: timedelta) -> LeaseGrant | LeaseState:
-        """Take the lease of an effect for one worker, or return why that is not possible.  lease: how long it lasts."""
+        """Acquire the exclusive lease of an effect for the duration `lease`, or return why that is not possible."""
         ...
 
     async def extend(self, grant: LeaseGrant, *, lease: timedelta) -> bool:
-        """Renew a lease.  Return False if another worker has it, or if the effect is marked as done."""
+        """Renew a lease. Return False if another worker holds it, or if the effect is complete."""
         ...
 
     async def complete(self, grant: LeaseGrant, *, result: bytes | None, keep: timedelta) -> bool:
-        """Mark an effect as done, for the time `keep`.  Return False if another worker has taken the lease (I3).
+        """Record an effect as processed (I3).
 
-        If a call set the mark and its answer was lost, the same call again returns True, too.
-        result: bytes to store with the mark, for `LeaseState`.  reliamq itself stores none.
+        Args:
+            grant: The lease of the effect.
+            result: Bytes to store with the processed id, for `LeaseState`. reliamq itself stores none.
+            keep: How long to retain the processed id.
+
+        Returns:
+            False if another worker has taken the lease. If a call succeeded but its reply was lost, repeating the call
+                returns True.
         """
         ...
 
     async def abandon(self, grant: LeaseGrant) -> None:
-        """End the lease, because the effect failed.  The next attempt may start at once."""
+        """Release the lease after the effect has failed. The next attempt may start immediately."""
         ...
 
     async def clean(self, *, limit: int) -> int:
-        """Remove up to `limit` marks that were kept long enough, and return how many were removed (I5)."""
+        """Delete up to `limit` processed ids whose retention has expired, and return how many (I5)."""
         ...
 
 
 class DistributedLock(Protocol):
-    """Locks between processes.  Each has a fencing token, because its lease can run out while its owner works (I4)."""
+    """Locks across processes. Each has a fencing token, because its lease can expire while its owner works (I4)."""
 
     def hold(self, name: str, *, lease: timedelta, wait: timedelta) -> AbstractAsyncContextManager[FencingToken]:
-        """Hold the lock `name` while the `with` block runs, and renew its lease.
+        """Hold a lock for the duration of the `with` block, and keep renewing its lease.
 
-        Raises TimeoutError if another owner has the lock for longer than `wait`.  If the lease is lost, the block is
-        cancelled and raises LeaseLost.  If the store cannot be reached, entering raises StoreUnavailable, OSError or an
-        error of SQLAlchemy.  Then the lock may be taken all the same, until `lease` has passed.
+        If the store is unreachable, entering raises `StoreUnavailable`, `OSError` or a SQLAlchemy error. The lock may
+        then be held nevertheless, until `lease` has passed.
+
+        Raises:
+            TimeoutError: Another owner has held the lock for longer than `wait`.
+            LeaseLost: The lease was lost, and the block was cancelled.
         """
         ...
 
 
 @runtime_checkable
 class Leases(Protocol):
-    """Keeps leases and locks on a server, not in the user's database.  Making this object connects to nothing.
+    """Stores leases and locks on a server other than the user's database. Creating it opens no connection.
 
-    Entering one of its context managers raises BrokerUnavailable when nobody answers, NotPermitted when a right is
-    missing, and DurabilityError when leases could be lost there.
+    Entering one of its context managers raises `BrokerUnavailable` if the server does not respond, `NotPermitted` if a
+    permission is missing, and `DurabilityError` if the server could lose leases.
     """
 
     def idempotency_store(self, *, remember: timedelta) -> AbstractAsyncContextManager[IdempotencyStore]:
         """Open the store for the leases of effects.
 
-        remember: how long the last fencing token of an unfinished effect is kept after its lease.  The tokens must grow
-            for as long as the message can come again (I5).
+        Args:
+            remember: How long the last fencing token of an incomplete effect is retained after its lease. Tokens must
+                keep increasing for as long as the message can be redelivered (I5).
         """
         ...
 
     def lock(self) -> AbstractAsyncContextManager[DistributedLock]:
-        """Open the locks, each of which only one process at a time can hold."""
+        """Open the store of locks. Only one process at a time can hold each lock."""
         ...

@@ -1,7 +1,9 @@
-"""A decorator for the small classes whose objects are made for every message, such as `reliamq.spi.Message`.
+"""A decorator for the small classes that are instantiated for every message, such as `reliamq.spi.Message`.
 
-Type checkers treat the objects as frozen; at run time nothing stops a change.  With `frozen=True` making a message
-would take 2.2 µs instead of 0.5, and publishing one takes 20 µs in all.
+Type checkers treat the instances as frozen, but nothing enforces that at run time. With `frozen=True`, creating a
+message would take 2.2 µs instead of 0.5, out of 20 µs for publishing it.
+
+The API reference does not recognize these classes as dataclasses, so list their fields under `Attributes:`.
 """
 
 from __future__ import annotations
@@ -16,5 +18,5 @@ T = TypeVar("T")
 
 @dataclass_transform(frozen_default=True, field_specifiers=(field,))
 def value(cls: type[T]) -> type[T]:
-    """Make a class a dataclass with slots, which type checkers treat as frozen.  Equal fields mean equal objects."""
+    """Turn a class into a dataclass with slots that compares by value, and that type checkers treat as frozen."""
     return dataclass(slots=True, unsafe_hash=True)(cls)

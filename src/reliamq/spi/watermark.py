@@ -1,3 +1,3 @@
-"""The old name of `reliamq.parts.watermark`, which still works."""
+"""Forwards the old module name to `reliamq.parts.watermark`."""
 
 from reliamq.parts.watermark import *  # noqa: F403

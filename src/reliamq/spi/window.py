@@ -1,3 +1,3 @@
-"""The old name of `reliamq.parts.window`, which still works."""
+"""Forwards the old module name to `reliamq.parts.window`."""
 
 from reliamq.parts.window import *  # noqa: F403

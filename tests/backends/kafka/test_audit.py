@@ -295,7 +295,7 @@ async def test_a_broker_that_is_silent_is_unseen_and_the_others_are_judged(
     assert [(one.severity, one.subject, one.found) for one in found] == [
         (UNSEEN, "broker 2", "could not be read"),
         (RISKS, "brokers 1, 3", "true"),
-        (UNSEEN, "brokers", "not told: offsets.retention.minutes"),
+        (UNSEEN, "brokers", "not reported: offsets.retention.minutes"),
     ]
 
 

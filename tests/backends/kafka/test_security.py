@@ -185,10 +185,10 @@ async def test_a_password_that_breaks_the_url_is_not_shown(url: str) -> None:
     ("url", "section", "fault"),
     [
         ("kafka://host?ca_file=/a.pem", {}, "write kafkas://"),
-        ("kafkas://host?key_file=k.pem", {}, "a key alone"),
+        ("kafkas://host?key_file=k.pem", {}, "a client key requires its certificate"),
         ("kafka://user@host", {}, "the user has no password"),
         ("kafka://host", {"password": "hidden-one"}, "no user"),
-        ("kafka://u:hidden-one@host:port", {}, "'host:port' is no host:port"),
+        ("kafka://u:hidden-one@host:port", {}, "'host:port' is not a valid host:port"),
         ("kafka://u:hidden-one@host/topic", {}, "has no path ('/topic')"),
         ("kafka://u:hidden-one@host?partitions=none", {}, "partitions: "),
         ("kafka://host", {"username": "u", "password": ["hidden-one"]}, "password: "),

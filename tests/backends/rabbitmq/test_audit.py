@@ -393,12 +393,12 @@ PLANTED: list[tuple[Callable[[str, Any], Any], Severity, str, str]] = [
     (planted("nodes", running=False), RISKS, "nodes that do not run", N3),
     (planted("nodes", partitions=["rq1@localhost"]), LOSES, "partitions", "rq1@localhost"),
     (planted("nodes", mem_alarm=True), RISKS, "alarms", "memory"),
-    (planted("nodes", disk_free_limit=None), UNSEEN, "settings", "not told: disk_free_limit"),
+    (planted("nodes", disk_free_limit=None), UNSEEN, "settings", "not reported: disk_free_limit"),
     (planted("nodes", **version("3.9.29")), RISKS, "version", "3.9.29"),
     (planted("nodes", **version("4.3.2")), RISKS, "version", "4.3.2"),
     (planted("queues", online=["rq1@localhost", "rq2@localhost"]), RISKS, "members online", "2 of 3"),
     (planted("queues", online=[N3]), LOSES, "members online", "1 of 3, which is not a majority"),
-    (planted("queues", members=None), UNSEEN, "settings", "not told: members, members online"),
+    (planted("queues", members=None), UNSEEN, "settings", "not reported: members, members online"),
     (under("quorum_queues", **{"delayed-retry-type": "all"}), LOSES, "delayed-retry-type", "all"),
     (under("queues", **{"consumer-timeout": 60_000}), RISKS, "consumer-timeout", "60000"),
 ]
@@ -494,7 +494,7 @@ async def test_a_user_who_may_not_ask_is_told_the_command_and_no_password_is_sho
         settings = read_settings(f"rabbitmq://{','.join(rabbitmq.addresses)}", section)
         found = await audited(settings, TopicSpec(topic, GROUPS))
         assert THINGS <= unseen(found).keys() <= THINGS | FLAG
-        assert (UNSEEN, "settings", "not told: declaration") in said(found)
+        assert (UNSEEN, "settings", "not reported: declaration") in said(found)
         command = f"rabbitmqctl set_user_tags {user} monitoring"
         assert all(command in finding.fix for finding in unseen(found).values())
 

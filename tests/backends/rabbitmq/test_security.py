@@ -97,7 +97,7 @@ async def test_an_unknown_authority_is_said_with_the_setting(rabbitmq: RabbitmqC
 
 async def test_the_wrong_port_is_said(rabbitmq: RabbitmqCluster) -> None:
     tls_on_plain = read_settings(plain(rabbitmq).replace("rabbitmq://", "rabbitmqs://"), {})
-    assert "no TLS could be agreed" in str(await refusal(tls_on_plain))
+    assert "the TLS handshake failed" in str(await refusal(tls_on_plain))
 
     plain_on_tls = read_settings(rabbitmq.secure_url.replace("rabbitmqs://", "rabbitmq://"), {})
     assert "use rabbitmqs://" in str(await refusal(plain_on_tls))
@@ -136,8 +136,8 @@ async def test_nobody_there_and_no_such_host_are_said_and_another_server_is_take
 
     monkeypatch.setattr(socket, "getaddrinfo", found)
     error = await refusal(read_settings(f"rabbitmq://{nobody},{nowhere}", {}))
-    assert f"{nobody}: nobody listens there" in str(error)
-    assert f"{nowhere}: there is no host of that name" in str(error)
+    assert f"{nobody}: connection refused" in str(error)
+    assert f"{nowhere}: the host name cannot be resolved" in str(error)
 
     for _ in range(5):  # whichever it asks first
         some = read_settings(plain(rabbitmq).replace(rabbitmq.addresses[0], f"{nobody},{rabbitmq.addresses[0]}"), {})
@@ -191,10 +191,10 @@ def test_a_password_that_breaks_the_url_is_not_shown(url: str) -> None:
     ("url", "section", "fault"),
     [
         ("rabbitmq://host?ca_file=/a.pem", {}, "write rabbitmqs://"),
-        ("rabbitmqs://host?key_file=k.pem", {}, "a key alone"),
+        ("rabbitmqs://host?key_file=k.pem", {}, "a client key requires its certificate"),
         ("rabbitmq://user@host", {}, "the user has no password"),
         ("rabbitmq://host", {"password": "hidden-one"}, "no user"),
-        ("rabbitmq://u:hidden-one@host:port", {}, "'host:port' is no host:port"),
+        ("rabbitmq://u:hidden-one@host:port", {}, "'host:port' is not a valid host:port"),
         ("rabbitmq://u:hidden-one@host?lanes=3", {}, "lanes: "),
         ("rabbitmq://u:hidden-one@host?replicas=2", {}, "replicas 2 is even"),
         ("rabbitmq://host?management_url=host:15672", {}, "http://"),

@@ -59,7 +59,7 @@ def test_an_ipv6_address_is_a_server(url: str) -> None:
 
 @pytest.mark.parametrize("port", ["²", "0", "65536", "-1", "5672x", ""])
 def test_what_is_no_port_is_named(port: str) -> None:
-    with pytest.raises(ConfigurationError, match="no host:port"):
+    with pytest.raises(ConfigurationError, match="not a valid host:port"):
         read_settings(f"rabbitmq://host:{port}", {})
 
 

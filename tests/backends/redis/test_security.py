@@ -188,10 +188,10 @@ async def test_sentinels_may_ask_for_another_password_than_the_servers(servers: 
 
 
 async def test_nobody_there_and_no_such_host_are_said() -> None:
-    assert f"{NOWHERE}: nobody listens there" in str(await refusal(read_settings(f"redis://{NOWHERE}", {})))
+    assert f"{NOWHERE}: connection refused" in str(await refusal(read_settings(f"redis://{NOWHERE}", {})))
     error = await refusal(read_settings(f"redis+cluster://{NOWHERE},no-such-host.invalid:2", {}))
-    assert f"{NOWHERE}: nobody listens there" in str(error)
-    assert "no-such-host.invalid:2: there is no host of that name" in str(error)
+    assert f"{NOWHERE}: connection refused" in str(error)
+    assert "no-such-host.invalid:2: the host name cannot be resolved" in str(error)
 
 
 async def test_a_url_that_takes_a_server_for_another_kind_is_said(servers: RedisServers) -> None:

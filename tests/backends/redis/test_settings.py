@@ -97,7 +97,7 @@ def test_what_does_not_go_together_is_named(url: str, fault: str) -> None:
 
 @pytest.mark.parametrize("port", ["²", "0", "65536", "-1", "6379x", ""])
 def test_what_is_no_port_is_named(port: str) -> None:
-    with pytest.raises(ConfigurationError, match="no host:port"):
+    with pytest.raises(ConfigurationError, match="not a valid host:port"):
         read_settings(f"redis://host:{port}", {})
 
 
@@ -179,11 +179,11 @@ def test_a_password_without_a_user_is_the_default_users(
         ("redis+sentinel://host/p", {"sentinel_username": "u"}, "'sentinel_username' is 'u' and has no 'sentinel_pass"),
         ("redis://host?ca_file=/a.pem", {}, "'ca_file' is set and the connection is not encrypted; write rediss://"),
         ("redis+cluster://host?ca_file=/a.pem", {}, "'ca_file' is set and the connection is not encrypted"),
-        ("rediss://host?key_file=k.pem", {}, "a key alone"),
-        (f"redis://u:{HIDDEN}@host:port", {}, "'host:port' is no host:port"),
-        (f"redis://u:{HIDDEN}", {}, "'u:***' is no host:port"),
-        (f"redis://u:12:{HIDDEN}", {}, "'u:***' is no host:port"),
-        (f"redis://host:99999,u:{HIDDEN}", {}, "'host:***' is no host:port"),
+        ("rediss://host?key_file=k.pem", {}, "a client key requires its certificate"),
+        (f"redis://u:{HIDDEN}@host:port", {}, "'host:port' is not a valid host:port"),
+        (f"redis://u:{HIDDEN}", {}, "'u:***' is not a valid host:port"),
+        (f"redis://u:12:{HIDDEN}", {}, "'u:***' is not a valid host:port"),
+        (f"redis://host:99999,u:{HIDDEN}", {}, "'host:***' is not a valid host:port"),
         (f"redis://u:{HIDDEN}#4", {}, "percent-encode '/' as %2F"),
         (f"redis://u:{HIDDEN}@a,b", {}, "several servers"),
         (f"redis://u:{HIDDEN}@host?lanes=3", {}, "lanes: "),

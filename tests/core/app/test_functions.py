@@ -149,7 +149,7 @@ def test_a_signature_that_cannot_be_filled_says_what_to_do(
     ("options", "said"),
     [
         ({"timeout": 5}, r"timeout must be a timedelta, not int 5; write timedelta\(seconds=5\)"),
-        ({"timeout": timedelta(0)}, "timeout must be longer than nothing"),
+        ({"timeout": timedelta(0)}, "timeout must be greater than zero"),
         ({"concurrency": "4"}, "concurrency must be a whole number, not str '4'"),
         ({"concurrency": 1.5}, "concurrency must be a whole number, not float 1.5"),
         ({"concurrency": 0}, "concurrency must be at least 1, not int 0"),

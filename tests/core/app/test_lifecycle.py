@@ -38,7 +38,7 @@ async def test_publishing_outside_the_block_says_what_to_do(app: Reliamq) -> Non
     ("deadline", "said"),
     [
         (5, r"deadline must be a timedelta, not int 5; write timedelta\(seconds=5\)"),
-        (timedelta(-1), "deadline must be longer than nothing"),
+        (timedelta(-1), "deadline must be greater than zero"),
     ],
 )
 async def test_a_deadline_that_is_none_is_refused(app: Reliamq, deadline: Any, said: str) -> None:

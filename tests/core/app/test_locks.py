@@ -97,7 +97,7 @@ async def test_without_a_database_or_closed_there_is_no_lock(app: Reliamq) -> No
         ({"name": ""}, "lock: name must be 1 to 255 printable characters"),
         ({"name": 3}, "lock: name must be 1 to 255 printable characters, not int 3"),
         ({"name": "door", "lease": 5}, r"lock 'door': lease must be a timedelta, not int 5"),
-        ({"name": "door", "lease": timedelta(0)}, "lock 'door': lease must be longer than nothing"),
+        ({"name": "door", "lease": timedelta(0)}, "lock 'door': lease must be greater than zero"),
         ({"name": "door", "wait": -moment}, "lock 'door': wait must not be negative"),
     ],
 )

@@ -162,7 +162,7 @@ def test_leases_at_a_url_need_no_database_and_one_that_keeps_none_is_refused() -
         async with app:
             pytest.fail("it opened")
 
-    with pytest.raises(ConfigurationError, match="'embedded' keeps no leases"):
+    with pytest.raises(ConfigurationError, match="'embedded' cannot store leases"):
         anyio.run(run)
 
 

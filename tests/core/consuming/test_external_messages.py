@@ -149,7 +149,7 @@ def test_an_id_that_no_table_holds_becomes_its_hash() -> None:
         (CloudEvents(), {"number": 1}, "it has no CloudEvents attribute 'id'"),
         (CloudEvents(), EVENT | {"source": None}, "its structured CloudEvent has no attribute 'source'"),
         (CloudEvents(), EVENT | {"x" * 201: 1}, "an attribute name of more than 200 bytes"),
-        (CloudEvents(), EVENT | {"time": "noon"}, "attribute 'time' is no time"),
+        (CloudEvents(), EVENT | {"time": "noon"}, "attribute 'time' is not an RFC 3339 timestamp"),
         (CloudEvents(), EVENT | {"data_base64": "?"}, "data_base64 that is not valid Base64"),
     ],
 )

@@ -46,6 +46,6 @@ def short_periods(monkeypatch: pytest.MonkeyPatch) -> None:
     """A retry of more than 0.3 seconds is a long one, and readers look at least that often."""
     monkeypatch.setattr(subscription, "LONG", timedelta(seconds=0.3))
     for module in (share, ownership):
-        monkeypatch.setattr(module, "PERIOD", 0.2)
-    monkeypatch.setattr(ownership, "EARLY", 0.1)
+        monkeypatch.setattr(module, "PERIOD_SECONDS", 0.2)
+    monkeypatch.setattr(ownership, "RETURN_EARLY_SECONDS", 0.1)
     monkeypatch.setattr("reliamq_postgresql.news.WAIT_SECONDS", 0.1)

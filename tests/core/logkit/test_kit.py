@@ -13,7 +13,7 @@ import pytest
 
 from reliamq import Reliamq, Settings
 from reliamq.logkit import Note
-from reliamq.logkit.share import PERIOD, STRIDE, Progress
+from reliamq.logkit.share import MAX_UNCOMMITTED, PERIOD_SECONDS, Progress
 from reliamq.spi import (
     Ack,
     BrokerUnavailable,
@@ -86,7 +86,7 @@ async def test_a_new_owner_does_not_read_what_was_finished_behind_a_waiting_mess
 async def test_a_member_that_is_cut_off_stops_before_another_begins_and_changes_nothing(postgresql_url: str) -> None:
     stage, cut = Stage(lambda: backend_on(postgresql_url)), False
     await stage.declare()
-    await stage.publish(*stage.numbered(3 * STRIDE))
+    await stage.publish(*stage.numbered(3 * MAX_UNCOMMITTED))
     backend = backend_on(postgresql_url, lambda *_: "before" if cut else None)
     async with backend.subscription(stage.topic, "g", lease=LEASE) as first, stage.member() as second:
         held = await Member(first).take(100)
@@ -97,10 +97,10 @@ async def test_a_member_that_is_cut_off_stops_before_another_begins_and_changes_
         cut = False
         assert len(await first.settle([Ack(one) for one in held])) == 100
         await second.settle(*map(Ack, again))
-        again += await second.handle(3 * STRIDE - 1)
+        again += await second.handle(3 * MAX_UNCOMMITTED - 1)
 
     # Only the messages that the first member can have had are suspects, not the whole backlog
-    assert 100 <= sum(one.redelivered for one in again) <= STRIDE + 100
+    assert 100 <= sum(one.redelivered for one in again) <= MAX_UNCOMMITTED + 100
     assert all(one.redelivered for one in again[:100])
 
 
@@ -207,7 +207,7 @@ async def test_a_share_that_had_no_owner_for_a_week_does_not_ask_for_each_period
     stage = Stage(lambda: backend_on(postgresql_url, lambda name, _: calls.append(name)))
     await stage.declare()
     await stage.publish(*stage.numbered(1200))
-    week_ago = Progress(period=int(time.time() - 7 * 86_400) // PERIOD)
+    week_ago = Progress(period=int(time.time() - 7 * 86_400) // PERIOD_SECONDS)
     async with aclosing(stage.backend.make_log()) as log:
         await log.write([Note(f"progress.{stage.topic}.g.0", week_ago.packed(), 0)])
 
@@ -274,6 +274,6 @@ async def test_a_dead_letter_that_utf8_cannot_hold_is_rejected_and_its_neighbour
 
 
 async def test_a_lease_of_no_time_is_refused(postgresql_url: str) -> None:
-    with pytest.raises(ConfigurationError, match="is over before it began"):
+    with pytest.raises(ConfigurationError, match="the lease must be greater than zero"):
         async with backend_on(postgresql_url).subscription("orders", "g", lease=timedelta(0)):
             pass

@@ -41,7 +41,7 @@ def register(app: Reliamq | None = None, **options: Any) -> None:
         (RateLimit, {"calls": 0}, "RateLimit: calls must be at least 1"),
         (RateLimit, {"calls": "100/m"}, "RateLimit: calls must be a whole number"),
         (RateLimit, {"calls": 10**400}, "RateLimit: calls must be at most"),
-        (RateLimit, {"calls": 1, "per": timedelta(0)}, "RateLimit: per must be longer than nothing"),
+        (RateLimit, {"calls": 1, "per": timedelta(0)}, "RateLimit: per must be greater than zero"),
         (RateLimit, {"calls": 1, "per": timedelta(days=2)}, "RateLimit: per must be a day at most"),
         (register, {"outage": OSError}, "ship: outage must be a CircuitBreaker"),
         (register, {"rate": 100}, "ship: rate must be a RateLimit"),

@@ -265,8 +265,8 @@ async def test_what_is_kept_of_a_window_is_told_by_topic(engine: AsyncEngine, ke
     [
         ({"since": datetime(2026, 11, 25)}, "since must be a datetime with a time zone"),
         ({"since": HOUR, "until": datetime(2026, 11, 25)}, "until must be a datetime with a time zone"),
-        ({"since": HOUR, "until": -HOUR}, "until must be longer than nothing"),
-        ({"since": -HOUR}, "since must be longer than nothing"),
+        ({"since": HOUR, "until": -HOUR}, "until must be greater than zero"),
+        ({"since": -HOUR}, "since must be greater than zero"),
         ({"since": "2h"}, "since must be a timedelta"),
     ],
 )

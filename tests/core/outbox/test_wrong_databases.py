@@ -168,4 +168,4 @@ def test_a_missing_right_ends_the_start_and_is_named(
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60)
 
     assert done.returncode == 2
-    assert f"this user lacks a right: permission denied for table {table}" in done.stderr
+    assert f"this user lacks a permission: permission denied for table {table}" in done.stderr

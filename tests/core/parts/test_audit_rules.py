@@ -48,7 +48,11 @@ def test_a_fault_is_milder_where_less_is_asked_than_the_value_is_needed_for() ->
 def test_what_was_not_told_is_never_a_pass(values: dict[str, object]) -> None:
     (finding,) = audited(CLEAN, a=values).findings
 
-    assert (finding.severity, finding.found, finding.fix) == (Severity.UNSEEN, "not told: unclean", "Ask who runs it.")
+    assert (finding.severity, finding.found, finding.fix) == (
+        Severity.UNSEEN,
+        "not reported: unclean",
+        "Ask who runs it.",
+    )
 
 
 def test_what_belongs_to_a_topic_is_named_behind_the_value() -> None:
@@ -57,4 +61,4 @@ def test_what_belongs_to_a_topic_is_named_behind_the_value() -> None:
 
     (finding,) = audit.findings
     assert (finding.subject, finding.found) == ("topic t", "1 (partitions 0, 1, 2, 3 and 5 more)")
-    assert finding.fix == "Add replicas to 0. And so for the others."
+    assert finding.fix == "Add replicas to 0. Do the same for the others."

@@ -76,7 +76,7 @@ def test_what_is_no_url_is_refused_with_an_example() -> None:
 def test_a_file_name_that_would_be_cut_at_a_number_sign_is_refused() -> None:
     """Two sites would have had one file."""
     with pytest.raises(
-        ConfigurationError, match=r"write embedded:///site to go on with the file that was used so far, or '%23'"
+        ConfigurationError, match=r"write embedded:///site to keep the file that was used so far, or '%23'"
     ):
         open_backend("embedded:///site#1.db")
 
@@ -85,7 +85,7 @@ def test_a_file_name_that_would_be_cut_at_a_number_sign_is_refused() -> None:
 
 @pytest.mark.parametrize("scheme", ["kafka", "rabbitmq", "redis"])
 def test_a_forgotten_host_shows_no_password(scheme: str) -> None:
-    with pytest.raises(ConfigurationError, match="no host:port") as caught:
+    with pytest.raises(ConfigurationError, match="not a valid host:port") as caught:
         open_backend(f"{scheme}://ada:hunter2")
     assert "hunter2" not in str(caught.value)
 
@@ -127,7 +127,7 @@ def test_a_backend_without_its_extra_is_listed_with_the_whole_command_and_is_no_
         (SOUND.replace("def reliamq_schemes", "def reliamq_scheme"), "reliamq_scheme"),
         (SOUND.replace("(url, settings)", "(url, options)", 1), "options"),
         (SOUND.replace("@hookimpl\n    def reliamq_backend", "def make"), "does not implement reliamq_backend"),
-        (SOUND.replace('{"parcel": MEMORY, "parcels": MEMORY}', '("parcel",)'), "no mapping of URL schemes"),
+        (SOUND.replace('{"parcel": MEMORY, "parcels": MEMORY}', '("parcel",)'), "not return a mapping of URL schemes"),
         (SOUND.replace('{"parcel": MEMORY, "parcels": MEMORY}', '1 / 0'), "reliamq_schemes failed: ZeroDivisionError"),
     ],
     ids=["import fails", "hook misspelt", "argument misspelt", "hook missing", "wrong schemes", "schemes fail"],
@@ -152,7 +152,7 @@ def test_a_plugin_whose_own_module_is_missing_is_broken_and_no_missing_extra(pla
 def test_a_plugin_that_makes_no_backend_is_broken(plant: Plant) -> None:
     plant(SOUND.replace("return EmbeddedBackend", "return url or EmbeddedBackend"))
 
-    with pytest.raises(BrokenPlugin, match=r"reliamq_backend gave str, which is no Backend"):
+    with pytest.raises(BrokenPlugin, match=r"reliamq_backend returned str, which is not a Backend"):
         open_backend("parcel://localhost")
 
 
@@ -214,19 +214,19 @@ def test_a_plugin_may_keep_leases_and_gets_its_section_and_what_they_must_surviv
 
 
 def test_a_backend_that_keeps_no_leases_says_so() -> None:
-    with pytest.raises(ConfigurationError, match=r"'embedded' keeps no leases; name a backend that does"):
+    with pytest.raises(ConfigurationError, match=r"'embedded' cannot store leases; name a backend that can"):
         open_leases("memory://a")
 
 
 def test_a_plugin_that_makes_no_leases_is_broken(plant: Plant) -> None:
     plant(KEEPING.replace("return Kept(url, settings, durability)", "return url"))
 
-    with pytest.raises(BrokenPlugin, match=r"reliamq_leases gave str, which is no Leases"):
+    with pytest.raises(BrokenPlugin, match=r"reliamq_leases returned str, which is not a Leases"):
         open_leases("parcel://a")
 
 
 def test_leases_at_no_url_or_one_that_nobody_serves_are_refused() -> None:
-    with pytest.raises(ConfigurationError, match=r"leases 'localhost' is no URL; write something like redis://host"):
+    with pytest.raises(ConfigurationError, match=r"leases 'localhost' is not a URL; write something like redis://host"):
         open_leases("localhost")
     with pytest.raises(UnknownScheme, match="pigeon"):
         open_leases("pigeon://a")

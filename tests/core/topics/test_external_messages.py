@@ -81,7 +81,7 @@ def test_a_sequence_of_others_need_not_be_a_number() -> None:
         ({"source": None}, "it has no CloudEvents attribute 'source'"),
         ({"id": ""}, "its CloudEvents attribute 'id' is empty"),
         ({"type": ""}, "its CloudEvents attribute 'type' is empty"),
-        ({"time": "yesterday"}, "its CloudEvents attribute 'time' is no time as RFC 3339 writes it: 'yesterday'"),
+        ({"time": "yesterday"}, "its CloudEvents attribute 'time' is not an RFC 3339 timestamp: 'yesterday'"),
         ({}, "its headers are not all text"),
     ],
 )

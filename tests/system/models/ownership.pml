@@ -7,7 +7,7 @@
  *
  * Sources:
  *   src/reliamq/logkit/ownership.py  Ownership.take, _write, _reconcile, _verify, _read, _accept
- *   src/reliamq/logkit/member.py     Member._share_out
+ *   src/reliamq/logkit/member.py     Member._rebalance
  *   src/reliamq/logkit/history.py    History
  *   src/reliamq/logkit/catalog.py    surviving_progress
  *   src/reliamq/logkit/share.py      Progress.rewound_to, Share.packed
@@ -29,7 +29,7 @@
  *   - History.epoch changes before a consumer receives an answer from a broker that went back.
  *   - Messages finish in order, so the progress is one position. Long retries and trimming are left out.
  *   - Membership is left open: a consumer can take or lose the partition at any moment. This includes every decision
- *     of Member._share_out, with any clock and any state of the group's note.
+ *     of Member._rebalance, with any clock and any state of the group's note.
  *
  * Configurations:
  *   POSTGRESQL  The broker is also the application's database, so a restore undoes effects together with the progress.
@@ -316,7 +316,7 @@ end:
            fi
        }
 
-    /* Ownership._find_owner, after a refused write */
+    /* Ownership._handle_conflict, after a refused write */
     :: d_step { IS_OWNER && note.revision != share.progress.revision -> reconcile() }
 
     /* A rebalance, a session timeout or a crash */
