@@ -167,8 +167,8 @@ class Worker:
         topic = self._registry.topics[key[0]]
 
         system = self._brokers.backend_for(source_topic).name
-        continues = self._settings.traces == "continue"
-        observer = Observer(system, source_topic, group, topic.reader.by_type, pulse, continues=continues)
+        continue_traces = self._settings.traces == "continue"
+        observer = Observer(system, source_topic, group, topic.reader.by_type, pulse, continue_traces=continue_traces)
 
         pipeline = Pipeline(
             topic,
@@ -178,11 +178,11 @@ class Worker:
             providers=providers,
             middleware=self._registry.middleware,
             scope=self._databases.scope,
-            note_error=observer.failed,
-            note_waiting=pulse.made_progress,  # neither a restart nor another worker would shorten the wait
-            timetable=rate_limits,
-            unknown_patience=self._settings.worker.unknown_patience,
-            is_foreign=is_external(self._backend, topic),
+            record_error=observer.failed,
+            record_postponement=pulse.made_progress,  # neither a restart nor another worker would shorten the wait
+            rate_limits=rate_limits,
+            unknown_timeout=self._settings.worker.unknown_patience,
+            is_external=is_external(self._backend, topic),
             clock=self._environment.clock,
         )
 
@@ -192,11 +192,11 @@ class Worker:
             pipeline,
             concurrency=self._registry.concurrency(key),
             settings=self._settings.worker,
-            suspects=self._crash_isolation,
+            isolation=self._crash_isolation,
             threads=self._hung_threads,
             observer=observer,
             lacks_database=partial(self._lacks_database, key),
-            switch=self._pause_states[group],
+            group_pause=self._pause_states[group],
         )
 
     def _lacks_database(self, key: GroupKey) -> bool:

@@ -63,11 +63,11 @@ class Consumer:
         pipeline: Handles each message.
         concurrency: The number of handler tasks.
         settings: The worker's settings.
-        suspects: Shared by all consumers of the worker.
+        isolation: Shared by all consumers of the worker.
         threads: Shared by all consumers of the worker.
         observer: Records metrics, traces and health.
         lacks_database: Returns whether the handlers need a database that this worker cannot reach.
-        switch: Whether an operator has paused the group. By default, it is never paused.
+        group_pause: Whether an operator has paused the group. By default, it is never paused.
     """
 
     def __init__(
@@ -78,24 +78,24 @@ class Consumer:
         *,
         concurrency: int,
         settings: WorkerSettings,
-        suspects: CrashIsolation,
+        isolation: CrashIsolation,
         threads: HungThreads,
         observer: Observer,
         lacks_database: Callable[[], bool],
-        switch: PauseState | None = None,
+        group_pause: PauseState | None = None,
     ) -> None:
         self._subscription_context = subscription
         self._dead_letters = dead_letters
         self._pipeline = pipeline
         self._concurrency = concurrency
         self._settings = settings
-        self._isolation = suspects
+        self._isolation = isolation
         self._threads = threads
         self._observer = observer
         self._label = observer.health.label
         self._lacks_database = lacks_database
 
-        self._group_pause = switch or PauseState()
+        self._group_pause = group_pause or PauseState()
         self._suspension = PauseState()
         self._pauses = (self._group_pause, self._suspension)
 

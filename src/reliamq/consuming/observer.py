@@ -60,7 +60,7 @@ class Observer:
         group: The consumer group.
         types: The message types that the topic knows.
         health: The consumer's health record.
-        continues: Whether an attempt continues the trace of its message, instead of linking to it.
+        continue_traces: Whether an attempt continues the trace of its message, instead of linking to it.
 
     Attributes:
         has_metrics: Whether metrics are exported. If not, the caller skips `count`.
@@ -68,10 +68,10 @@ class Observer:
     """
 
     def __init__(
-        self, system: str, topic: str, group: str, types: Iterable[str], health: Pulse, *, continues: bool
+        self, system: str, topic: str, group: str, types: Iterable[str], health: Pulse, *, continue_traces: bool
     ) -> None:
         self._system = system
-        self._continues = continues
+        self._continue_traces = continue_traces
         self.health = health
         self._labels: Labels = ((names.TOPIC, topic), (names.GROUP, group))
         self._attempts = {name: _Measurements() for name in (*types, names.OTHER)}
@@ -105,7 +105,7 @@ class Observer:
 
     def enter_trace(self, delivery: Delivery) -> Traced | None:
         """Start the span of an attempt. Return what `leave_trace` needs, or None without an OpenTelemetry SDK."""
-        return None if self._spans is None else self._spans.enter_attempt(delivery, self._system, self._continues)
+        return None if self._spans is None else self._spans.enter_attempt(delivery, self._system, self._continue_traces)
 
     def leave_trace(self, traced: Traced, limit: TimeLimit, disposition: Disposition) -> None:
         """End the span of an attempt."""

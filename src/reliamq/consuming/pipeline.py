@@ -67,11 +67,11 @@ class Pipeline:
         providers: The values that handlers can take as parameters, by type.
         middleware: The user's middleware, outermost first.
         scope: Sets up context, such as the tenant, around each attempt.
-        note_error: Called with the message and the error of each failed attempt.
-        note_waiting: Called whenever a circuit breaker or a rate limit postpones a message.
-        timetable: Where handlers with a rate limit reserve their calls.
-        unknown_patience: How long messages of an unknown type wait for a newer version of the application.
-        is_foreign: Whether the topic is external, so that a replay must not publish to it.
+        record_error: Called with the message and the error of each failed attempt.
+        record_postponement: Called whenever a circuit breaker or a rate limit postpones a message.
+        rate_limits: Where handlers with a rate limit reserve their calls.
+        unknown_timeout: How long messages of an unknown type wait for a newer version of the application.
+        is_external: Whether the topic is external, so that a replay must not publish to it.
         clock: The application's clock.
     """
 
@@ -85,11 +85,11 @@ class Pipeline:
         providers: Mapping[type, object],
         middleware: Sequence[Middleware] = (),
         scope: Scope | None = None,
-        note_error: Callable[[Message, Exception], None] = lambda message, error: None,
-        note_waiting: Callable[[], None] = lambda: None,
-        timetable: RateLimitStore | None = None,
-        unknown_patience: timedelta = timedelta(minutes=10),
-        is_foreign: bool = False,
+        record_error: Callable[[Message, Exception], None] = lambda message, error: None,
+        record_postponement: Callable[[], None] = lambda: None,
+        rate_limits: RateLimitStore | None = None,
+        unknown_timeout: timedelta = timedelta(minutes=10),
+        is_external: bool = False,
         clock: Clock | None = None,
     ) -> None:
         self._topic = topic
@@ -98,14 +98,14 @@ class Pipeline:
         self._middleware = tuple(middleware)
         self._scope = scope
         self._is_wrapped = bool(self._middleware) or scope is not None
-        self._note_error = note_error
-        self._note_waiting = note_waiting
-        self._is_external = is_foreign
+        self._record_error = record_error
+        self._record_postponement = record_postponement
+        self._is_external = is_external
         self._clock = clock or Clock()
 
         self._log = FailureLog()
         self._overflow = Overflow(self._clock)
-        self._unknown = UnknownTypes(unknown_patience, self._clock, keep_order=topic.unknown == "wait")
+        self._unknown = UnknownTypes(unknown_timeout, self._clock, keep_order=topic.unknown == "wait")
         self._has_transforms = bool(topic._transforms)
         self._decoders = {handler.message_type: topic._decoder_for(handler.model) for handler in handlers}
 
@@ -114,7 +114,7 @@ class Pipeline:
         for handler in handlers:
             guard = guards[handler.effects]
             arguments = handler.arguments(providers)
-            admission = create_admission(handler, guard, timetable, self._clock)
+            admission = create_admission(handler, guard, rate_limits, self._clock)
             self._invokers[handler.message_type] = HandlerInvoker(handler, guard, arguments, admission)
             if (batch := self._batch_of(handler)) is not None:
                 self._batches[handler.message_type] = batch
@@ -246,14 +246,14 @@ class Pipeline:
             disposition = self._overflow.place(disposition)  # the databases of other tenants may be available
 
         self._log.write(seen, error, disposition)
-        self._note_error(seen.message, error)
+        self._record_error(seen.message, error)
         return replace(disposition, delivery=delivery)  # the backend must get its own delivery back
 
     def _on_postponed(self, delivery: Delivery, postponed: Postponed) -> Retry:
         """Send a message back to the broker to wait for a circuit breaker or a rate limit."""
-        self._note_waiting()
+        self._record_postponement()
         if isinstance(postponed.__cause__, Exception):
-            self._note_error(self._as_seen(delivery).message, postponed.__cause__)
+            self._record_error(self._as_seen(delivery).message, postponed.__cause__)
 
         retry = Retry(delivery, postponed.delay, keep_order=True, counts=False, reason=str(postponed))
         has_other_handlers = len(self._invokers) > 1

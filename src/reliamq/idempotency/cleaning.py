@@ -18,7 +18,7 @@ from sqlalchemy import Table, delete, false, func, insert, select, tuple_
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.database import lasting_faults, now_seconds
+from reliamq.database import now_seconds, permanent_errors
 from reliamq.runtime.polling import poll
 from reliamq.spi import ConfigurationError, StoreUnavailable
 
@@ -73,7 +73,7 @@ class TableCleaner:
         # A worker that may not write to the table could commit no effect, so the first call raises NotPermitted
         if not self._writable:
             insert_nothing = insert(table).from_select(table.columns.keys(), select(table).where(false()))
-            with lasting_faults(self._engine.url):
+            with permanent_errors(self._engine.url):
                 async with self._engine.begin() as connection:
                     await connection.execute(insert_nothing)
             self._writable = True

@@ -11,7 +11,7 @@ from functools import cache
 from sqlalchemy import BigInteger, Boolean, Column, Connection, Double, Engine, Index, MetaData, String, Table
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.database import BY_BYTES, LARGE_BINARY, create_alone, create_missing_tables, lasting_faults, renamed
+from reliamq.database import BY_BYTES, LARGE_BINARY, create_alone, create_missing_tables, permanent_errors, renamed
 from reliamq.settings import DEFAULT_TABLES, TableSettings
 from reliamq.spi import ProcessedId
 
@@ -106,13 +106,13 @@ def next_token(last: int = 0) -> int:
 
 def create_tables(engine: Engine, *, tables: TableSettings = DEFAULT_TABLES) -> None:
     """Create the missing tables for processed ids, leases and locks, with the prefix and schema in `tables`."""
-    with lasting_faults(engine.url), engine.begin() as connection:
+    with permanent_errors(engine.url), engine.begin() as connection:
         _create(connection, tables)
 
 
 async def create_tables_async(engine: AsyncEngine, *, tables: TableSettings = DEFAULT_TABLES) -> None:
     """Do what `create_tables` does, with an async engine."""
-    with lasting_faults(engine.url):
+    with permanent_errors(engine.url):
         async with engine.begin() as connection:
             await connection.run_sync(_create, tables)
 
