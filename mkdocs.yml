@@ -84,4 +84,5 @@ nav:
       - Beside others: comparison.md
       - Performance: performance.md
       - Reasons: reasons.md
+      - Architecture: architecture.md
       - Life of a message: life-of-a-message.md
