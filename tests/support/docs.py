@@ -108,3 +108,9 @@ def running(folder: Path, *arguments: str) -> Iterator[Path]:
     finally:
         command_line.send_signal(SIGTERM)
         assert command_line.wait() == 0, log.read_text()
+
+
+def quickstart() -> str:
+    """Return the program in the README."""
+    (block,) = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(encoding="utf-8"), re.DOTALL)
+    return block

@@ -45,6 +45,7 @@ from tests.support.docs import (
     commands,
     folder as folder,
     python,
+    quickstart,
     reliamq,
     running,
     titled,
@@ -55,7 +56,6 @@ from tests.support.servers.installing import kafka_jars, program
 from tests.support.servers.kafka import KafkaCluster
 from tests.support.servers.rabbitmq import RabbitmqCluster
 from tests.support.servers.redis import RedisServers
-from tests.system.test_readme import quickstart
 
 LONGEST_PROSE = 100
 UNTYPED_PAGES = ("backend-author.md", "django.md")

@@ -39,8 +39,8 @@ from tests import ROOT
 from tests.backends.redis.steps import LEASE, declare, message, record_of, soon
 from tests.integrations.cli import RELIAMQ
 from tests.integrations.cli.test_run import log_of, running_worker, wait_until
+from tests.support.docs import quickstart
 from tests.support.servers.redis import RedisServers
-from tests.system.test_readme import quickstart
 
 pytestmark = pytest.mark.anyio
 DOCUMENTATION = ROOT / "docs" / "redis.md"

@@ -6,7 +6,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.system.test_readme import quickstart
+from tests.support.docs import quickstart
 
 DRIVER = """
 import sys

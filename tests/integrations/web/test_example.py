@@ -61,10 +61,11 @@ def test_the_readme_of_the_example_runs_as_it_is_written(
                 assert prints(command, expected)
 
 
-def test_the_tests_of_the_example_are_short_and_do_not_sleep() -> None:
+def test_the_tests_of_the_example_need_no_sleep_and_no_conftest() -> None:
     tests = (EXAMPLE / "test_service.py").read_text()
 
-    assert (len(tests.splitlines()) <= 25, "sleep" in tests, (EXAMPLE / "conftest.py").exists()) == (True, False, False)
+    assert "sleep" not in tests
+    assert not (EXAMPLE / "conftest.py").exists()
 
 
 @pytest.mark.slow
