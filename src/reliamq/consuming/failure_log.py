@@ -22,7 +22,7 @@ logger = logging.getLogger("reliamq.consuming")
 TRACEBACK_INTERVAL_SECONDS = 60.0
 """A traceback is repeated after this time, so that a reader finds one nearby in any part of the log."""
 MAX_OUTAGE_CAUSES = 256
-CALLERS = ("reliamq.consuming.pipeline", "reliamq.consuming.invoker")
+CALLER_MODULES = ("reliamq.consuming.pipeline", "reliamq.consuming.invoker")
 
 
 class FailureLog:
@@ -90,7 +90,7 @@ def _handler_traceback(error: Exception) -> TracebackType | None:
     trace = error.__traceback__
     current = trace
     while current is not None:
-        if current.tb_frame.f_globals.get("__name__") in CALLERS:
+        if current.tb_frame.f_globals.get("__name__") in CALLER_MODULES:
             trace = current.tb_next
         current = current.tb_next
     return trace

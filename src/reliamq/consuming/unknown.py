@@ -18,7 +18,7 @@ MAX_DELAY_SECONDS = 15.0
 NON_BLOCKING_SECONDS = LONG.total_seconds() + 1  # long enough for the message to wait outside its partition
 LOG_INTERVAL_SECONDS = 60.0
 WAITING = "group '%s': %s; its messages wait %.0f s more for a worker that does, and then become dead letters"
-MOST_TYPES = 1000
+MAX_TYPES = 1000
 """Further types share one timer, because a faulty producer may give each message a different type."""
 
 
@@ -72,7 +72,7 @@ class UnknownTypes:
 
     def _timer_of(self, message_type: str, now: float) -> _Timer:
         """Return the timer of a type. It restarts if no such message has arrived for a long time."""
-        if message_type not in self._timers and len(self._timers) >= MOST_TYPES:
+        if message_type not in self._timers and len(self._timers) >= MAX_TYPES:
             message_type = ""
 
         timer = self._timers.get(message_type)

@@ -145,7 +145,7 @@ def test_a_flood_of_different_unknown_types_takes_bounded_memory_and_still_ends(
     assert waiting() == 0
     clock[0] = 3600
     assert waiting() == 3000
-    assert len(types._timers) == unknown.MOST_TYPES + 1
+    assert len(types._timers) == unknown.MAX_TYPES + 1
 
 
 # --- versions ---------------------------------------------------------------------------------------------------------
