@@ -1,6 +1,6 @@
 """reliamq brings every message from a committed transaction to a finished effect: none lost, none applied twice.
 
-Each public name is loaded at its first use (PEP 562), so that a backend loads only what it imports: `reliamq.spi`.
+Each public name is loaded on first use (PEP 562), so that a backend loads only what it imports: `reliamq.spi`.
 """
 
 from importlib import import_module
@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     metadata: MetaData
     """All tables of reliamq with their default names, for `target_metadata` of Alembic."""
 
-_HOME = {
+_MODULE_BY_NAME = {
     "Backoff": "reliamq.handlers",
     "Batch": "reliamq.handlers",
     "BrokerUnavailable": "reliamq.spi",
@@ -139,12 +139,16 @@ __all__ = [  # in the order of the table above, which a test compares
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _HOME:
+    if name not in _MODULE_BY_NAME:
         raise AttributeError(f"module 'reliamq' has no attribute '{name}'")
+
     if name == "metadata":
         value: Any = __getattr__("metadata_for")(import_module("reliamq.settings").DEFAULT_TABLES)
+    elif name == "outbox":
+        value = import_module("reliamq.outbox")
     else:
-        value = import_module("reliamq.outbox") if name == "outbox" else getattr(import_module(_HOME[name]), name)
+        value = getattr(import_module(_MODULE_BY_NAME[name]), name)
+
     globals()[name] = value
     return value
 

@@ -36,10 +36,10 @@ class PauseExtension(Extension):
 
         async with AsyncExitStack() as stack:
             if url is not None and worker.environment.hears_pauses:
-                polling = polling_pauses(worker.settings, worker.pause_states, monitor.note_answer)
+                polling = polling_pauses(worker.settings, worker.pause_states, monitor.record_response)
                 await stack.enter_async_context(polling)
 
-                if not url.startswith("sqlite"):  # no other worker could reach a file any better
+                if not url.startswith("sqlite"):  # a local file is equally reachable for every worker
                     await stack.enter_async_context(monitor.running(url))
 
             yield

@@ -174,10 +174,10 @@ class Consumer:
             if not self._lacks_database():
                 if self._suspension.is_paused:
                     logger.warning("%s: the database answers again; rejoining the group", self._label)
-                    self._suspension.turn(is_paused=False)
+                    self._suspension.update(is_paused=False)
             elif not self._suspension.is_paused and beats_without_progress >= SUSPEND_AFTER_BEATS:
                 logger.error(SUSPENDED, self._label)
-                self._suspension.turn(is_paused=True)
+                self._suspension.update(is_paused=True)
                 in_flight.cancel_harmless_attempts(self._pipeline.is_transactional)
 
     async def _consume(self, receiver: Receiver, dispatcher: Dispatcher, stop: anyio.Event) -> None:

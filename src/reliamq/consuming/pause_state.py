@@ -29,7 +29,7 @@ class PauseState:
         self.is_paused = False
         self._changed = asyncio.Event()
 
-    def turn(self, *, is_paused: bool) -> None:
+    def update(self, *, is_paused: bool) -> None:
         """Record that the group is paused or resumed."""
         self.is_paused = is_paused
         self._changed.set()

@@ -1,4 +1,4 @@
-"""Starts the monitors by which a worker notices that a broker or a database has lost data (S5)."""
+"""Starts a worker's monitors, which detect that a broker or a database has lost data (S5)."""
 
 from __future__ import annotations
 

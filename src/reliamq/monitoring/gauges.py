@@ -30,7 +30,7 @@ logger = logging.getLogger("reliamq.status")
 T = TypeVar("T")
 Gauge = tuple[names.Metric, Labels, float]
 
-EVERY_SECONDS = 10.0
+POLL_INTERVAL_SECONDS = 10.0
 RETRY_SECONDS = 2.0
 DENIED_RETRY_SECONDS = 60.0
 MAX_DELAY_SECONDS = 300.0
@@ -104,13 +104,13 @@ async def poll_source(
         started = started or time.monotonic()  # the first read includes the time to connect
         on_result(await read())
         last_error_type = None
-        return next_delay(EVERY_SECONDS)
+        return next_delay(POLL_INTERVAL_SECONDS)
 
     async def connect_and_poll() -> None:
         nonlocal started
         started = time.monotonic()
         async with connect() as read:
-            await poll(partial(read_once, read), EVERY_SECONDS)
+            await poll(partial(read_once, read), POLL_INTERVAL_SECONDS)
 
     def on_error(error: Exception) -> float:  # a monitoring error must not stop the worker or the relay
         nonlocal last_error_type

@@ -20,13 +20,13 @@ TICK_SECONDS = 1.0
 PROBE_AFTER_TICKS = 3
 UNREACHABLE_AFTER_TICKS = 10
 PROBE_SECONDS = 60.0
-"""Long enough for a URL with several hosts, of which the first ones do not answer."""
+"""Long enough for a URL with several hosts, of which the first ones time out."""
 
 
 class DatabaseMonitor:
     """Tracks whether the database responds to this worker. Outside `running`, it counts as reachable.
 
-    The worker's poll for paused groups reports each response. The monitor connects only while those are missing.
+    The worker's poll for paused groups reports each response. The monitor only probes when they stop.
     """
 
     def __init__(self) -> None:
@@ -34,11 +34,11 @@ class DatabaseMonitor:
 
     @property
     def is_unreachable(self) -> bool:
-        """True if the database has not answered for ten seconds."""
+        """True if the database has not responded for ten seconds."""
         return self._silent_ticks >= UNREACHABLE_AFTER_TICKS
 
-    def note_answer(self) -> None:
-        """Record that the database has answered."""
+    def record_response(self) -> None:
+        """Record that the database has responded."""
         self._silent_ticks = 0
 
     @asynccontextmanager
@@ -65,7 +65,7 @@ class DatabaseMonitor:
             logger.debug("the database does not answer a probe: %s", summarize_error(error))
             return
 
-        self.note_answer()
+        self.record_response()
 
     async def _probe(self, url: str) -> None:
         from reliamq.database import lasting_faults, open_engine  # it loads SQLAlchemy

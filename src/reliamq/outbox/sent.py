@@ -16,7 +16,7 @@ from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import READING, full_name, now_seconds
 from reliamq.outbox.positions import Removal, by_position, position_filters
-from reliamq.outbox.table import OutboxTables, SentMessage, what_keeping_lacks
+from reliamq.outbox.table import OutboxTables, SentMessage, describe_missing_retention
 from reliamq.outbox.transaction_settings import set_idle_timeout
 from reliamq.spi import ConfigurationError, KeptTopic, KeptWindow, OutboxRow
 from reliamq.spi.arguments import check_time, need
@@ -45,7 +45,7 @@ class SentRows:
         if self._checked:
             return
         async with self._reading.connect() as connection:
-            if missing := await connection.run_sync(what_keeping_lacks, self._tables):
+            if missing := await connection.run_sync(describe_missing_retention, self._tables):
                 raise ConfigurationError(
                     f"outbox.keep is set, but the database has no {' and no '.join(missing)}; start the application "
                     "once as a user who may create tables, or add the tables of reliamq.metadata with a migration"

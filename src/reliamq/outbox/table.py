@@ -74,9 +74,9 @@ __all__ = [
     "columns_of",
     "create_tables",
     "create_tables_async",
+    "describe_missing_retention",
     "metadata",
     "outbox_tables",
-    "what_keeping_lacks",
 ]
 
 logger = logging.getLogger("reliamq.outbox")
@@ -296,7 +296,7 @@ def bucket_of(message: Message) -> int:
     return zlib.crc32(hashed) % BUCKETS
 
 
-def what_keeping_lacks(connection: Connection, tables: OutboxTables) -> list[str]:
+def describe_missing_retention(connection: Connection, tables: OutboxTables) -> list[str]:
     """Describe each table or row that the database lacks for retaining sent messages."""
     missing = [f"table {table.name}" for table in tables.kept if not has_table(connection, table)]
     if not missing and connection.scalar(select(tables.replay.c.only)) is None:
@@ -346,7 +346,7 @@ def _create(connection: Connection, tables: OutboxTables, keep: bool) -> None:
         _add_missing(connection, tables.key_lock.c.slot, KEY_LOCKS)
     add_missing_leases(connection, tables)
     if keep:
-        _create_retention_tables(connection, tables, what_keeping_lacks(connection, tables))
+        _create_retention_tables(connection, tables, describe_missing_retention(connection, tables))
     _create_optional(connection, tables)
 
 

@@ -134,7 +134,7 @@ class _PausePoller:
         for group, state in self._states.items():
             if group in paused and not state.is_paused:
                 logger.warning("group '%s' stops consuming, because %r has paused it", group, paused[group].by)
-                state.turn(is_paused=True)
+                state.update(is_paused=True)
             elif group not in paused and state.is_paused:
                 logger.warning("group '%s' resumes consuming", group)
-                state.turn(is_paused=False)
+                state.update(is_paused=False)

@@ -52,7 +52,7 @@ class TenantScope:
     async def _find(self, name: str) -> TenantDatabase:
         if (tenant_db := await self._directory.find(name)) is not None:
             return tenant_db
-        if self._directory.fault is not None:  # it may be a new tenant, so no attempt counts
+        if self._directory.refresh_error is not None:  # it may be a new tenant, so no attempt counts
             raise EffectBusy(LIST_PAUSE, f"tenant '{name}' is not known, and the tenants cannot be listed")
         raise ConfigurationError(f"there is no tenant '{name}'; list it, then replay its dead letters")
 

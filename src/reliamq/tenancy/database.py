@@ -11,7 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import READING, has_table, lasting_faults
 from reliamq.idempotency.tables import placed, processed
-from reliamq.outbox.table import outbox_tables, what_keeping_lacks
+from reliamq.outbox.table import describe_missing_retention, outbox_tables
 from reliamq.settings import Settings, Tenant
 from reliamq.spi import ConfigurationError
 from reliamq.stores.database import Database, create_tables_in
@@ -92,7 +92,7 @@ class TenantDatabase:
 
         # A migration creates the tables, but not their initial rows
         has_rows = connection.scalar(select(tables.lease.c.bucket).limit(1)) is not None
-        return has_rows and not (self.settings.outbox.keep and what_keeping_lacks(connection, tables))
+        return has_rows and not (self.settings.outbox.keep and describe_missing_retention(connection, tables))
 
     def _check_schema(self, dialect: str) -> None:
         if dialect != "postgresql":

@@ -26,7 +26,7 @@ from reliamq.stores import Databases, Inbox, InboxFactory, OutboxOpener, Relays,
 from reliamq.telemetry import otel
 from reliamq.tenancy.context import TenantScope
 from reliamq.tenancy.database import TenantDatabase
-from reliamq.tenancy.directory import TenantDirectory, on_each
+from reliamq.tenancy.directory import TenantDirectory, for_each_tenant
 from reliamq.tenancy.guards import TenantLeases, TenantTransactions
 from reliamq.tenancy.listing import Tenants
 from reliamq.tenancy.relay import TenantRelays
@@ -56,7 +56,7 @@ class TenantDatabases(Databases):
         tenant_dbs = await self._list()
         await self._create_shared_tables()
 
-        if failures := _describe_failures(await on_each(tenant_dbs, TenantDatabase.prepare)):
+        if failures := _describe_failures(await for_each_tenant(tenant_dbs, TenantDatabase.prepare)):
             logger.warning("starting although some tenants are unavailable: %s", failures)
 
     async def create_tables(self, tenant: str | None) -> None:
@@ -66,7 +66,7 @@ class TenantDatabases(Databases):
             return
 
         await self._create_shared_tables()
-        results = await on_each(tenant_dbs, TenantDatabase.create_tables, seconds=CREATE_TIMEOUT_SECONDS)
+        results = await for_each_tenant(tenant_dbs, TenantDatabase.create_tables, seconds=CREATE_TIMEOUT_SECONDS)
         if failures := _describe_failures(results):
             raise StoreUnavailable("tables were created for all tenants except", failures)
 
@@ -90,7 +90,7 @@ class TenantDatabases(Databases):
         async def run(tenant_db: TenantDatabase) -> T:
             return await work(await tenant_db.engine())
 
-        results = await on_each(await self._list(), run)
+        results = await for_each_tenant(await self._list(), run)
         return dict(results.items())
 
     def relays(self, open_outbox: OutboxOpener | None = None) -> Relays:
@@ -101,8 +101,8 @@ class TenantDatabases(Databases):
         name = str(tenant)
 
         await self.start_refreshing()
-        if await self._directory.find(name) is None and self._directory.fault is not None:
-            raise self._directory.fault
+        if await self._directory.find(name) is None and self._directory.refresh_error is not None:
+            raise self._directory.refresh_error
 
         tenant_db = self._directory.require(name)
         if self._prepared.get(name) is not tenant_db:  # a tenant that is newer than this process may have no tables
@@ -115,7 +115,7 @@ class TenantDatabases(Databases):
         if not self._is_refreshing:
             self._is_refreshing = True
             with otel.quiet():
-                await self._stack.enter_async_context(background_tasks(self._directory.keep_current()))
+                await self._stack.enter_async_context(background_tasks(self._directory.refresh_periodically()))
 
     @asynccontextmanager
     async def open_inbox(self, create_guard: InboxFactory, *, in_threads: bool) -> AsyncIterator[Inbox]:
@@ -139,7 +139,7 @@ class TenantDatabases(Databases):
 
     async def _list(self) -> Sequence[TenantDatabase]:
         if self._is_refreshing:
-            await self._directory.asked.wait()
+            await self._directory.first_refresh_done.wait()
         else:
             await self._directory.refresh()
 

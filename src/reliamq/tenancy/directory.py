@@ -18,12 +18,12 @@ from reliamq.stores.database import Database
 from reliamq.tenancy.database import TenantDatabase
 from reliamq.tenancy.listing import Tenants, list_tenants
 
-__all__ = ["TenantDirectory", "on_each"]
+__all__ = ["TenantDirectory", "for_each_tenant"]
 
 logger = logging.getLogger("reliamq.tenants")
 T = TypeVar("T")
 
-EVERY_SECONDS = 5.0
+REFRESH_INTERVAL_SECONDS = 5.0
 """How often a relay or a worker lists the tenants."""
 TENANT_TIMEOUT_SECONDS = 10.0
 
@@ -33,8 +33,8 @@ class TenantDirectory:
 
     Attributes:
         current: The database of each tenant by name, as of the last successful refresh.
-        fault: The error of the last refresh by `keep_current` or `find`, or None.
-        asked: Set when `keep_current` has finished its first refresh, successfully or not.
+        refresh_error: The error of the last refresh by `refresh_periodically` or `find`, or None.
+        first_refresh_done: Set when `refresh_periodically` has finished its first refresh, successfully or not.
     """
 
     def __init__(self, tenants: Tenants, settings: Settings, extra_tables: Sequence[Table] = ()) -> None:
@@ -46,8 +46,8 @@ class TenantDirectory:
         self._looked_up: set[str] = set()  # names that have triggered a refresh since the last periodic one
 
         self.current: Mapping[str, TenantDatabase] = {}
-        self.fault: ReliamqError | None = None
-        self.asked = asyncio.Event()
+        self.refresh_error: ReliamqError | None = None
+        self.first_refresh_done = asyncio.Event()
 
     async def refresh(self) -> None:
         """List the tenants. Raises the errors of `list_tenants`, and then leaves the directory unchanged."""
@@ -58,8 +58,8 @@ class TenantDirectory:
         for database in self._databases.values():
             database.tenant_count = counts[database]
 
-    async def keep_current(self, on_refresh: Callable[[], None] = lambda: None) -> None:
-        """Refresh every few seconds until cancelled. Errors are logged, and `on_refresh` follows every attempt."""
+    async def refresh_periodically(self, on_refresh: Callable[[], None] = lambda: None) -> None:
+        """Refresh until cancelled. Errors are logged, and `on_refresh` is called after every attempt."""
 
         async def step() -> float:
             await self._close([database for database in self._databases.values() if not database.tenant_count])
@@ -68,11 +68,11 @@ class TenantDirectory:
                 await self._try_to_refresh()
                 self._looked_up.clear()
 
-            self.asked.set()
+            self.first_refresh_done.set()
             on_refresh()
-            return EVERY_SECONDS
+            return REFRESH_INTERVAL_SECONDS
 
-        await poll(step, EVERY_SECONDS)
+        await poll(step, REFRESH_INTERVAL_SECONDS)
 
     async def find(self, name: str) -> TenantDatabase | None:
         """Return a tenant's database, or None. An unknown name triggers a refresh, at most once every few seconds."""
@@ -97,10 +97,10 @@ class TenantDirectory:
     async def _try_to_refresh(self) -> None:
         try:
             await self.refresh()
-            self.fault = None
+            self.refresh_error = None
         except ReliamqError as error:
             logger.warning("cannot list the tenants; keeping the previous list: %s", error)
-            self.fault = error
+            self.refresh_error = error
 
     def _database_for(self, tenant: Tenant) -> TenantDatabase:
         known = self.current.get(tenant.name)
@@ -119,7 +119,7 @@ class TenantDirectory:
             await asyncio.gather(*(database.close() for database in databases))
 
 
-async def on_each(
+async def for_each_tenant(
     tenant_dbs: Iterable[TenantDatabase],
     work: Callable[[TenantDatabase], Awaitable[T]],
     *,

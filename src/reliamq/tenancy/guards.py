@@ -22,7 +22,7 @@ from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import EffectBusy, EffectGuard, ProcessedId
 from reliamq.tenancy.context import CURRENT, current_tenant_db
 from reliamq.tenancy.database import TenantDatabase
-from reliamq.tenancy.directory import TenantDirectory, on_each
+from reliamq.tenancy.directory import TenantDirectory, for_each_tenant
 from reliamq.topics.tenant import id_of_tenant
 
 __all__ = ["TenantLeases", "TenantTransactions"]
@@ -80,7 +80,7 @@ class TenantTransactions:
     async def clean(self, *, limit: int) -> int:
         """Delete up to `limit` expired processed ids of each tenant, and return the largest count (I5)."""
         tenant_dbs = self._cleanup_backlog or await self._sync_with_directory()
-        results = await on_each(tenant_dbs, lambda tenant_db: self._inbox_of(tenant_db).clean(limit))
+        results = await for_each_tenant(tenant_dbs, lambda tenant_db: self._inbox_of(tenant_db).clean(limit))
 
         for name, result in results.items():
             if isinstance(result, Exception):
@@ -101,7 +101,7 @@ class TenantTransactions:
 
     async def _sync_with_directory(self) -> Sequence[TenantDatabase]:
         """Return the databases of all listed tenants, and discard the guards of former tenants."""
-        await self._directory.asked.wait()
+        await self._directory.first_refresh_done.wait()
         listed = list(self._directory.current.values())
         await _cancel_probes([self._inboxes.pop(tenant_db) for tenant_db in self._inboxes.keys() - listed])
         return listed

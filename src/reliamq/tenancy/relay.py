@@ -78,7 +78,9 @@ class TenantRelays:
 
     async def _run_relays(self, publisher: Publisher, stop: anyio.Event) -> None:
         async with anyio.create_task_group() as tasks:
-            async with background_tasks(self._directory.keep_current(partial(self._reconcile, publisher, tasks))):
+            async with background_tasks(
+                self._directory.refresh_periodically(partial(self._reconcile, publisher, tasks))
+            ):
                 await stop.wait()
 
             for state in self._states.values():
@@ -100,7 +102,7 @@ class TenantRelays:
             self._states[tenant_db] = state
             tasks.start_soon(self._supervise, tenant_db, state, publisher)
 
-        self.pulse.trouble = "it cannot list the tenants" if self._directory.fault and not listed else None
+        self.pulse.trouble = "it cannot list the tenants" if self._directory.refresh_error and not listed else None
 
     async def _supervise(self, tenant_db: TenantDatabase, state: _RelayState, publisher: Publisher) -> None:
         delay = RetryDelay(**RETRY_DELAYS)

@@ -36,7 +36,7 @@ BOOKINGS = "CREATE TABLE bookings (number integer)"
 
 @pytest.fixture(autouse=True)
 def hurry(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("reliamq.tenancy.directory.EVERY_SECONDS", 0.1)
+    monkeypatch.setattr("reliamq.tenancy.directory.REFRESH_INTERVAL_SECONDS", 0.1)
     monkeypatch.setattr("reliamq.tenancy.guards.OUTAGE_PAUSE", timedelta(seconds=0.1))
     monkeypatch.setattr("reliamq.tenancy.context.LIST_PAUSE", timedelta(seconds=0.1))
 
@@ -265,7 +265,7 @@ async def test_a_tenant_that_is_no_longer_listed_is_left_as_it_is(
 async def test_messages_of_unknown_tenants_become_dead_letters_that_can_be_replayed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("reliamq.tenancy.directory.EVERY_SECONDS", 3600)
+    monkeypatch.setattr("reliamq.tenancy.directory.REFRESH_INTERVAL_SECONDS", 3600)
     acme, hotel = await in_file(tmp_path, "acme"), Hotel(None)
     async with hotel.app, running(hotel.app.run_worker):
         for tenant in ("bolt", "cleo", None):
@@ -358,7 +358,7 @@ async def test_a_new_row_is_found_without_waiting_for_the_next_look_of_its_tenan
 async def test_idle_schemas_share_one_pool_and_are_read_as_rarely_as_one_outbox(
     postgresql_url: str, count: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("reliamq.tenancy.directory.EVERY_SECONDS", 5.0)
+    monkeypatch.setattr("reliamq.tenancy.directory.REFRESH_INTERVAL_SECONDS", 5.0)
     tenants = await in_schemas(postgresql_url, [f"t{number}" for number in range(count)])
     hotel, statements = Hotel(postgresql_url, *tenants, relay=RelaySettings()), list[str]()
 

@@ -86,7 +86,7 @@ async def photograph(browser: Browser, url: str, folder: Path, scheme: str, size
 
 
 async def main(pictures: Path) -> None:
-    overview.SAMPLE_SECONDS = gauges.EVERY_SECONDS = 0.5  # so that the curves have a shape soon
+    overview.SAMPLE_SECONDS = gauges.POLL_INTERVAL_SECONDS = 0.5  # so that the curves have a shape soon
     (port,) = free_ports(1, range(12_000, 13_000))
     with TemporaryDirectory() as folder:
         async with (app := make_app(folder)), working(app), anyio.create_task_group() as tasks:
