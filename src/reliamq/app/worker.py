@@ -106,6 +106,7 @@ class Worker:
             monitoring = monitoring_checkpoints(
                 self._settings,
                 self._brokers,
+                self._databases,
                 pulses,
                 groups_with_inbox=with_inbox,
                 transactions=guards.get("transaction"),

@@ -7,7 +7,6 @@ import logging
 from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
-from typing import TYPE_CHECKING
 
 from reliamq.brokers import Brokers
 from reliamq.checkpoints import CheckpointMonitor, DatabaseLossReporter, KeepsCheckpoints
@@ -15,10 +14,8 @@ from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import background_tasks
 from reliamq.settings import Settings
 from reliamq.spi import EffectGuard
+from reliamq.stores import Databases
 from reliamq.telemetry.health import Pulse
-
-if TYPE_CHECKING:  # it loads SQLAlchemy
-    from reliamq.idempotency.commits import RecentCommits
 
 __all__ = ["monitoring_checkpoints"]
 
@@ -34,6 +31,7 @@ VERIFY_TIMEOUT_SECONDS = 10.0
 async def monitoring_checkpoints(
     settings: Settings,
     brokers: Brokers,
+    databases: Databases,
     pulses: Mapping[GroupKey, Pulse],
     *,
     groups_with_inbox: Collection[GroupKey],
@@ -44,6 +42,7 @@ async def monitoring_checkpoints(
     Args:
         settings: The application's settings.
         brokers: The application's brokers. Those without checkpoints are skipped.
+        databases: The application's databases.
         pulses: The health state of each group.
         groups_with_inbox: The groups that keep processed ids or leases in the application's database.
         transactions: The guard of transactional handlers, if there are any.
@@ -79,31 +78,20 @@ async def monitoring_checkpoints(
             await stack.enter_async_context(monitor.running())
 
         if durable_brokers and transactions is not None:
-            verify = partial(_verify_commits, transactions, reporter_of)
+            verify = partial(_verify_commits, databases, transactions, reporter_of)
             verifying = poll(verify, VERIFY_INTERVAL_SECONDS, initial_delay=VERIFY_INTERVAL_SECONDS)
             await stack.enter_async_context(background_tasks(verifying, name="reliamq commits"))
 
         yield
 
 
-def _recent_commits(guard: EffectGuard) -> Mapping[str | None, RecentCommits]:
-    """Return the recent commits of a guard by tenant. A guard that the user has written has none."""
-    from reliamq.idempotency import TransactionGuard
-    from reliamq.tenancy.guards import TenantTransactions
-
-    guards: dict[str | None, TransactionGuard] = {}
-    if isinstance(guard, TenantTransactions):
-        guards.update(guard.guards_by_tenant().items())
-    elif isinstance(guard, TransactionGuard):
-        guards[None] = guard
-
-    return {tenant: each.commits for tenant, each in guards.items() if each.commits is not None}
-
-
-async def _verify_commits(guard: EffectGuard, reporter_of: Callable[[str | None], DatabaseLossReporter]) -> None:
+async def _verify_commits(
+    databases: Databases, guard: EffectGuard, reporter_of: Callable[[str | None], DatabaseLossReporter]
+) -> None:
     # One tenant at a time, so that handlers lose at most one connection
-    for tenant, commits in _recent_commits(guard).items():
-        if not commits.is_due:
+    for tenant, inbox in databases.inbox_guards(guard).items():
+        commits = inbox.commits
+        if commits is None or not commits.is_due:
             continue
 
         try:

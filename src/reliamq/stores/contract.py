@@ -196,6 +196,13 @@ class Databases(ABC):
         """
 
     @abstractmethod
+    def inbox_guards(self, guard: EffectGuard) -> Mapping[str | None, TransactionGuard]:
+        """Return the open guard of each database behind the guard of `effects="transaction"`, keyed as in `for_each`.
+
+        A custom guard has none, unless it is a `TransactionGuard`.
+        """
+
+    @abstractmethod
     def scope_leases(self, guard: EffectGuard) -> EffectGuard:
         """Adapt the guard of `effects="lease"`, so that equal message ids of different tenants do not collide."""
 

@@ -26,6 +26,8 @@ from reliamq.telemetry.health import Pulse
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
+    from reliamq.idempotency import TransactionGuard
+
 __all__ = ["SingleDatabase"]
 
 T = TypeVar("T")
@@ -97,6 +99,11 @@ class SingleDatabase(Databases):
                 sync_engine = stack.enter_context(open_sync_engine(url, stays_busy=True, pool_size=pool_size))
 
             yield create_guard(engine, sync_engine)
+
+    def inbox_guards(self, guard: EffectGuard) -> Mapping[str | None, TransactionGuard]:
+        from reliamq.idempotency import TransactionGuard
+
+        return {None: guard} if isinstance(guard, TransactionGuard) else {}
 
     def scope_leases(self, guard: EffectGuard) -> EffectGuard:
         return guard

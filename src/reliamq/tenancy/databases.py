@@ -125,6 +125,9 @@ class TenantDatabases(Databases):
         finally:
             await guard.close()
 
+    def inbox_guards(self, guard: EffectGuard) -> Mapping[str | None, idempotency.TransactionGuard]:
+        return dict(guard.guards_by_tenant().items()) if isinstance(guard, TenantTransactions) else {}
+
     def scope_leases(self, guard: EffectGuard) -> EffectGuard:
         return TenantLeases(guard)
 
