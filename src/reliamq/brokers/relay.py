@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Hashable, Mapping, Sequence
+from collections.abc import AsyncIterator, Hashable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 
 import anyio
@@ -97,7 +97,7 @@ class _BatchRouter:
 
     async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
         senders = {topic: self._sender_for(topic) for topic in {message.topic for message in batch}}
-        outcomes = {}
+        outcomes: dict[_BrokerSender | None, Iterator[Outcome]] = {}
 
         async def send_part(sender: _BrokerSender | None) -> None:
             part = [message for message in batch if senders[message.topic] is sender]
