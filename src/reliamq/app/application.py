@@ -557,7 +557,8 @@ def databases_of(app: Reliamq) -> Databases:
     """Return a new `Databases` for an application, to use with `async with`. The application need not be open."""
     settings = app.settings
     extra_tables = [table for extension in app._extensions for table in extension.tables(settings.tables)]
-    return create_databases(settings, app.tenants, extra_tables)
+    tenants = None if app.tenants is None else app._environment.tenants or app.tenants
+    return create_databases(settings, tenants, extra_tables)
 
 
 def sessions_of(app: Reliamq) -> Sessions:

@@ -31,9 +31,11 @@ class Environment:
 
     Attributes:
         hears_pauses: Whether workers poll the database for paused groups.
+        tenants: If set, it is called in place of the application's tenant function.
     """
 
     hears_pauses = True
+    tenants: Tenants | None = None
 
     def __init__(
         self, settings: Settings | None = None, backend: Backend | None = None, clock: Clock | None = None
