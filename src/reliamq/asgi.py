@@ -1,4 +1,4 @@
-"""Serves health and metrics through a web server that the application already has."""
+"""Serves health checks and metrics from the application's existing ASGI server."""
 
 from __future__ import annotations
 
@@ -14,25 +14,37 @@ Event = MutableMapping[str, Any]
 
 
 class Monitor:
-    """Serves the pages `livez`, `readyz` and `metrics` as an ASGI application.  Mount it under any path.
+    """An ASGI application with the endpoints `livez`, `readyz` and `metrics`. Mount it under any path.
 
-    The pages describe the worker and the relay that run in this process.  Create the monitor before `app` is opened.
-    metrics: whether to serve the page `metrics`.
-    Raises ConfigurationError if the extra `prometheus` is not installed, unless `metrics` is False.
+    The endpoints report on the worker and the relay of this process. Create the monitor before `app` is opened.
+
+    Args:
+        app: The application to monitor.
+        metrics: Whether to serve the `metrics` endpoint.
+
+    Raises:
+        ConfigurationError: `metrics` is true, and the `prometheus` extra is not installed.
     """
 
     def __init__(self, app: Reliamq, *, metrics: bool = True) -> None:
         self._pages = {**health_pages(app.health), **(metrics_pages() if metrics else {})}
-        app.health()  # from now on the application watches the broker
+        app.health()  # the first call enables monitoring of the broker
 
     async def __call__(
         self, scope: Event, receive: Callable[[], Awaitable[Event]], send: Callable[[Event], Awaitable[None]]
     ) -> None:
-        """Answer one HTTP request.  Raises ValueError for other scopes, so a server knows that there is no lifespan."""
+        """Handle one HTTP request.
+
+        Raises:
+            ValueError: The scope is not `http`. ASGI servers take this to mean that lifespan events are unsupported.
+        """
         if scope["type"] != "http":
-            raise ValueError(f"reliamq's Monitor serves HTTP, and not '{scope['type']}'")
-        # Servers differ in whether the path begins with the mount point
-        page = answer(self._pages, scope["method"], "/" + scope["path"].rstrip("/").rpartition("/")[2])
+            raise ValueError(f"reliamq's Monitor only supports the scope type 'http', not '{scope['type']}'")
+
+        # Servers differ in whether the path includes the mount point, so only its last segment is used
+        endpoint = scope["path"].rstrip("/").rpartition("/")[2]
+        page = answer(self._pages, scope["method"], "/" + endpoint)
+
         headers = [(b"content-type", page.content_type.encode()), (b"content-length", b"%d" % len(page.body))]
         await send({"type": "http.response.start", "status": page.status, "headers": headers})
         await send({"type": "http.response.body", "body": b"" if scope["method"] == "HEAD" else page.body})

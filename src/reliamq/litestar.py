@@ -1,6 +1,6 @@
-"""reliamq as a plugin of Litestar: its lifespan, and transactions that commit before the response is sent."""
+"""Litestar plugin: runs reliamq in the lifespan, and commits transactions before the response is sent."""
 
-# No postponed annotations here, because Litestar reads those of the dependencies
+# No `from __future__ import annotations` here, because Litestar inspects the annotations of dependencies
 
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -12,11 +12,11 @@ from sqlalchemy.orm import Session
 from reliamq.app import Reliamq
 from reliamq.spi import ConfigurationError
 from reliamq.web import Outbox, Publisher, SyncOutbox
-from reliamq.web.extras import needing_extra
-from reliamq.web.requests import Requests, TenantOf
-from reliamq.web.serving import Serving, Where
+from reliamq.web.extras import requires_extra
+from reliamq.web.lifespan import LifespanRunner, Where
+from reliamq.web.requests import RequestResources, TenantOf
 
-with needing_extra("litestar"):
+with requires_extra("litestar"):
     from litestar import Litestar, Request
     from litestar.config.app import AppConfig
     from litestar.datastructures import State
@@ -26,101 +26,124 @@ with needing_extra("litestar"):
 
 __all__ = ["Outbox", "Publisher", "ReliamqPlugin", "SyncOutbox"]
 
-STACKS = "reliamq.stacks"  # a key in the scope of a request
+EXIT_STACKS_KEY = "reliamq.stacks"  # in the ASGI scope of a request
 
 
 class ReliamqPlugin(InitPlugin):
-    """Opens `app` around the lifespan of a Litestar application, and gives dependencies to its route handlers.
+    """Opens `app` around the lifespan of a Litestar application, and provides dependencies for its route handlers.
 
-    They are `session`, `outbox` and `publisher`, and for a plain `def` `sync_session` and `sync_outbox`.
-    The session commits before the response is sent.  Any exception rolls back, also an `HTTPException`.  A response
-    that is returned commits, whatever its status is.  A commit that fails is a 500.
-    worker, relay, tenant: see `reliamq.starlette.attach`.
-    Raises ConfigurationError that names the wrong argument.
+    The dependencies are `session`, `outbox` and `publisher`. Plain `def` route handlers use `sync_session` and
+    `sync_outbox`.
+
+    The session commits before the response is sent. Any exception, including `HTTPException`, rolls it back. Returning
+    a response commits it, whatever the status code. If the commit fails, the client gets a 500 response.
+
+    Args:
+        app: The reliamq application.
+        worker: Where the handlers run. See `reliamq.starlette.attach`.
+        relay: Where the outbox relay runs. See `reliamq.starlette.attach`.
+        tenant: A sync or async function that takes a request and returns the name of its tenant.
+
+    Raises:
+        ConfigurationError: An argument is invalid.
     """
 
     def __init__(
         self, app: Reliamq, *, worker: Where | None = None, relay: Where = "here", tenant: TenantOf | None = None
     ) -> None:
-        self._serving, self._requests = Serving(app, worker, relay), Requests(app, tenant)
-        self._work: AsyncExitStack | None = None  # it is set while the lifespan runs
+        self._runner = LifespanRunner(app, worker, relay)
+        self._resources = RequestResources(app, tenant)
+        self._services: AsyncExitStack | None = None  # set while the lifespan runs
 
     def on_app_init(self, app_config: AppConfig) -> AppConfig:
-        """Add the lifespan and the dependencies.  Raises ConfigurationError if a dependency's name is taken."""
-        ours = {"session": self._session, "sync_session": self._sync_session, "publisher": self._publisher}
-        dependencies = {name: Provide(one) for name, one in (ours | _OUTBOXES).items()}
+        """Add reliamq's lifespan and dependencies to the configuration.
+
+        Raises:
+            ConfigurationError: The application already has a dependency with one of the plugin's names.
+        """
+        providers: dict[str, Any] = {
+            "session": self._provide_session,
+            "sync_session": self._provide_sync_session,
+            "publisher": self._provide_publisher,
+            "outbox": _provide_outbox,
+            "sync_outbox": _provide_sync_outbox,
+        }
+        dependencies = {name: Provide(provider) for name, provider in providers.items()}
         if taken := sorted(dependencies.keys() & app_config.dependencies.keys()):
             raise ConfigurationError(f"ReliamqPlugin provides the dependency '{taken[0]}'; give yours another name")
+
         app_config.dependencies.update(dependencies)
-        app_config.middleware = [_rolling_back, *app_config.middleware]
-        app_config.lifespan = [lambda _: self._serving.opened(), *app_config.lifespan, self._ending_work]
-        app_config.on_startup.append(self._start_work)  # Litestar calls these hooks after it has entered the lifespans
+        app_config.middleware = [_rollback_middleware, *app_config.middleware]
+        app_config.lifespan = [lambda _: self._runner.open_app(), *app_config.lifespan, self._stop_services_on_exit]
+        app_config.on_startup.append(self._start_services)  # Litestar calls these hooks after entering the lifespans
         return app_config
 
     def share_state(self, api: Litestar) -> None:
-        """Let handlers that are registered from now on take `api.state`, as a `litestar.datastructures.State`.
+        """Let handlers registered after this call take `api.state`, as a `litestar.datastructures.State` parameter.
 
-        A worker in another process runs the lifespan of `api` itself.
+        A worker in a separate process runs the lifespan of `api` itself to get that state.
         """
 
         @asynccontextmanager
         async def state() -> AsyncIterator[State]:
             async with AsyncExitStack() as stack:
-                if self._work is None:
+                if self._services is None:
                     await stack.enter_async_context(api.lifespan())
                 yield api.state
 
-        self._serving.provide_state(State, state)
+        self._runner.provide_state(State, state)
 
     @asynccontextmanager
-    async def _ending_work(self, _: Litestar) -> AsyncIterator[None]:
+    async def _stop_services_on_exit(self, _: Litestar) -> AsyncIterator[None]:
         try:
-            async with AsyncExitStack() as self._work:
+            async with AsyncExitStack() as self._services:
                 yield
         finally:
-            self._work = None
+            self._services = None
 
-    async def _start_work(self) -> None:
-        if self._work is not None:
-            await self._work.enter_async_context(self._serving.working())
+    async def _start_services(self) -> None:
+        if self._services is not None:
+            await self._services.enter_async_context(self._runner.run_services())
 
-    async def _session(self, request: Request[Any, Any, Any]) -> AsyncIterator[AsyncSession]:
-        async with _stack_of(request) as stack:
-            yield await stack.enter_async_context(self._requests.transaction(request))
+    async def _provide_session(self, request: Request[Any, Any, Any]) -> AsyncIterator[AsyncSession]:
+        async with _add_exit_stack(request) as stack:
+            yield await stack.enter_async_context(self._resources.transaction(request))
 
-    async def _sync_session(self, request: Request[Any, Any, Any]) -> AsyncIterator[Session]:
-        async with _stack_of(request) as stack:
-            yield await stack.enter_async_context(self._requests.sync_transaction(request))
+    async def _provide_sync_session(self, request: Request[Any, Any, Any]) -> AsyncIterator[Session]:
+        async with _add_exit_stack(request) as stack:
+            yield await stack.enter_async_context(self._resources.sync_transaction(request))
 
-    async def _publisher(self, request: Request[Any, Any, Any]) -> Publisher:
-        return Publisher(await self._requests.tenant_of(request))
+    async def _provide_publisher(self, request: Request[Any, Any, Any]) -> Publisher:
+        return Publisher(await self._resources.tenant_of(request))
 
 
-def _rolling_back(app: ASGIApp) -> ASGIApp:
-    """Roll back what a request leaves open, because Litestar ends no dependency if a later dependency raises."""
+def _rollback_middleware(app: ASGIApp) -> ASGIApp:
+    """Roll back the transactions that a request leaves open.
+
+    Litestar does not run the cleanup of a dependency if a later dependency raises an exception.
+    """
 
     async def call(scope: Any, receive: Any, send: Any) -> None:
-        stacks = scope[STACKS] = list[AsyncExitStack]()
+        stacks: list[AsyncExitStack] = []
+        scope[EXIT_STACKS_KEY] = stacks
         try:
             await app(scope, receive, send)
         finally:
-            for stack in stacks:  # as a rule they are empty by now
-                await stack.__aexit__(RuntimeError, RuntimeError("a dependency has failed"), None)
+            for stack in stacks:  # normally they are empty by now
+                await stack.__aexit__(RuntimeError, RuntimeError("a dependency failed"), None)
 
     return call
 
 
-def _stack_of(request: Any) -> AsyncExitStack:
-    request.scope[STACKS].append(stack := AsyncExitStack())
+def _add_exit_stack(request: Any) -> AsyncExitStack:
+    stack = AsyncExitStack()
+    request.scope[EXIT_STACKS_KEY].append(stack)
     return stack
 
 
-async def _outbox(session: NamedDependency[AsyncSession]) -> Outbox:
+async def _provide_outbox(session: NamedDependency[AsyncSession]) -> Outbox:
     return Outbox(session)
 
 
-async def _sync_outbox(sync_session: NamedDependency[Session]) -> SyncOutbox:
+async def _provide_sync_outbox(sync_session: NamedDependency[Session]) -> SyncOutbox:
     return SyncOutbox(sync_session)
-
-
-_OUTBOXES: dict[str, Any] = {"outbox": _outbox, "sync_outbox": _sync_outbox}

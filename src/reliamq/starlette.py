@@ -1,4 +1,4 @@
-"""reliamq in a Starlette application: its lifespan, and transactions that commit before the response is sent."""
+"""Starlette integration: runs reliamq in the lifespan, and commits transactions before the response is sent."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from sqlalchemy.orm import Session
 from reliamq.app import Reliamq
 from reliamq.spi import ConfigurationError
 from reliamq.spi.arguments import need
-from reliamq.web.extras import needing_extra
-from reliamq.web.requests import Requests, TenantOf
-from reliamq.web.serving import Serving, Where
+from reliamq.web.extras import requires_extra
+from reliamq.web.lifespan import LifespanRunner, Where
+from reliamq.web.requests import RequestResources, TenantOf
 
-with needing_extra("starlette"):
+with requires_extra("starlette"):
     from starlette.applications import Starlette
     from starlette.concurrency import run_in_threadpool
     from starlette.datastructures import State
@@ -28,79 +28,94 @@ with needing_extra("starlette"):
 __all__ = ["attach", "transactional"]
 
 Endpoint = Callable[[Request, AsyncSession], Awaitable[Response]] | Callable[[Request, Session], Response]
-ATTACHED = "_starlette_lifespans"
-"""The attribute of a Reliamq that lists the lifespans of all web applications to which it is attached."""
+LIFESPANS_ATTRIBUTE = "_starlette_lifespans"
+"""The attribute of a `Reliamq` that lists the lifespans of all web applications to which it is attached."""
 
 
 def attach(
     api: Starlette, app: Reliamq, *, worker: Where | None = None, relay: Where = "here", tenant: TenantOf | None = None
 ) -> None:
-    """Open `app` in the lifespan of `api`, around the lifespan that `api` has now.
+    """Wrap the current lifespan of `api`, so that `app` opens before it starts and closes after it ends.
 
-    Handlers that are registered after this call may take a `starlette.datastructures.State`, which has what the
-    lifespan yields.  A worker in another process runs that lifespan itself.
-    worker: whether the handlers run in this process.  None: they do not, and the start logs a warning about it.
-    relay: whether the relay does.  Without a database there is none.
-    tenant: a function, async or not, that takes a request and returns the name of its tenant.
-    Raises ConfigurationError that names the wrong argument.
+    Handlers registered after this call can take a `starlette.datastructures.State` parameter, which holds the lifespan
+    state. A worker in a separate process runs the lifespan itself to get that state.
+
+    Args:
+        api: The web application.
+        app: The reliamq application.
+        worker: `"here"` runs the handlers in the web server's process, and `"apart"` leaves them to a separate process.
+            `None` is like `"apart"`, but logs a warning at startup if there are handlers.
+        relay: `"here"` runs the outbox relay in the web server's process, and `"apart"` leaves it to a separate
+            process. An application without a database has no relay.
+        tenant: A sync or async function that takes a request and returns the name of its tenant.
+
+    Raises:
+        ConfigurationError: An argument is invalid, or `api` is already attached.
     """
-    need(isinstance(api, Starlette), "attach: api", "an application of Starlette or FastAPI", api)
+    need(isinstance(api, Starlette), "attach: api", "a Starlette or FastAPI application", api)
     if hasattr(api.state, "reliamq"):
-        raise ConfigurationError("attach: the web application has an application of reliamq already")
-    lifespan = _Lifespan(api, app, Serving(app, worker, relay))
-    api.state.reliamq = Requests(app, tenant)
-    api.router.lifespan_context = lifespan.of_server
+        raise ConfigurationError("attach: a reliamq application is already attached to this web application")
+
+    lifespan = _Lifespan(api, app, LifespanRunner(app, worker, relay))
+    api.state.reliamq = RequestResources(app, tenant)
+    api.router.lifespan_context = lifespan.run_in_server
 
 
 def transactional(endpoint: Endpoint) -> Callable[[Request], Awaitable[Response]]:
     """Call `endpoint(request, session)` in a transaction that commits before the response is sent.
 
-    An `async def` gets an `AsyncSession`, and a plain `def` a `Session`.  Any exception rolls back, also an
-    `HTTPException`.  A response that is returned commits, whatever its status is.  A commit that fails is a 500.
+    An `async def` endpoint gets an `AsyncSession`, and a plain `def` endpoint gets a `Session`. Any exception,
+    including `HTTPException`, rolls the transaction back. Returning a response commits it, whatever the status code.
+    If the commit fails, the client gets a 500 response.
     """
     call: Callable[[Request, Any], Any] = endpoint
 
     @wraps(endpoint)
     async def in_transaction(request: Request) -> Any:
         if inspect.iscoroutinefunction(call):
-            async with requests_of(request).transaction(request) as session:
+            async with resources_for(request).transaction(request) as session:
                 return await call(request, session)
-        async with requests_of(request).sync_transaction(request) as plain:
-            return await run_in_threadpool(call, request, plain)
+
+        async with resources_for(request).sync_transaction(request) as sync_session:
+            return await run_in_threadpool(call, request, sync_session)
 
     return in_transaction
 
 
-def requests_of(request: HTTPConnection) -> Requests:
-    """Return what `attach` has left in the web application that serves a request."""
-    requests: Requests | None = getattr(request.app.state, "reliamq", None)
-    if requests is None:
-        raise ConfigurationError("reliamq is not attached; call attach(api, app), for each mounted application too")
-    return requests
+def resources_for(request: HTTPConnection) -> RequestResources:
+    """Return the `RequestResources` that `attach` stored in the web application that serves this request."""
+    resources: RequestResources | None = getattr(request.app.state, "reliamq", None)
+    if resources is None:
+        raise ConfigurationError("reliamq is not attached; call attach(api, app), also for each mounted application")
+    return resources
 
 
 class _Lifespan:
     """Wraps the user's lifespan, and shares its state with the handlers."""
 
-    def __init__(self, api: Starlette, app: Reliamq, serving: Serving) -> None:
-        self._api, self._serving, self._own = api, serving, api.router.lifespan_context
-        self._state: State | None = None  # it is set while a server runs the lifespan
-        self._attached: list[_Lifespan] = vars(app).setdefault(ATTACHED, [])
+    def __init__(self, api: Starlette, app: Reliamq, runner: LifespanRunner) -> None:
+        self._api = api
+        self._runner = runner
+        self._user_lifespan = api.router.lifespan_context
+        self._state: State | None = None  # set while a server runs the lifespan
+
+        self._attached: list[_Lifespan] = vars(app).setdefault(LIFESPANS_ATTRIBUTE, [])
         self._attached.append(self)
-        serving.provide_state(State, self._of_worker)
+        runner.provide_state(State, self._state_for_worker)
 
     @asynccontextmanager
-    async def of_server(self, api: Any) -> AsyncIterator[Any]:
-        async with self._serving.opened(), self._own(api) as values:
-            self._state = _state_of(values)
+    async def run_in_server(self, api: Any) -> AsyncIterator[Any]:
+        async with self._runner.open_app(), self._user_lifespan(api) as values:
+            self._state = _to_state(values)
             try:
-                async with self._serving.working():
+                async with self._runner.run_services():
                     yield values
             finally:
                 self._state = None
 
     @asynccontextmanager
-    async def _of_worker(self) -> AsyncIterator[State]:
+    async def _state_for_worker(self) -> AsyncIterator[State]:
+        """Yield the state of a lifespan that a server is running. If there is none, run the lifespan here."""
         for lifespan in reversed(self._attached):
             if lifespan._state is not None:
                 yield lifespan._state
@@ -108,18 +123,18 @@ class _Lifespan:
 
         # A server never runs the lifespan of a mounted application, so a worker does not either
         root = next((lifespan for lifespan in reversed(self._attached) if not lifespan._is_mounted()), self)
-        async with root._own(root._api) as values:
-            yield _state_of(values)
+        async with root._user_lifespan(root._api) as values:
+            yield _to_state(values)
 
     def _is_mounted(self) -> bool:
-        return any(_mounts(other._api.routes, self._api) for other in self._attached)
+        return any(_contains_mount(other._api.routes, self._api) for other in self._attached)
 
 
-def _mounts(routes: Sequence[object], api: Starlette) -> bool:
+def _contains_mount(routes: Sequence[object], api: Starlette) -> bool:
     """Return whether `api` is mounted in these routes, at any depth."""
     nested = [getattr(route, "routes", ()) for route in routes]
-    return any(below is api.routes or _mounts(below, api) for below in nested)
+    return any(children is api.routes or _contains_mount(children, api) for children in nested)
 
 
-def _state_of(values: Mapping[str, Any] | None) -> State:
+def _to_state(values: Mapping[str, Any] | None) -> State:
     return State(dict(values or {}))

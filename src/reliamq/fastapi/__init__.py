@@ -1,8 +1,8 @@
-"""reliamq in a FastAPI application: its lifespan, dependencies for endpoints, and `Depends` for handlers."""
+"""FastAPI integration: runs reliamq in the lifespan, with dependencies for endpoints and `Depends` for handlers."""
 
-from reliamq.web.extras import needing_extra
+from reliamq.web.extras import requires_extra
 
-with needing_extra("fastapi"):
+with requires_extra("fastapi"):
     from reliamq.fastapi.attachment import Attachment, attach
     from reliamq.fastapi.dependencies import LifespanState, Outbox, Publisher, Session, SyncOutbox, SyncSession
 

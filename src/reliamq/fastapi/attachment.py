@@ -1,4 +1,4 @@
-"""Attaches an application to a FastAPI application."""
+"""Attaches a reliamq application to a FastAPI application."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from fastapi import FastAPI
 
 from reliamq import starlette
 from reliamq.app import Reliamq
-from reliamq.fastapi.injecting import injected
+from reliamq.fastapi.injection import inject_dependencies
 from reliamq.spi.arguments import need
+from reliamq.web import Where
 from reliamq.web.requests import TenantOf
-from reliamq.web.serving import Where
 
 __all__ = ["Attachment", "attach"]
 
@@ -22,25 +22,28 @@ R = TypeVar("R")
 
 @dataclass(frozen=True)
 class Attachment:
-    """Lets handlers share the dependencies of a FastAPI application.  `attach` returns it."""
+    """The result of `attach`. It lets handlers use the dependencies of the FastAPI application."""
 
     api: FastAPI
 
     def inject(self, function: Callable[..., R]) -> Callable[..., R]:
-        """Fill the parameters of a handler that have a `Depends`.  Put this decorator under `@app.handler`.
+        """Resolve the `Depends` parameters of a handler. Put this decorator below `@app.handler`.
 
-        The dependencies run for each attempt, and honour `dependency_overrides`.  `Session` and `Outbox` are the
-        handler's own transaction.  The code after a `yield` runs before the commit, and cannot hide an exception.
-        Raises HandlerSignatureError if a dependency needs a request or has `scope="lifespan"`, or if it is async and
-        the handler is a plain `def`.
+        Dependencies run once per attempt, and respect `dependency_overrides`. `Session` and `Outbox` use the handler's
+        own transaction. The exit code of a dependency with `yield` runs before the commit, and cannot suppress an
+        exception.
+
+        Raises:
+            HandlerSignatureError: A dependency needs a request, has `scope="lifespan"`, or is async while the handler
+                is a plain `def`.
         """
-        return injected(function, self.api)
+        return inject_dependencies(function, self.api)
 
 
 def attach(
     api: FastAPI, app: Reliamq, *, worker: Where | None = None, relay: Where = "here", tenant: TenantOf | None = None
 ) -> Attachment:
-    """Open `app` in the lifespan of `api`.  `reliamq.starlette.attach` explains the parameters."""
+    """Open `app` in the lifespan of `api`. See `reliamq.starlette.attach` for the parameters and errors."""
     need(isinstance(api, FastAPI), "attach: api", "a FastAPI", api)
     starlette.attach(api, app, worker=worker, relay=relay, tenant=tenant)
     return Attachment(api)

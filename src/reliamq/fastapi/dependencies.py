@@ -1,7 +1,8 @@
-"""The dependencies that reliamq has for endpoints, as types for their parameters.
+"""reliamq's dependencies for endpoints, as `Annotated` parameter types.
 
-By default FastAPI ends a dependency after it has sent the response.  A client would then get a 200 for a commit that
-fails.  So the sessions have `scope="function"`, and their functions are not offered, which could be used without it.
+By default, FastAPI runs the exit code of a dependency after it has sent the response, so a client would get a 200 even
+if the commit failed. The sessions therefore have `scope="function"`. Their dependency functions are not exported,
+because they could be used without that scope.
 """
 
 from collections.abc import AsyncIterator
@@ -14,51 +15,51 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from starlette.datastructures import State
 
 from reliamq import web
-from reliamq.starlette import requests_of
+from reliamq.starlette import resources_for
 
 __all__ = ["LifespanState", "Outbox", "Publisher", "Session", "SyncOutbox", "SyncSession"]
 
 
-async def session_of(request: HTTPConnection) -> AsyncIterator[AsyncSession]:
-    async with requests_of(request).transaction(request) as session:
+async def get_session(request: HTTPConnection) -> AsyncIterator[AsyncSession]:
+    async with resources_for(request).transaction(request) as session:
         yield session
 
 
-async def sync_session_of(request: HTTPConnection) -> AsyncIterator[orm.Session]:
-    async with requests_of(request).sync_transaction(request) as session:
+async def get_sync_session(request: HTTPConnection) -> AsyncIterator[orm.Session]:
+    async with resources_for(request).sync_transaction(request) as session:
         yield session
 
 
-Session: TypeAlias = Annotated[AsyncSession, Depends(session_of, scope="function")]
-"""The transaction of the request.  It commits before the response is sent, so a commit that fails is a 500.
+Session: TypeAlias = Annotated[AsyncSession, Depends(get_session, scope="function")]
+"""The request's transaction. It commits before the response is sent; if the commit fails, the client gets a 500.
 
-Any exception rolls back, also an `HTTPException`.  A response that is returned commits, whatever its status is.
+Any exception, including `HTTPException`, rolls it back. Returning a response commits it, whatever the status code.
 """
-SyncSession: TypeAlias = Annotated[orm.Session, Depends(sync_session_of, scope="function")]
-"""The same for a plain `def`."""
+SyncSession: TypeAlias = Annotated[orm.Session, Depends(get_sync_session, scope="function")]
+"""Like `Session`, but for a plain `def`."""
 
 
-async def outbox_of(session: Session) -> web.Outbox:
+async def get_outbox(session: Session) -> web.Outbox:
     return web.Outbox(session)
 
 
-def sync_outbox_of(session: SyncSession) -> web.SyncOutbox:
+def get_sync_outbox(session: SyncSession) -> web.SyncOutbox:
     return web.SyncOutbox(session)
 
 
-async def publisher_of(request: HTTPConnection) -> web.Publisher:
-    return web.Publisher(await requests_of(request).tenant_of(request))
+async def get_publisher(request: HTTPConnection) -> web.Publisher:
+    return web.Publisher(await resources_for(request).tenant_of(request))
 
 
-async def state_of(request: HTTPConnection) -> State:
+async def get_state(request: HTTPConnection) -> State:
     return request.state
 
 
-Outbox: TypeAlias = Annotated[web.Outbox, Depends(outbox_of)]
-"""Adds messages to the transaction of `Session`."""
-SyncOutbox: TypeAlias = Annotated[web.SyncOutbox, Depends(sync_outbox_of)]
-"""Adds messages to the transaction of `SyncSession`."""
-Publisher: TypeAlias = Annotated[web.Publisher, Depends(publisher_of)]
-"""Publishes at once, for the tenant of the request."""
-LifespanState: TypeAlias = Annotated[State, Depends(state_of)]
-"""What the lifespan has yielded.  Unlike `request.state`, handlers can have it too."""
+Outbox: TypeAlias = Annotated[web.Outbox, Depends(get_outbox)]
+"""Adds messages to the outbox in the transaction of `Session`."""
+SyncOutbox: TypeAlias = Annotated[web.SyncOutbox, Depends(get_sync_outbox)]
+"""Adds messages to the outbox in the transaction of `SyncSession`."""
+Publisher: TypeAlias = Annotated[web.Publisher, Depends(get_publisher)]
+"""Publishes directly to the broker, for the request's tenant."""
+LifespanState: TypeAlias = Annotated[State, Depends(get_state)]
+"""The state that the lifespan yielded. Unlike `request.state`, it is also available to handlers."""

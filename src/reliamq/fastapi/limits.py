@@ -1,7 +1,7 @@
 """Applies `Depends(max_concurrency=…)` to handlers, which run in tasks and in threads.
 
-FastAPI's own semaphore is private and works only in an event loop, so handlers share a limit that is separate from
-that of the endpoints.
+FastAPI's own semaphore is private and only works in an event loop, so the limit for handlers is separate from the limit
+for endpoints.
 """
 
 from __future__ import annotations
@@ -15,10 +15,10 @@ from typing import Any
 
 from fastapi.params import Depends
 
-__all__ = ["Limit", "limit_of"]
+__all__ = ["ConcurrencyLimit", "limit_for"]
 
 
-class Limit:
+class ConcurrencyLimit:
     """A fair semaphore for both tasks and threads."""
 
     def __init__(self, permits: int) -> None:
@@ -35,7 +35,7 @@ class Limit:
 
     @contextmanager
     def hold_in_thread(self) -> Iterator[None]:
-        """Hold a permit during the block, and block this thread until one is free."""
+        """Hold a permit during the block, blocking this thread until one is free."""
         with self._request() as granted:
             granted.result()
             yield
@@ -66,17 +66,18 @@ class Limit:
             first.set_result(None)
 
 
-_by_declaration: dict[Depends, Limit] = {}
-_by_parameter: dict[tuple[Callable[..., Any], str], Limit] = {}
+_by_declaration: dict[Depends, ConcurrencyLimit] = {}
+_by_parameter: dict[tuple[Callable[..., Any], str], ConcurrencyLimit] = {}
 
 
-def limit_of(depends: Depends, owner: Callable[..., Any], parameter: str) -> Limit | None:
-    """Return the limit that a parameter of `owner` declares.  Uses of the same `Depends` object share it."""
+def limit_for(depends: Depends, owner: Callable[..., Any], parameter: str) -> ConcurrencyLimit | None:
+    """Return the limit that a parameter of `owner` declares. All uses of the same `Depends` object share a limit."""
     permits = getattr(depends, "max_concurrency", None)  # older versions of FastAPI lack it
     if permits is None:
         return None
 
     # A postponed annotation creates a new `Depends` each time it is evaluated
     if (owner, parameter) not in _by_parameter:
-        _by_parameter.setdefault((owner, parameter), _by_declaration.setdefault(depends, Limit(permits)))
+        limit = _by_declaration.setdefault(depends, ConcurrencyLimit(permits))
+        _by_parameter.setdefault((owner, parameter), limit)
     return _by_parameter[owner, parameter]

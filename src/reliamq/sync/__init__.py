@@ -1,6 +1,6 @@
-"""Publishing and transactions for code that is not async, such as a Flask view.  Any thread may call them.
+"""Publishing and transactions for synchronous code, such as a Flask view. All functions are thread-safe.
 
-They use the application where it is open.  Otherwise an event loop in a thread of reliamq's own opens what they need.
+If the application is already open, they use it. Otherwise, an event loop in a background thread opens what they need.
 """
 
 from reliamq.sync.calls import close, publish, transaction

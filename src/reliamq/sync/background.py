@@ -1,4 +1,4 @@
-"""Runs an event loop in a thread, from the first call until it is closed."""
+"""An event loop in a background thread, which starts on first use and runs until it is closed."""
 
 from __future__ import annotations
 
@@ -13,111 +13,123 @@ from typing import Any, TypeVar
 from weakref import WeakSet
 
 from reliamq.runtime.tasks import end_tasks
-from reliamq.sync.opened import Opened
+from reliamq.sync.resources import Resources
 
-__all__ = ["Background"]
+__all__ = ["BackgroundLoop"]
 
 T = TypeVar("T")
-GONE_SECONDS = 5.0
+THREAD_EXIT_TIMEOUT_SECONDS = 5.0
 _loops: WeakSet[asyncio.AbstractEventLoop] = WeakSet()
 
 
-class Background:
-    """Does the async work of all threads of a process."""
+class BackgroundLoop:
+    """Runs coroutines on behalf of all threads of a process."""
 
     def __init__(self) -> None:
         self.reset()
 
     def reset(self) -> None:
-        """Begin without a loop, and with a lock that nobody holds."""
+        """Return to the initial state: no loop, and a released lock. The child process calls this after a fork."""
         self._lock = threading.Lock()
-        self._running: _Running | None = None
+        self._thread: _LoopThread | None = None
 
-    def call(self, work: Callable[[Opened], Coroutine[Any, Any, T]]) -> T:
-        """Run `work` in the loop, and return its result.  Interrupted: the work runs on."""
+    def call(self, work: Callable[[Resources], Coroutine[Any, Any, T]]) -> T:
+        """Run `work` in the loop, and return its result. If the caller is interrupted, the work continues."""
         with self._lock:
-            self._running = self._running or _Running()
-            result = asyncio.run_coroutine_threadsafe(self._running.counted(work), self._running.loop)
-        return result.result()
+            self._thread = self._thread or _LoopThread()
+            future = asyncio.run_coroutine_threadsafe(self._thread.run_tracked(work), self._thread.loop)
+        return future.result()
 
     def close(self) -> None:
-        """Wait for the work that has begun, close what it has opened, and end the loop."""
-        if not self._is_own_thread():
+        """Wait for the calls in progress, close the resources that they opened, and stop the loop."""
+        if not self._in_loop_thread():
             with self._lock:
-                self._end()
+                self._stop_thread()
 
     def pause(self) -> None:
-        """Close, and let new calls wait until `resume`."""
-        if not self._is_own_thread():
+        """Close the loop, and block new calls until `resume`."""
+        if not self._in_loop_thread():
             self._lock.acquire()
-            self._end()
+            self._stop_thread()
 
     def resume(self) -> None:
-        """Let calls begin again."""
-        if not self._is_own_thread():
+        """Allow calls again after `pause`."""
+        if not self._in_loop_thread():
             self._lock.release()
 
-    def is_foreign_greenlet(self, loop: asyncio.AbstractEventLoop) -> bool:
+    def is_other_greenlet(self, loop: asyncio.AbstractEventLoop) -> bool:
         """Return whether `loop` is the background loop, although the caller is not running in it.
 
         Under gevent all "threads" are greenlets of one native thread, so each of them sees that loop as running.
         """
-        return loop in _loops and not self._is_own_thread()
+        return loop in _loops and not self._in_loop_thread()
 
-    def _end(self) -> None:
-        running, self._running = self._running, None
-        if running is not None:
-            running.end()
+    def _stop_thread(self) -> None:
+        thread = self._thread
+        self._thread = None
+        if thread is not None:
+            thread.stop()
 
-    def _is_own_thread(self) -> bool:
-        # The lifespan of an application may start a program there, and the loop cannot wait for its own end
-        return isinstance(threading.current_thread(), _Running)
+    def _in_loop_thread(self) -> bool:
+        # An application's lifespan may fork a subprocess from the loop's thread, which cannot wait for its own exit
+        return isinstance(threading.current_thread(), _LoopThread)
 
 
-class _Running(threading.Thread):
-    """The thread of the loop.  It is a daemon, because Python waits for other threads before it calls `atexit`."""
+class _LoopThread(threading.Thread):
+    """The thread that runs the loop. It is a daemon, because Python joins other threads before `atexit` hooks run."""
 
     def __init__(self) -> None:
         super().__init__(name="reliamq.sync", daemon=True)
-        self.loop, self._opened, self._ending = asyncio.new_event_loop(), Opened(), asyncio.Event()
+        self.loop = asyncio.new_event_loop()
+        self._resources = Resources()
+        self._stop_requested = asyncio.Event()
         self._calls: set[Any] = set()
+
         _loops.add(self.loop)
         self.start()
 
     def run(self) -> None:
-        # Not asyncio.run, which starts a thread at its end.  Python 3.12 refuses that while the process ends
-        with closing(self.loop), ThreadPoolExecutor(thread_name_prefix=self.name) as threads:
-            self.loop.set_default_executor(threads)
+        # Not asyncio.run: it starts a thread when it finishes, which Python 3.12 refuses during interpreter shutdown
+        with closing(self.loop), ThreadPoolExecutor(thread_name_prefix=self.name) as executor:
+            self.loop.set_default_executor(executor)
             self.loop.run_until_complete(self._serve())
             self.loop.run_until_complete(self.loop.shutdown_asyncgens())
 
-    async def counted(self, work: Callable[[Opened], Coroutine[Any, Any, T]]) -> T:
-        self._calls.add(task := asyncio.current_task())
+    async def run_tracked(self, work: Callable[[Resources], Coroutine[Any, Any, T]]) -> T:
+        """Run `work`, and make `stop` wait for it."""
+        task = asyncio.current_task()
+        self._calls.add(task)
         try:
-            return await work(self._opened)
+            return await work(self._resources)
         finally:
             self._calls.remove(task)
 
-    def end(self) -> None:
-        threads = threading.enumerate()
-        self.loop.call_soon_threadsafe(self._ending.set)
+    def stop(self) -> None:
+        threads_before = threading.enumerate()
+        self.loop.call_soon_threadsafe(self._stop_requested.set)
         self.join()
-        _wait_until_gone([one for one in threads if one not in threading.enumerate()])
+        _wait_for_native_exit([thread for thread in threads_before if thread not in threading.enumerate()])
 
     async def _serve(self) -> None:
-        await self._ending.wait()
-        if self._calls:  # each has a deadline
-            await asyncio.wait(self._calls)
+        await self._stop_requested.wait()
+        if self._calls:
+            await asyncio.wait(self._calls)  # each call has its own deadline
+
         try:
-            await self._opened.aclose()
+            await self._resources.aclose()
         finally:
             await end_tasks(asyncio.all_tasks() - {asyncio.current_task()})
 
 
-def _wait_until_gone(ended: Sequence[threading.Thread]) -> None:
-    """Wait until Linux too has ended threads that have ended for Python."""
-    # Until then such a thread may hold a lock of OpenSSL, for which the child of a fork would wait for ever
-    ended = [thread for thread in ended if thread.native_id != threading.get_native_id()]  # gevent's are greenlets
-    gives_up = time.monotonic() + GONE_SECONDS
-    while any(os.path.exists(f"/proc/self/task/{one.native_id}") for one in ended) and time.monotonic() < gives_up:
+def _wait_for_native_exit(finished: Sequence[threading.Thread]) -> None:
+    """Wait until threads that Python considers finished have also exited in the Linux kernel.
+
+    Until then, such a thread may hold an OpenSSL lock, on which a forked child process would deadlock.
+    """
+    # Under gevent, threads are greenlets that share the caller's native thread
+    native_ids = [thread.native_id for thread in finished if thread.native_id != threading.get_native_id()]
+    paths = [f"/proc/self/task/{native_id}" for native_id in native_ids]
+
+    deadline = time.monotonic() + THREAD_EXIT_TIMEOUT_SECONDS
+    while any(os.path.exists(path) for path in paths) and time.monotonic() < deadline:
         time.sleep(0.001)

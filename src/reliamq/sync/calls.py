@@ -1,10 +1,10 @@
-"""The calls that block their thread until an event loop has done the work."""
+"""Blocking functions that delegate their work to the background event loop."""
 
 from __future__ import annotations
 
 import asyncio
 import atexit
-import concurrent.futures.thread  # noqa: F401  # its hook for a fork must be older than ours, because it blocks threads
+import concurrent.futures.thread  # noqa: F401  # its fork hook blocks threads, so it must be registered before ours
 import os
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -17,8 +17,8 @@ from reliamq.app import Reliamq, sync_transaction
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Confirmation, Rejected
 from reliamq.spi.arguments import check_time, need
 from reliamq.spi.messages import NO_HEADERS
-from reliamq.sync.background import Background
-from reliamq.sync.opened import Opened
+from reliamq.sync.background import BackgroundLoop
+from reliamq.sync.resources import Resources
 from reliamq.topics import DEFAULT_DEADLINE, Topic
 
 if TYPE_CHECKING:  # an application without a database starts faster without SQLAlchemy
@@ -27,12 +27,12 @@ if TYPE_CHECKING:  # an application without a database starts faster without SQL
 __all__ = ["close", "publish", "transaction"]
 
 M = TypeVar("M", bound=BaseModel)
-LEAST = timedelta(milliseconds=1)
+MIN_DEADLINE = timedelta(milliseconds=1)
 
-_background = Background()
+_background = BackgroundLoop()
 atexit.register(_background.close)
 if hasattr(os, "register_at_fork"):  # Windows has no fork
-    # A child would share the connections, but have none of the threads.  So both processes open their own afterwards
+    # A child would inherit the connections but not the threads. So close them first; each process reopens its own
     os.register_at_fork(before=_background.pause, after_in_parent=_background.resume, after_in_child=_background.reset)
 
 
@@ -47,54 +47,65 @@ def publish(
     tenant: str | None = None,
     delay: timedelta | None = None,
 ) -> Confirmation:
-    """Publish as `reliamq.topics.Topic.publish` does, and block until the outcome is known.
+    """Publish like `reliamq.topics.Topic.publish`, and block until the outcome is known.
 
-    If `app` is closed, it is opened first, and stays open until `close`.  That counts towards `deadline`.
-    Raises Rejected (certainly not stored), also if the broker is away while `app` opens; Unconfirmed (perhaps
-    stored); the other errors of `async with app`; and ConfigurationError in a thread in which an event loop runs.
-    Interrupted: the message may be stored.
+    If `app` is closed, it is opened first, and stays open until `close` is called. The time to open it counts towards
+    `deadline`, and the errors of `async with app` can be raised. If the call is interrupted, the message may still be
+    stored.
+
+    Raises:
+        Rejected: The message was certainly not stored. This includes a broker that is unavailable while `app` opens.
+        Unconfirmed: The message may have been stored.
+        ConfigurationError: An event loop is running in the calling thread.
     """
     _check_call(app, "publish", "await topic.publish(…)")
     need(isinstance(topic, Topic) and app.topics.get(topic.name) is topic, "publish: topic", "a topic of app", topic)
     check_time(f"topic '{topic.name}': deadline", deadline)
 
-    async def open_and_publish(opened: Opened) -> Confirmation:
+    async def open_and_publish(resources: Resources) -> Confirmation:
         try:
-            left = max(deadline - await opened.wait_until_open(app, deadline), LEAST)
+            elapsed = await resources.wait_until_open(app, deadline)
         except BrokerUnavailable as error:
             message = topic.message(model, id=id, headers=headers, tenant=tenant)
             raise Rejected(topic.name, message.id, f"the application could not be opened: {error}") from error
-        return await topic.publish(model, id=id, headers=headers, deadline=left, tenant=tenant, delay=delay)
+
+        remaining = max(deadline - elapsed, MIN_DEADLINE)
+        return await topic.publish(model, id=id, headers=headers, deadline=remaining, tenant=tenant, delay=delay)
 
     return _background.call(open_and_publish)
 
 
 @contextmanager
 def transaction(app: Reliamq, *, tenant: str | None = None) -> Iterator[Session]:
-    """Open a plain session as `reliamq.Reliamq.transaction` does, for `outbox.add(session, …)`.
+    """Open a transaction with a synchronous session, for `outbox.add(session, …)`.
 
-    The broker is not asked (O1).  If `app` is closed, the first call creates missing tables.
-    Raises the errors of that method, and ConfigurationError in a thread in which an event loop runs.
+    It behaves like `reliamq.Reliamq.transaction`, and raises the same errors. The broker is not contacted (O1). If
+    `app` is closed, the first call creates any missing tables.
+
+    Raises:
+        ConfigurationError: An event loop is running in the calling thread.
     """
     _check_call(app, "transaction", "async with app.transaction()")
-    with sync_transaction(_background.call(lambda opened: opened.sync_engine(app, tenant))) as session:
+    engine = _background.call(lambda resources: resources.sync_engine(app, tenant))
+    with sync_transaction(engine) as session:
         yield session
 
 
 def close() -> None:
-    """Wait for the calls of other threads (P7), and close what they have opened.  A later call opens it again.
+    """Wait for calls in other threads to finish (P7), and close what this module opened. A later call reopens it.
 
-    This happens by itself when the process ends, and before it forks.
+    This happens automatically at process exit and before a fork.
     """
     _background.close()
 
 
-def _check_call(app: Reliamq, name: str, instead: str) -> None:
+def _check_call(app: Reliamq, name: str, alternative: str) -> None:
     need(isinstance(app, Reliamq), f"{name}: app", "a Reliamq", app)
     try:
         loop = asyncio.get_running_loop()
     except RuntimeError:
         return
-    if _background.is_foreign_greenlet(loop):
+
+    if _background.is_other_greenlet(loop):
         return
-    raise ConfigurationError(f"reliamq.sync.{name} would block the event loop of this thread; use '{instead}'")
+    raise ConfigurationError(f"reliamq.sync.{name} would block the event loop of this thread; use '{alternative}'")

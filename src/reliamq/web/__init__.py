@@ -1,6 +1,6 @@
-"""What the modules for FastAPI, Litestar and Starlette share.  It imports none of these frameworks."""
+"""Code shared by the FastAPI, Litestar and Starlette integrations. It imports none of these frameworks."""
 
-from reliamq.web.sending import Outbox, Publisher, SyncOutbox
-from reliamq.web.serving import Where
+from reliamq.web.lifespan import Where
+from reliamq.web.producers import Outbox, Publisher, SyncOutbox
 
 __all__ = ["Outbox", "Publisher", "SyncOutbox", "Where"]

@@ -1,16 +1,20 @@
-"""Says what to install when a web framework is missing."""
+"""Reports which extra to install when a web framework is missing."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-__all__ = ["needing_extra"]
+__all__ = ["requires_extra"]
 
 
 @contextmanager
-def needing_extra(name: str) -> Iterator[None]:
-    """Name the extra to install if the block cannot import a framework.  name: that of its module and of its extra."""
+def requires_extra(name: str) -> Iterator[None]:
+    """Add an installation hint to the error if the block cannot import a framework.
+
+    Args:
+        name: The framework's top-level module, which is also the name of the extra.
+    """
     try:
         yield
     except ModuleNotFoundError as error:

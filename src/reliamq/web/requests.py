@@ -1,4 +1,4 @@
-"""Gives a request its transaction and its tenant."""
+"""Provides the transaction and the tenant of a request."""
 
 from __future__ import annotations
 
@@ -14,50 +14,52 @@ from reliamq.app import Reliamq, sessions_of
 from reliamq.spi import ConfigurationError
 from reliamq.spi.arguments import need
 
-__all__ = ["Requests", "TenantOf"]
+__all__ = ["RequestResources", "TenantOf"]
 
 TenantOf: TypeAlias = Callable[[Any], str | Awaitable[str]]
-"""A function, async or not, that takes a request and returns the name of its tenant.  It runs in the event loop."""
-KIND = "reliamq.session"  # a key in the scope of a request
-TWO_KINDS = (
-    "the request has both an async and a plain session, which would be two transactions; take the session and the "
-    "outbox of one kind: the plain ones in a plain def, and the async ones in an async def"
+"""A sync or async function that takes a request and returns the name of its tenant. It runs in the event loop."""
+
+SESSION_TYPE_KEY = "reliamq.session"  # in the ASGI scope of a request
+MIXED_SESSIONS = (
+    "the request uses both an async and a sync session, which would be two transactions; use the sync session and "
+    "outbox in a plain def, and the async session and outbox in an async def"
 )
 NOT_OPEN = (
-    "the application is not open, because its lifespan has not run; in a test use reliamq.testing.run(app), or the "
+    "the application is not open, because its lifespan has not run; in a test, use reliamq.testing.run(app), or the "
     "framework's test client in a 'with' block"
 )
 
 
-class Requests:
-    """Opens the transactions of requests.  Its methods take the request of any framework that has a `scope`."""
+class RequestResources:
+    """Opens transactions and resolves tenants for requests. It accepts any request object that has an ASGI `scope`."""
 
     def __init__(self, app: Reliamq, tenant: TenantOf | None) -> None:
         need(tenant is None or callable(tenant), "tenant", "a function that takes the request", tenant)
         need(tenant is None or app.tenants is not None, "tenant", "None if the application has no tenants", tenant)
-        self._app, self._tenant = app, tenant
+        self._app = app
+        self._resolve_tenant = tenant
 
     async def tenant_of(self, request: Any) -> str | None:
-        """Return the name of the tenant to which a request belongs, or None if the user gave no function for it."""
-        name = None if self._tenant is None else self._tenant(request)
+        """Return the name of the request's tenant, or None if no `tenant` function was given."""
+        name = None if self._resolve_tenant is None else self._resolve_tenant(request)
         return await name if inspect.isawaitable(name) else name
 
     @asynccontextmanager
     async def transaction(self, request: Any) -> AsyncIterator[AsyncSession]:
-        """See `reliamq.Reliamq.transaction`."""
-        self._check(request, AsyncSession)
+        """Open a transaction for the request's tenant. See `reliamq.Reliamq.transaction`."""
+        self._check_can_begin(request, AsyncSession)
         async with self._app.transaction(tenant=await self.tenant_of(request)) as session:
             yield session
 
     @asynccontextmanager
     async def sync_transaction(self, request: Any) -> AsyncIterator[Session]:
-        """Do the same for an endpoint that runs in a thread."""
-        self._check(request, Session)
+        """Like `transaction`, but for an endpoint that runs in a thread."""
+        self._check_can_begin(request, Session)
         async with sessions_of(self._app).transaction_for_threads(await self.tenant_of(request)) as session:
             yield session
 
-    def _check(self, request: Any, kind: type) -> None:
+    def _check_can_begin(self, request: Any, session_type: type) -> None:
         if not self._app.is_open:
             raise ConfigurationError(NOT_OPEN)
-        if request.scope.setdefault(KIND, kind) is not kind:
-            raise ConfigurationError(TWO_KINDS)
+        if request.scope.setdefault(SESSION_TYPE_KEY, session_type) is not session_type:
+            raise ConfigurationError(MIXED_SESSIONS)

@@ -66,7 +66,7 @@ async def test_a_worker_apart_runs_the_lifespan_itself_for_its_state(
         await shop.topic.publish(Placed(number=1))
         await eventually(lambda: len(events) > 1)
 
-    assert (events, "open already" in caplog.text) == (WHOLE, False)
+    assert (events, "already open" in caplog.text) == (WHOLE, False)
 
 
 async def test_a_worker_apart_runs_no_lifespan_that_no_handler_needs(app: Reliamq) -> None:
@@ -107,7 +107,7 @@ async def test_a_worker_that_dies_is_logged_is_not_ready_and_starts_again(
     app.provide(float, lambda: 1 / len(events[1:]))
 
     async with shop.served() as client:
-        await eventually(lambda: "the worker has died" in caplog.text)
+        await eventually(lambda: "the worker crashed" in caplog.text)
         assert ("ZeroDivisionError" in caplog.text, bool(app.health().not_ready)) == (True, True)
         events.append("mended")
         await client.post("/publish/1")
@@ -121,7 +121,7 @@ async def test_a_relay_that_dies_is_logged_is_not_ready_and_sends_what_waits_whe
     async with noting("fastapi", app, events, worker="here").served() as client:
         with monkeypatch.context() as broken:
             broken.setattr(SqlOutboxStore, "claim", lambda *arguments, **options: 1 / 0)
-            await eventually(lambda: "the relay has died" in caplog.text)
+            await eventually(lambda: "the relay crashed" in caplog.text)
             assert "ZeroDivisionError" in caplog.text
             assert any(why.startswith("the relay") for why in app.health().not_ready)
             assert (await client.post("/async/1/well")).status_code == 200
@@ -135,7 +135,7 @@ async def test_a_lifespan_that_starts_nothing_because_the_application_is_open_wa
 ) -> None:
     shop = noting(framework, app, [], worker="here")
     async with app, shop.served():
-        assert [one.levelname for one in caplog.records if "open already" in one.getMessage()] == ["WARNING"]
+        assert [one.levelname for one in caplog.records if "already open" in one.getMessage()] == ["WARNING"]
 
 
 async def test_a_worker_without_handlers_is_refused_at_the_start(app: Reliamq) -> None:

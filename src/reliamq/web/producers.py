@@ -1,4 +1,4 @@
-"""The outbox and the publisher as an endpoint gets them: bound to the session and the tenant of its request."""
+"""The outbox and the publisher that endpoints receive, bound to the session and the tenant of their request."""
 
 from __future__ import annotations
 
@@ -24,45 +24,49 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 
-def _in_own_session(function: Callable[Concatenate[Any, P], R]) -> Callable[Concatenate[_Adding, P], R]:
+def _bind_session(function: Callable[Concatenate[Any, P], R]) -> Callable[Concatenate[_Adding, P], R]:
     @wraps(function)
-    def method(self: _Adding, /, *arguments: P.args, **options: P.kwargs) -> R:
-        return explain_if_awaited(function(self.session, *arguments, **options))
+    def method(self: _Adding, /, *args: P.args, **kwargs: P.kwargs) -> R:
+        return explain_if_awaited(function(self.session, *args, **kwargs))
 
     return method
 
 
-class _Adding:  # these are no dataclasses, because Litestar would validate their fields
+class _Adding:  # the outboxes are not dataclasses, because Litestar would validate their fields
     session: Any
 
-    add = _in_own_session(outbox.add)
-    add_all = _in_own_session(outbox.add_all)
+    add = _bind_session(outbox.add)
+    add_all = _bind_session(outbox.add_all)
 
 
 class Outbox(_Adding):
-    """Has `add`, `add_all` and `cancel` of `reliamq.outbox` for the transaction of one session."""
+    """The functions `add`, `add_all` and `cancel` of `reliamq.outbox`, bound to an `AsyncSession`."""
 
     def __init__(self, session: AsyncSession) -> None:
         self.session: AsyncSession = session
 
     async def cancel(self, topic: Topic[Any], id: str) -> bool:
-        """See `reliamq.outbox.cancel`."""
+        """Cancel a delayed message. See `reliamq.outbox.cancel`."""
         return await outbox.cancel(self.session, topic, id)
 
 
 class SyncOutbox(_Adding):
-    """The same as `Outbox`, for a plain session."""
+    """Like `Outbox`, but bound to a synchronous `Session`."""
 
     def __init__(self, session: Session) -> None:
         self.session: Session = session
 
     def cancel(self, topic: Topic[Any], id: str) -> bool:
-        """See `reliamq.outbox.cancel`."""
+        """Cancel a delayed message. See `reliamq.outbox.cancel`."""
         return outbox.cancel(self.session, topic, id)
 
 
 class Publisher:
-    """Publishes at once, outside of any transaction.  tenant: to whom the messages belong, if there are tenants."""
+    """Publishes directly to the broker, outside of any transaction.
+
+    Args:
+        tenant: The tenant that the messages belong to, if the application has tenants.
+    """
 
     def __init__(self, tenant: str | None = None) -> None:
         self.tenant = tenant
@@ -77,5 +81,5 @@ class Publisher:
         deadline: timedelta = DEFAULT_DEADLINE,
         delay: timedelta | None = None,
     ) -> Confirmation:
-        """Publish a message.  `reliamq.topics.Topic.publish` explains the parameters and the errors."""
+        """Publish a message. See `reliamq.topics.Topic.publish` for the parameters and errors."""
         return await topic.publish(model, id=id, headers=headers, deadline=deadline, delay=delay, tenant=self.tenant)
