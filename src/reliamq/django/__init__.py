@@ -1,6 +1,6 @@
-"""reliamq as an app of Django: add `"reliamq.django"` to `INSTALLED_APPS`, and a dict `RELIAMQ` to the settings.
+"""Django integration: add `"reliamq.django"` to `INSTALLED_APPS`, and a `RELIAMQ` dict to the settings.
 
-`from reliamq.django import app, outbox` gives the project's one application, and the outbox in Django's transactions.
+`from reliamq.django import app, outbox` imports the project's application, and an outbox that uses Django transactions.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ __all__ = ["app", "outbox"]
 
 
 def __getattr__(name: str) -> object:
-    # The application needs Django's settings, which a process may not have yet when it imports this package
+    # The application needs Django's settings, which may not be configured yet when this package is imported
     if name == "app":
         return import_module("reliamq.django.project").app
     raise AttributeError(f"module 'reliamq.django' has no attribute '{name}'")

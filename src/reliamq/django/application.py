@@ -1,4 +1,4 @@
-"""The application of a Django project.  Django has its database, its transactions and its migrations."""
+"""The reliamq application of a Django project. It uses Django's database, transactions and migrations."""
 
 from __future__ import annotations
 
@@ -32,21 +32,26 @@ NO_ASYNC_TRANSACTION = (
 
 
 class DjangoReliamq(Reliamq):
-    """The class of `reliamq.django.app`.  It is a `reliamq.Reliamq`, with the differences below.
+    """The class of `reliamq.django.app`: a `reliamq.Reliamq` with the following differences.
 
-    Stale connections are closed around each call of a handler.  With `effects="transaction"` a handler gets no
-    session, but runs inside `transaction.atomic()`; an `async def` raises HandlerSignatureError then.
-    alias: the entry of `DATABASES` that has reliamq's tables.  modules: those to import from each installed app.
+    Stale database connections are closed before and after each handler call. A handler with `effects="transaction"`
+    gets no session, but runs inside `transaction.atomic()`. It must be a plain `def`; registering an `async def` raises
+    `HandlerSignatureError`.
+
+    Attributes:
+        alias: The alias in `DATABASES` of the database that holds reliamq's tables.
+        modules: The modules that are imported from each installed app.
     """
 
     def __init__(self, configuration: Configuration) -> None:
-        self.alias, self.modules = configuration.alias, configuration.modules
+        self.alias = configuration.alias
+        self.modules = configuration.modules
         super().__init__(configuration.settings, transactions=self._open_guard)
         self._handler_factory.wrappers.append(_adapt_handler)
 
     @property
     def settings(self) -> Settings:
-        """The settings, with the database that Django uses now: while tests run, that is the test database."""
+        """The settings, with the database that Django currently uses. During tests, that is the test database."""
         environment = self._environment
         if (url := database_url(connections[self.alias])) != environment.settings.database:
             environment.settings = environment.settings.model_copy(update={"database": url})
@@ -57,17 +62,21 @@ class DjangoReliamq(Reliamq):
         self._environment.settings = settings
 
     async def create_tables(self, *, tenant: str | None = None) -> None:
-        """Raise ConfigurationError if `manage.py migrate` has not made the tables that every application needs."""
+        """Check that the migrations have created the required tables.
+
+        Raises:
+            ConfigurationError: A required table is missing. Run `manage.py migrate`.
+        """
         await check_migrated(require_database(self.settings, "a table"), self.settings.tables, self.alias)
-        await super().create_tables(tenant=tenant)  # it checks them, and adds newer tables if it may
+        await super().create_tables(tenant=tenant)  # validates them, and creates newer tables if permitted
 
     async def audit(self) -> Sequence[Finding]:
-        """Audit as `reliamq.Reliamq.audit` does, and also how Django's connections write to SQLite."""
+        """Run `reliamq.Reliamq.audit`, and also check the durability of Django's own SQLite connections."""
         return [*await super().audit(), *await anyio.to_thread.run_sync(audit_connection, self.alias)]
 
     def _open_guard(self) -> AbstractAsyncContextManager[EffectGuard]:
-        longest = max(handler.timeout for handler in self.handlers if handler.effects == "transaction")
-        return open_guard(self.settings, self.alias, longest)
+        max_timeout = max(handler.timeout for handler in self.handlers if handler.effects == "transaction")
+        return open_guard(self.settings, self.alias, max_timeout)
 
 
 def _adapt_handler(function: Callable[..., Any], effects: Effects) -> Callable[..., Any]:
@@ -75,4 +84,4 @@ def _adapt_handler(function: Callable[..., Any], effects: Effects) -> Callable[.
         return with_fresh_connections(function)
     if inspect.iscoroutinefunction(function):
         raise HandlerSignatureError(label_of(function), None, NO_ASYNC_TRANSACTION)
-    return function  # the guard closes connections, outside of the transaction
+    return function  # the guard closes stale connections itself, outside of the transaction

@@ -1,4 +1,4 @@
-"""Finds the project's topics, handlers and tasks when Django starts."""
+"""Discovers the project's topics, handlers and tasks when Django starts."""
 
 from __future__ import annotations
 
@@ -13,10 +13,11 @@ __all__ = ["ReliamqConfig"]
 
 
 class ReliamqConfig(AppConfig):
-    """The app `reliamq.django`."""
+    """The configuration of the `reliamq.django` app."""
 
     name = "reliamq.django"
-    label = verbose_name = "reliamq"
+    label = "reliamq"
+    verbose_name = "reliamq"
 
     def ready(self) -> None:
         """Register the system checks, and import the modules that declare topics, handlers and tasks."""

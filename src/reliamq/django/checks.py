@@ -1,4 +1,4 @@
-"""Django's system checks for reliamq.  Only those of `check --database` and `check --deploy` ask a server."""
+"""reliamq's system checks. Only the checks for `check --database` and `check --deploy` connect to a server."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from reliamq.audit import audit_database, audit_durability
 from reliamq.database import open_engine
 from reliamq.django.failures import OperationFailed, run_operation
 from reliamq.django.project import app
-from reliamq.django.tables import how_to_make_again, missing_tables
+from reliamq.django.tables import missing_tables, recreate_tables_hint
 from reliamq.spi import Finding, ReliamqError, Severity
 
 __all__ = ["register_checks"]
@@ -23,83 +23,102 @@ TAG = "reliamq"
 
 
 def register_checks() -> None:
-    """Tell Django of the checks."""
+    """Register the checks with Django's system check framework."""
     checks.register(_check_broker, TAG)
-    checks.register(_check_entry, TAG)
+    checks.register(_check_database_settings, TAG)
     checks.register(_check_tables, checks.Tags.database)
-    checks.register(_audit, TAG, deploy=True)
+    checks.register(_check_deployment, TAG, deploy=True)
 
 
-def _listed(check: Callable[..., Iterator[Any]]) -> Callable[..., list[Any]]:
-    """Make a list of what a check yields, because Django wants one."""
-    return wraps(check)(lambda **arguments: list(check(**arguments)))
+def _returns_list(check: Callable[..., Iterator[Any]]) -> Callable[..., list[Any]]:
+    """Adapt a generator function to Django, which requires a check to return a list."""
+
+    @wraps(check)
+    def wrapper(**kwargs: object) -> list[Any]:
+        return list(check(**kwargs))
+
+    return wrapper
 
 
-@_listed
+@_returns_list
 def _check_broker(**_: object) -> Iterator[Any]:
-    # These are no errors, because migrations must run where no broker is configured
+    # These are only warnings, because migrations must be able to run without a broker
     if not app.settings.broker_urls:
         hint = "Set RELIAMQ['broker'] or RELIAMQ_BROKER, such as embedded:///broker.db or kafka://host:9092."
         yield checks.Warning("No broker is configured, so messages stay in the outbox.", hint, id="reliamq.W001")
         return
+
     try:
         app.specs()
     except ReliamqError as error:
         yield checks.Warning(f"The broker cannot be used: {error}", id="reliamq.W002")
 
 
-@_listed
-def _check_entry(**_: object) -> Iterator[Any]:
-    connection, name = connections[app.alias], f"DATABASES['{app.alias}']"
+@_returns_list
+def _check_database_settings(**_: object) -> Iterator[Any]:
+    connection = connections[app.alias]
+    name = f"DATABASES['{app.alias}']"
+
     if app.settings.database is None:
-        hint = "Name a database of PostgreSQL, MySQL, MariaDB or SQLite in RELIAMQ['alias']."
-        yield checks.Error(f"reliamq does not know the ENGINE of {name}.", hint, id="reliamq.E001")
+        hint = "Set RELIAMQ['alias'] to a PostgreSQL, MySQL, MariaDB or SQLite database."
+        yield checks.Error(f"reliamq does not support the ENGINE of {name}.", hint, id="reliamq.E001")
+
     if not connection.settings_dict["AUTOCOMMIT"]:
         text = f"{name} has AUTOCOMMIT off, so transaction.atomic() would not commit the effects of handlers."
         yield checks.Error(text, "Remove the setting.", id="reliamq.E002")
+
     if connection.vendor == "sqlite":
         yield from _check_sqlite(connection.settings_dict, name)
 
 
-def _check_sqlite(entry: dict[str, Any], name: str) -> Iterator[Any]:
-    if entry["NAME"] == ":memory:":
-        text = f"{name} is in memory, where no relay and no worker can reach it."
-        yield checks.Warning(text, "Give it a file.", id="reliamq.W003")
-    elif str(entry["OPTIONS"].get("transaction_mode")).upper() not in ("IMMEDIATE", "EXCLUSIVE"):
-        text = f"In {name} a transaction that reads and then writes fails at once if a relay or a worker wrote between."
+def _check_sqlite(settings_dict: dict[str, Any], name: str) -> Iterator[Any]:
+    if settings_dict["NAME"] == ":memory:":
+        text = f"{name} is an in-memory database, which relays and workers cannot access."
+        yield checks.Warning(text, "Set NAME to the path of a file.", id="reliamq.W003")
+    elif str(settings_dict["OPTIONS"].get("transaction_mode")).upper() not in ("IMMEDIATE", "EXCLUSIVE"):
+        text = (
+            f"{name} uses deferred transactions, so a transaction that reads and then writes fails immediately if a "
+            "relay or a worker has written in between."
+        )
         yield checks.Warning(text, "Set OPTIONS['transaction_mode'] to 'IMMEDIATE'.", id="reliamq.W004")
 
 
-@_listed
+@_returns_list
 def _check_tables(databases: Sequence[str] | None = None, **_: object) -> Iterator[Any]:
     if app.alias not in (databases or ()) or app.settings.database is None:
         return
+
+    # `migrate` runs this check first, so it is only a warning, and is skipped until the last migration is applied
     connection = connections[app.alias]
-    # `migrate` runs this check first: so it is no error, and it says nothing before the last migration
     is_migrated = ("reliamq", "0002_later_and_schedules") in MigrationRecorder(connection).applied_migrations()
     if is_migrated and (missing := missing_tables(connection, app.settings.tables)):
-        text = f"The migrations have run, but the database lacks {', '.join(one.fullname for one in missing)}."
-        yield checks.Warning(text, f"To make them, {how_to_make_again(app.alias)}.", id="reliamq.W005")
+        names = ", ".join(table.fullname for table in missing)
+        text = f"The migrations have been applied, but the database lacks {names}."
+        yield checks.Warning(text, f"To create them, {recreate_tables_hint(app.alias)}.", id="reliamq.W005")
 
 
-@_listed
-def _audit(**_: object) -> Iterator[Any]:
+@_returns_list
+def _check_deployment(**_: object) -> Iterator[Any]:
     if app.settings.broker_urls:
-        yield from _findings_of("broker", _audit_broker)
+        yield from _run_audit("broker", _audit_broker)
     if app.settings.database is not None:
-        yield from _findings_of("database", _audit_database)
+        yield from _run_audit("database", _audit_database)
 
 
-def _findings_of(server: str, audit: Callable[[], Awaitable[Sequence[Finding]]]) -> Iterator[Any]:
+def _run_audit(server: str, audit: Callable[[], Awaitable[Sequence[Finding]]]) -> Iterator[Any]:
     try:
-        yield from (_as_message(one) for one in run_operation(audit) if one.severity is not Severity.NOTE)
+        for finding in run_operation(audit):
+            if finding.severity is not Severity.NOTE:
+                yield _to_check_message(finding)
     except OperationFailed as error:
         yield checks.Warning(f"The {server} could not be audited: {error}", id="reliamq.W006")
 
 
-def _as_message(finding: Finding) -> Any:
-    kind, id = (checks.Error, "E003") if finding.severity is Severity.LOSES else (checks.Warning, "W007")
-    return kind(str(finding).removesuffix(finding.fix).strip(), finding.fix, id=f"reliamq.{id}")
+def _to_check_message(finding: Finding) -> Any:
+    text = str(finding).removesuffix(finding.fix).strip()
+    if finding.severity is Severity.LOSES:
+        return checks.Error(text, finding.fix, id="reliamq.E003")
+    return checks.Warning(text, finding.fix, id="reliamq.W007")
 
 
 async def _audit_broker() -> Sequence[Finding]:

@@ -1,4 +1,4 @@
-"""Reads the dict `RELIAMQ` in Django's settings: `alias`, `modules`, and any setting of reliamq."""
+"""Reads the `RELIAMQ` dict in Django's settings. Its keys are `alias`, `modules`, and reliamq's own settings."""
 
 from __future__ import annotations
 
@@ -16,15 +16,17 @@ from reliamq.spi.arguments import need
 
 __all__ = ["Configuration", "hide_passwords", "read_configuration"]
 
-MODULES = ("topics", "handlers")
+DEFAULT_MODULES = ("topics", "handlers")
 
 
 @dataclass(frozen=True, slots=True)
 class Configuration:
-    """Holds the values that a project has set.
+    """A project's reliamq configuration.
 
-    alias: the entry of `DATABASES` that has reliamq's tables.
-    modules: the modules that are imported from each installed app, because they declare topics and handlers.
+    Attributes:
+        alias: The alias in `DATABASES` of the database that holds reliamq's tables.
+        modules: The modules that declare topics and handlers. They are imported from each installed app.
+        settings: reliamq's own settings.
     """
 
     alias: str
@@ -33,33 +35,38 @@ class Configuration:
 
 
 def read_configuration() -> Configuration:
-    """Read `RELIAMQ`.  What it leaves out comes from the environment and from files, as in any application.
+    """Read `RELIAMQ`. Settings that it omits come from the environment and from files, as in any application.
 
-    Raises ConfigurationError that names the wrong setting.
+    Raises:
+        ConfigurationError: A setting is invalid.
     """
-    values = _values()
-    alias, modules = values.pop("alias", DEFAULT_DB_ALIAS), values.pop("modules", MODULES)
+    values = _read_setting()
+    alias = values.pop("alias", DEFAULT_DB_ALIAS)
+    modules = values.pop("modules", DEFAULT_MODULES)
+
     aliases = list(connections)
     need(alias in aliases, "RELIAMQ['alias']", f"one of DATABASES, {aliases}", alias)
-    need(isinstance(modules, list | tuple), "RELIAMQ['modules']", f"a list of names, such as {list(MODULES)}", modules)
+    expected = f"a list of names, such as {list(DEFAULT_MODULES)}"
+    need(isinstance(modules, list | tuple), "RELIAMQ['modules']", expected, modules)
+
     settings = load_settings(**values, database=database_url(connections[alias]))
     _check_schema(settings.tables.schema, connections[alias].vendor)
     return Configuration(alias, tuple(modules), settings)
 
 
 def hide_passwords() -> None:
-    """Keep the passwords in the URLs of `RELIAMQ` out of Django's error reports, which hide settings only by name."""
-    django_settings.RELIAMQ = _with_masked_urls(_values())
+    """Keep the passwords in the URLs of `RELIAMQ` out of Django's error reports, which only hide settings by name."""
+    django_settings.RELIAMQ = _with_masked_urls(_read_setting())
 
 
 def _with_masked_urls(value: object) -> object:
     if isinstance(value, Mapping):
-        return {name: _with_masked_urls(one) for name, one in value.items()}
+        return {name: _with_masked_urls(item) for name, item in value.items()}
     return _MaskedUrl(value) if isinstance(value, str) and "://" in value else value
 
 
 class _MaskedUrl(str):
-    """Is the whole URL, but error reports show its `repr`, which has no secrets."""
+    """A complete URL whose `repr`, which error reports show, has its secrets masked."""
 
     __slots__ = ()
 
@@ -75,13 +82,13 @@ def _check_schema(schema: str | None, vendor: str) -> None:
         )
 
 
-def _values() -> dict[str, Any]:
+def _read_setting() -> dict[str, Any]:
     values = getattr(django_settings, "RELIAMQ", {})
     if not isinstance(values, Mapping):  # the value is not shown, because it may be a URL with a password
         raise ConfigurationError("RELIAMQ must be a dict, such as {'broker': 'embedded:///broker.db'}")
     if "database" in values:
         raise ConfigurationError(
-            "RELIAMQ['database'] cannot be set, because messages must be in the transactions of Django's own "
-            "database; remove it, and name an entry of DATABASES in RELIAMQ['alias'] if it is not 'default'"
+            "RELIAMQ['database'] cannot be set, because the outbox must share transactions with Django's own database; "
+            "remove it, and set RELIAMQ['alias'] to use an alias in DATABASES other than 'default'"
         )
     return dict(values)

@@ -1,6 +1,6 @@
 """Closes Django's stale connections around each handler, as Django does around each request.
 
-A connection belongs to a thread, so it is closed in the thread that runs the handler's queries.
+Connections are thread-local, so each is closed in the thread that runs the handler's queries.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ from reliamq.database.postgresql import failover_options, session_settings
 from reliamq.spi import TransactionRequired
 
 __all__ = [
+    "connections_in_atomic",
+    "discard_connection",
     "follow_primary",
     "fresh_connections",
-    "give_up",
-    "in_transactions",
     "limit_orphaned_transactions",
     "with_fresh_connections",
 ]
@@ -40,9 +40,9 @@ _limited_sessions: weakref.WeakSet[Any] = weakref.WeakSet()
 
 
 def with_fresh_connections(function: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a handler, async or not, that calls `function`, and closes stale connections before and after."""
+    """Wrap a sync or async handler, so that stale connections are closed before and after each call."""
     if inspect.iscoroutinefunction(function):
-        return _in_a_thread_for_queries()(function)
+        return _dedicated_orm_thread()(function)
 
     @wraps(function)
     def handler(**arguments: object) -> object:
@@ -54,27 +54,30 @@ def with_fresh_connections(function: Callable[..., Any]) -> Callable[..., Any]:
 
 @contextmanager
 def fresh_connections() -> Iterator[None]:
-    """Close the stale connections of this thread before and after the block, and all of them when the thread ends.
+    """Close this thread's stale connections before and after the block, and all its connections when it exits.
 
-    Raises TransactionRequired if the block leaves an `atomic()` open, because its changes are rolled back.
+    Raises:
+        TransactionRequired: The block left an `atomic()` open. Its changes are rolled back.
     """
-    if not hasattr(_this_thread, "life"):
-        _this_thread.life = _Life()
-        weakref.finalize(_this_thread.life, _close_all, connections.all()).atexit = False
+    if not hasattr(_this_thread, "sentinel"):
+        _this_thread.sentinel = _ThreadSentinel()
+        finalizer = weakref.finalize(_this_thread.sentinel, _close_all, connections.all())
+        finalizer.atexit = False
+
     _close_stale()
     try:
         yield
-        if aliases := [one.alias for one in in_transactions()]:
+        if aliases := [connection.alias for connection in connections_in_atomic()]:
             raise TransactionRequired(f"the handler left an atomic() open on {aliases}, so its changes are rolled back")
     except Error as error:
-        _leave_demoted_primary(error)
+        _discard_if_read_only(error)
         raise
     finally:
         _close_stale()
 
 
 def follow_primary(connection: Any) -> None:
-    """Make Django connect to the primary if `HOST` lists several PostgreSQL servers and `OPTIONS` do not choose."""
+    """Make Django connect to the primary if `HOST` lists several PostgreSQL servers, unless `OPTIONS` override that."""
     if connection.vendor != "postgresql":
         return
 
@@ -87,7 +90,7 @@ def follow_primary(connection: Any) -> None:
 
 
 def limit_orphaned_transactions(connection: Any) -> None:
-    """Have PostgreSQL end the session of an open connection soon after this machine has become unreachable."""
+    """Make PostgreSQL end this open connection's session soon after the client machine becomes unreachable."""
     driver = connection.connection
     if connection.vendor != "postgresql" or driver in _limited_sessions:
         return
@@ -97,30 +100,33 @@ def limit_orphaned_transactions(connection: Any) -> None:
     _limited_sessions.add(driver)
 
 
-def _leave_demoted_primary(error: Error) -> None:
-    """Give up this thread's connections if a server refused a write, because they still look healthy to Django."""
+def _discard_if_read_only(error: Error) -> None:
+    """Discard this thread's connections if a server refused a write, as a demoted primary does.
+
+    Django would keep them, because they still pass its health check.
+    """
     if not codes_of(error.__cause__).isdisjoint(REFUSES_WRITES):
         for connection in connections.all(initialized_only=True):
-            give_up(connection)
+            discard_connection(connection)
 
 
-def in_transactions() -> Sequence[Any]:
-    """Return the connections of this thread that are inside an `atomic()`."""
-    return [one for one in connections.all(initialized_only=True) if one.in_atomic_block]
+def connections_in_atomic() -> Sequence[Any]:
+    """Return this thread's connections that are inside an `atomic()` block."""
+    return [connection for connection in connections.all(initialized_only=True) if connection.in_atomic_block]
 
 
-class _Life:
-    """Lives as long as its thread.  Idle threads end, and Django would leave their lasting connections open."""
+class _ThreadSentinel:
+    """Detects the exit of an idle thread, whose persistent connections Django would leave open."""
 
 
-def _close_all(of_a_thread: Sequence[Any]) -> None:
-    for connection in of_a_thread:
-        connection.inc_thread_sharing()  # when the process ends, another thread calls this
+def _close_all(thread_connections: Sequence[Any]) -> None:
+    for connection in thread_connections:
+        connection.inc_thread_sharing()  # at process exit, this runs in a different thread
         _close(connection)
 
 
-def give_up(connection: Any) -> None:
-    """Close a connection that may be broken, so that its next use makes a new one.  Errors are only logged."""
+def discard_connection(connection: Any) -> None:
+    """Close a connection that may be broken, so that its next use reconnects. Errors are only logged."""
     if connection.vendor == "postgresql" and connection.connection is not None:
         connection.connection.close()  # Django would return it to its pool, which discards only closed connections
     _close(connection)
@@ -130,43 +136,44 @@ def _close(connection: Any) -> None:
     try:
         connection.close()
     except Error as error:
-        logger.info("a broken connection to the database was given up: %s", error)
+        logger.info("discarded a broken database connection: %s", error)
 
 
 def _close_stale() -> None:
-    reset_queries()  # with DEBUG, each connection remembers its statements
+    reset_queries()  # with DEBUG, each connection keeps a log of its queries
     try:
-        for connection in in_transactions():
+        for connection in connections_in_atomic():
             _abandon_transaction(connection)
         close_old_connections()
-    except Exception:  # it must not fail an attempt, whose effect may have happened
-        logger.exception("a stale connection to the database could not be closed")
+    except Exception:  # this must not fail an attempt whose effect may already have happened
+        logger.exception("cannot close a stale database connection")
 
 
 def _abandon_transaction(connection: Any) -> None:
-    """Roll back and end the blocks that a handler left open.  Django would keep the connection in them for ever."""
-    give_up(connection)
+    """Roll back and exit the `atomic()` blocks that a handler left open. Django would never leave them by itself."""
+    discard_connection(connection)
     for _ in list(connection.atomic_blocks):
         transaction.atomic(using=connection.alias).__exit__(TransactionRequired, None, None)
 
 
 @asynccontextmanager
-async def _in_a_thread_for_queries() -> AsyncIterator[None]:
-    """Give the async ORM a thread that no other handler uses meanwhile, and close stale connections there."""
-    # By default all coroutines share one thread, where a handler would close the connection of another
-    thread = _idle_thread()
-    thread.submit(_close_stale)  # a thread does its work in order, so nobody has to wait for this
+async def _dedicated_orm_thread() -> AsyncIterator[None]:
+    """Reserve a thread for the block's async ORM queries, and close stale connections in that thread."""
+    # By default all coroutines share one thread, in which one handler would close the connection of another
+    thread = _acquire_thread()
+    thread.submit(_close_stale)  # the thread runs its jobs in order, so there is no need to wait
     try:
         async with ThreadSensitiveContext(executor=thread):
             yield
     except Error as error:
-        thread.submit(_leave_demoted_primary, error)
+        thread.submit(_discard_if_read_only, error)
         raise
-    finally:  # after a timeout a query may still run there
+    finally:
+        # After a timeout a query may still be running, so the thread is only released once it is idle
         thread.submit(_close_stale).add_done_callback(lambda _: _idle_threads.put(thread))
 
 
-def _idle_thread() -> ThreadPoolExecutor:
+def _acquire_thread() -> ThreadPoolExecutor:
     try:
         return _idle_threads.get_nowait()
     except Empty:

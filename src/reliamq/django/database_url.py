@@ -1,4 +1,4 @@
-"""Writes an entry of `DATABASES` as a URL, for the parts of reliamq that make their own connections, as a relay."""
+"""Converts an entry of `DATABASES` to a URL, for components that open their own connections, such as the relay."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from reliamq.spi.arguments import need
 
 __all__ = ["database_url"]
 
-ONLY_FOR_DJANGO = {
+DJANGO_ONLY_OPTIONS = {
     "assume_role",
     "context",
     "cursor_factory",
@@ -21,7 +21,7 @@ ONLY_FOR_DJANGO = {
     "prepare_threshold",
     "server_side_binding",
 }
-"""The `OPTIONS` for PostgreSQL that libpq does not know.  It gets all others."""
+"""The PostgreSQL `OPTIONS` that libpq does not accept. All other options are passed to it."""
 MYSQL_OPTIONS = {"charset", "connect_timeout", "init_command", "read_default_file", "read_default_group", "unix_socket"}
 MYSQL_OVERRIDES = {
     "host": "HOST",
@@ -32,32 +32,32 @@ MYSQL_OVERRIDES = {
     "db": "NAME",
     "database": "NAME",
 }
-"""The `OPTIONS` for MySQL that Django prefers to a key of the entry."""
+"""The MySQL `OPTIONS` that take precedence over a top-level setting in Django."""
 SSL_MODES = ("DISABLED", "PREFERRED", "REQUIRED", "VERIFY_CA", "VERIFY_IDENTITY")
 
 
 def database_url(connection: Any) -> str | None:
-    """Return the SQLAlchemy URL of a Django connection's database, or None if reliamq does not know its kind.
+    """Return the SQLAlchemy URL of a Django connection's database, or None if its vendor is not supported.
 
     If the backend overrides `get_connection_params()`, for example to get a token from IAM or Vault, reliamq calls
     that method for each connection that it opens to this URL.
     """
-    write = {"sqlite": _sqlite, "postgresql": _postgresql, "mysql": _mysql}.get(connection.vendor)
-    if write is None:
+    build_url = {"sqlite": _sqlite_url, "postgresql": _postgresql_url, "mysql": _mysql_url}.get(connection.vendor)
+    if build_url is None:
         return None
 
-    url = write(connection.settings_dict).render_as_string(hide_password=False)
-    if connection.vendor != "sqlite" and _has_own_parameters(connection):
-        provide_url(url, lambda: write(_current_entry(connection)).render_as_string(hide_password=False))
+    url = build_url(connection.settings_dict).render_as_string(hide_password=False)
+    if connection.vendor != "sqlite" and _overrides_connection_params(connection):
+        provide_url(url, lambda: build_url(_current_settings(connection)).render_as_string(hide_password=False))
     return url
 
 
-def _has_own_parameters(connection: Any) -> bool:
+def _overrides_connection_params(connection: Any) -> bool:
     method = getattr(connection, "get_connection_params", None)
     return method is not None and not getattr(method, "__module__", "").startswith("django.db.")
 
 
-def _current_entry(connection: Any) -> dict[str, Any]:
+def _current_settings(connection: Any) -> dict[str, Any]:
     """Return the backend's connection parameters in the form of an entry of `DATABASES`."""
     options = dict(connection.get_connection_params())
     if role := connection.settings_dict["OPTIONS"].get("assume_role"):
@@ -68,62 +68,80 @@ def _current_entry(connection: Any) -> dict[str, Any]:
     return {**entry, "NAME": name, "OPTIONS": options}
 
 
-def _sqlite(entry: Mapping[str, Any]) -> URL:
+def _sqlite_url(entry: Mapping[str, Any]) -> URL:
     name = str(entry["NAME"])
-    if name == ":memory:":  # no other connection can reach it, as a system check says
+    if name == ":memory:":  # other connections cannot access it, which the system check W003 reports
         name = "file:unreachable?mode=memory"
     if not name.startswith("file:"):
         return URL.create("sqlite", database=name)
+
     file, _, query = name.partition("?")
     return URL.create("sqlite", database=file).update_query_string(f"{query}&uri=true")
 
 
-def _postgresql(entry: Mapping[str, Any]) -> URL:
-    options = {name: value for name, value in entry["OPTIONS"].items() if name not in ONLY_FOR_DJANGO}
+def _postgresql_url(entry: Mapping[str, Any]) -> URL:
+    options = {name: value for name, value in entry["OPTIONS"].items() if name not in DJANGO_ONLY_OPTIONS}
     if role := entry["OPTIONS"].get("assume_role"):
         escaped = role.replace("\\", "\\\\").replace(" ", "\\ ")
         options["options"] = f"{options.get('options', '')} -c role={escaped}".strip()
-    options |= {name: None for name in ("host", "port", "user", "password") if entry[name.upper()]}  # as in Django
-    if "," in str(entry["PORT"]):  # only the query of a URL can have several ports
+
+    # As in Django, the top-level settings take precedence over `OPTIONS`
+    options |= {name: None for name in ("host", "port", "user", "password") if entry[name.upper()]}
+
+    if "," in str(entry["PORT"]):  # a URL can only list several ports in its query string
         options |= {"host": entry["HOST"], "port": entry["PORT"]}
         entry = {**entry, "HOST": "", "PORT": ""}
-    return _server("postgresql", entry, options, socket="host")
+
+    return _server_url("postgresql", entry, options, socket_option="host")
 
 
-def _mysql(entry: Mapping[str, Any]) -> URL:
-    given = entry["OPTIONS"]
-    options = {name: value for name, value in given.items() if name in MYSQL_OPTIONS}
-    overrides = {key: given[name] for name, key in MYSQL_OVERRIDES.items() if name in given}
-    return _server("mysql", {**entry, **overrides}, options | _mysql_tls(given), socket="unix_socket")
+def _mysql_url(entry: Mapping[str, Any]) -> URL:
+    configured = entry["OPTIONS"]
+    options = {name: value for name, value in configured.items() if name in MYSQL_OPTIONS}
+    options |= _mysql_tls_options(configured)
+    overrides = {key: configured[name] for name, key in MYSQL_OVERRIDES.items() if name in configured}
+    return _server_url("mysql", {**entry, **overrides}, options, socket_option="unix_socket")
 
 
-def _mysql_tls(given: Mapping[str, Any]) -> dict[str, object]:
-    """Return the options for TLS, with mysqlclient's `ssl_mode` in the words that reliamq's drivers know."""
-    options = {name: value for name, value in given.items() if name.startswith("ssl_")}
-    options |= {f"ssl_{name}": value for name, value in (given.get("ssl") or {}).items()}
-    if not (mode := str(options.pop("ssl_mode", None) or "").upper()):
+def _mysql_tls_options(configured: Mapping[str, Any]) -> dict[str, object]:
+    """Return the TLS options, with mysqlclient's `ssl_mode` translated for reliamq's drivers."""
+    options = {name: value for name, value in configured.items() if name.startswith("ssl_")}
+    options |= {f"ssl_{name}": value for name, value in (configured.get("ssl") or {}).items()}
+
+    mode = str(options.pop("ssl_mode", None) or "").upper()
+    if not mode:
         return options
-    _check_ssl_mode(mode, has_authority=bool(options.get("ssl_ca") or options.get("ssl_capath")))
+
+    _check_ssl_mode(mode, has_ca=bool(options.get("ssl_ca") or options.get("ssl_capath")))
+    if mode == "DISABLED":
+        return {"ssl_mode": mode} if "read_default_file" in configured else {}
+
+    # Unless the mode is PREFERRED, any of these options makes TLS mandatory. With a CA, the certificate is verified
     if mode == "PREFERRED":
         options["ssl_mode"] = mode
-    # Without that mode any of these options requires TLS, and with an authority the certificate is verified
-    if mode == "DISABLED":
-        return {"ssl_mode": mode} if "read_default_file" in given else {}
     return {**options, "ssl_check_hostname": mode == "VERIFY_IDENTITY"}
 
 
-def _check_ssl_mode(mode: str, *, has_authority: bool) -> None:
-    where = "OPTIONS['ssl_mode'] in DATABASES"
-    need(mode in SSL_MODES, where, f"one of {SSL_MODES}", mode)
-    need(has_authority or not mode.startswith("VERIFY"), where, "given with OPTIONS['ssl']['ca'] to verify", mode)
+def _check_ssl_mode(mode: str, *, has_ca: bool) -> None:
+    setting = "OPTIONS['ssl_mode'] in DATABASES"
+    need(mode in SSL_MODES, setting, f"one of {SSL_MODES}", mode)
+    need(
+        has_ca or not mode.startswith("VERIFY"),
+        setting,
+        "a non-verifying mode unless OPTIONS['ssl']['ca'] is set",
+        mode,
+    )
 
 
-def _server(kind: str, entry: Mapping[str, Any], options: Mapping[str, object], *, socket: str) -> URL:
-    """Return the URL of a database on a server.  socket: the driver's option for a `HOST` that is a path."""
-    host, password = str(entry["HOST"] or ""), entry["PASSWORD"] or None
+def _server_url(dialect: str, entry: Mapping[str, Any], options: Mapping[str, object], *, socket_option: str) -> URL:
+    """Return the URL of a database on a server. A `HOST` that is a Unix socket path is passed as `socket_option`."""
+    host = str(entry["HOST"] or "")
     if host.startswith("/"):
-        host, options = "", {**options, socket: options.get(socket) or host}
-    query = {name: str(value) for name, value in options.items() if value is not None}
+        options = {**options, socket_option: options.get(socket_option) or host}
+        host = ""
+
+    password = entry["PASSWORD"] or None
     user = entry["USER"] or (password and "")  # a URL without a user would lose its password
     port = int(entry["PORT"]) if entry["PORT"] else None
-    return URL.create(kind, user, password, host or None, port, entry["NAME"] or None, query)
+    query = {name: str(value) for name, value in options.items() if value is not None}
+    return URL.create(dialect, user, password, host or None, port, entry["NAME"] or None, query)

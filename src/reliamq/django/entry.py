@@ -1,6 +1,6 @@
-"""Gives the application, with all its handlers, to a process that `manage.py` did not start, such as a worker.
+"""Loads the application with all its handlers in a process that `manage.py` did not start, such as a worker.
 
-Its name for the program `reliamq` is `reliamq.django.entry:app`.  `DJANGO_SETTINGS_MODULE` must be set.
+Pass it to the `reliamq` command as `reliamq.django.entry:app`. `DJANGO_SETTINGS_MODULE` must be set.
 """
 
 from __future__ import annotations

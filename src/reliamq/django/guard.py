@@ -22,7 +22,12 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from reliamq.app import CLEAN_INTERVAL, MAX_IDLE_TIMEOUT, THREAD_IDLE_MARGIN
 from reliamq.database import open_engine
 from reliamq.database.replication import UnreplicatedCommit, watch_for_cancelled_wait
-from reliamq.django.connections import follow_primary, fresh_connections, give_up, limit_orphaned_transactions
+from reliamq.django.connections import (
+    discard_connection,
+    follow_primary,
+    fresh_connections,
+    limit_orphaned_transactions,
+)
 from reliamq.django.fence import ADVICE, ENDED, fenced
 from reliamq.django.statements import count_changed_rows, execute
 from reliamq.idempotency import TransactionGuard, is_conflict, run_cleaning
@@ -150,7 +155,7 @@ class _AtomicTransaction(Transaction):
         return self.is_handled and isinstance(error, OperationalError | InterfaceError) and not _is_conflict(error)
 
     def find_commit(self) -> bool:
-        give_up(self.connection)
+        discard_connection(self.connection)
         try:
             with self._atomic_with_id():  # waits while the database is still busy with the commit
                 self.connection.set_rollback(True)
@@ -236,7 +241,7 @@ def _translate_errors(connection: Any) -> Iterator[None]:
     except DataError:  # the database would reject this id again
         raise
     except Error as error:
-        give_up(connection)  # after a failover, it may lead to a read-only server
+        discard_connection(connection)  # after a failover, it may lead to a read-only server
         reason = str(error).partition("\n")[0]
         raise EffectBusy(OUTAGE_PAUSE, f"the database takes no processed ids: {reason}") from error
 

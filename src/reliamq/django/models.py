@@ -1,6 +1,6 @@
-"""Gives the admin's two pages their names and permissions.  The models have no tables and no rows.
+"""Unmanaged models that give the two admin pages their names and permissions. They have no tables and no rows.
 
-reliamq's tables have no models, because their names are settings, and because only reliamq may change their rows.
+reliamq's real tables have no models, because their names are configurable, and only reliamq may change their rows.
 """
 
 from __future__ import annotations
@@ -12,16 +12,16 @@ from django.db import models
 __all__ = ["DeadLetter", "ParkedRow"]
 
 
-class _NoRows(models.Manager):
-    """Keeps commands that read every model, such as `dumpdata`, from asking for a table."""
+class _EmptyManager(models.Manager):
+    """Prevents commands that read every model, such as `dumpdata`, from querying a table that does not exist."""
 
     def get_queryset(self) -> Any:
         return super().get_queryset().none()
 
 
-class _Page(models.Model):
+class _AdminPage(models.Model):
     id = models.CharField(primary_key=True, max_length=200)
-    objects = _NoRows()
+    objects = _EmptyManager()
 
     class Meta:
         abstract = True
@@ -30,15 +30,15 @@ class _Page(models.Model):
         default_permissions = ("view",)
 
 
-class ParkedRow(_Page):
-    """Stands for the rows of the outbox that the broker has rejected at every attempt."""
+class ParkedRow(_AdminPage):
+    """Represents outbox messages that were parked because the broker rejected every attempt to publish them."""
 
-    class Meta(_Page.Meta):
+    class Meta(_AdminPage.Meta):
         permissions = (("requeue_parkedrow", "Can requeue parked row"), ("drop_parkedrow", "Can drop parked row"))
 
 
-class DeadLetter(_Page):
-    """Stands for the messages that a group has given up.  They are on the broker."""
+class DeadLetter(_AdminPage):
+    """Represents the messages in the dead-letter queues of consumer groups. They are stored on the broker."""
 
-    class Meta(_Page.Meta):
+    class Meta(_AdminPage.Meta):
         permissions = (("replay_deadletter", "Can replay dead letter"), ("drop_deadletter", "Can drop dead letter"))

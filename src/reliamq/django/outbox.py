@@ -31,13 +31,25 @@ def add(
     delay: timedelta | None = None,
     ignore_duplicate: bool = False,
 ) -> str:
-    """Add `model` as a message for `topic` in the open `transaction.atomic()`, and return the message's id.
+    """Add a message to the outbox in the current `transaction.atomic()` block.
 
-    id: 1 to 200 printable characters, unique in the topic; None: a new id.
-    at, delay: send it only at this moment, or after this time, by the database's clock; see `reliamq.outbox.add`.
-    ignore_duplicate: if a message with this id is still pending, keep that one and add nothing.
-    Raises TransactionRequired outside of a transaction on the configured database, InvalidMessage, TooLarge, and
-    Django's errors, such as IntegrityError if a message with this id still waits.
+    Args:
+        topic: The topic to publish to.
+        model: The message body.
+        id: The message id: 1 to 200 printable characters, unique in the topic. By default, a new id is generated.
+        headers: Additional message headers.
+        at: Do not publish before this time, by the database's clock. See `reliamq.outbox.add`.
+        delay: Do not publish until this much time has passed, by the database's clock.
+        ignore_duplicate: If a message with this id is still pending, keep that message and add nothing.
+
+    Returns:
+        The message id.
+
+    Raises:
+        TransactionRequired: No transaction is open on the configured database.
+        InvalidMessage: The model, id or headers are invalid.
+        TooLarge: The message exceeds the size limit.
+        django.db.Error: The insert failed. It is an `IntegrityError` if a message with this id is still pending.
     """
     with _connection() as connection:
         return insert(
@@ -46,10 +58,15 @@ def add(
 
 
 def cancel(topic: Topic[Any], id: str) -> bool:
-    """Take back a message that was added with `at` or `delay`, in the open `transaction.atomic()`.
+    """Cancel a message that was added with `at` or `delay`, in the current `transaction.atomic()` block.
 
-    Return whether it was still waiting; see `reliamq.outbox.cancel`.  Raises TransactionRequired outside of a
-    transaction, ConfigurationError if `manage.py migrate` has not made the table, and Django's errors.
+    Returns:
+        Whether the message was still waiting, and is now cancelled. See `reliamq.outbox.cancel`.
+
+    Raises:
+        TransactionRequired: No transaction is open on the configured database.
+        ConfigurationError: `manage.py migrate` has not created the table for delayed messages.
+        django.db.Error: The statement failed.
     """
     with _connection() as connection:
         return cancel_inserted(connection, topic, id)
@@ -57,7 +74,7 @@ def cancel(topic: Topic[Any], id: str) -> bool:
 
 @contextmanager
 def _connection() -> Iterator[Any]:
-    """Yield the connection of the configured database, whose transaction is rolled back if a statement fails."""
+    """Yield the connection to the configured database, and mark its transaction for rollback if a statement fails."""
     connection = connections[app.alias]
     connection.validate_no_broken_transaction()
     try:
@@ -65,7 +82,8 @@ def _connection() -> Iterator[Any]:
             yield connection
     except (Error, ConfigurationError) as error:
         if isinstance(error, Error) or isinstance(error.__cause__, connection.Database.Error):
-            connection.set_rollback(True)  # as the ORM does, so that a caller who catches it cannot commit half
+            # As in the ORM, so that a caller that catches the error cannot commit a partial transaction
+            connection.set_rollback(True)
         for note in getattr(error.__cause__, "__notes__", ()):  # Django copies only the driver's arguments
             error.add_note(note)
         raise

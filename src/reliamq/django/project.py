@@ -1,4 +1,4 @@
-"""Makes the project's one application from Django's settings."""
+"""Creates the project's application from Django's settings."""
 
 from __future__ import annotations
 

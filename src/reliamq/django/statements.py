@@ -1,4 +1,4 @@
-"""Turns the SQLAlchemy statements of reliamq into text that Django's connections execute."""
+"""Compiles reliamq's SQLAlchemy statements, and executes them on Django connections."""
 
 from __future__ import annotations
 
@@ -12,16 +12,16 @@ __all__ = ["count_changed_rows", "dialect_of", "execute"]
 
 @cache
 def dialect_of(vendor: str) -> Dialect:
-    """Return SQLAlchemy's dialect for a kind of database, as Django names it."""
+    """Return the SQLAlchemy dialect for the `vendor` of a Django connection."""
     return make_url(f"{vendor}://").get_dialect()(paramstyle="pyformat")  # type: ignore[call-arg]  # all dialects take it
 
 
 def execute(connection: Any, statement: ClauseElement, **values: object) -> bool:
-    """Execute a statement on a connection of Django, and return whether it gave a row.
+    """Execute a statement on a Django connection, and return whether it returned a row.
 
-    values: its parameters; others are ignored.  Raises the errors of Django.
+    `values` are the statement's bind parameters; unused values are ignored. Failures raise Django's database errors.
     """
-    compiled = _compiled(statement, connection.vendor, tuple(values))
+    compiled = _compile(statement, connection.vendor, tuple(values))
     with connection.cursor() as cursor:
         cursor.execute(compiled.string, compiled.construct_params(values))
         return cursor.description is not None and cursor.fetchone() is not None
@@ -29,12 +29,12 @@ def execute(connection: Any, statement: ClauseElement, **values: object) -> bool
 
 def count_changed_rows(connection: Any, statement: ClauseElement, **values: object) -> int:
     """Execute an UPDATE like `execute`, and return how many rows it changed."""
-    compiled = _compiled(statement, connection.vendor, tuple(values))
+    compiled = _compile(statement, connection.vendor, tuple(values))
     with connection.cursor() as cursor:
         cursor.execute(compiled.string, compiled.construct_params(values))
         return int(cursor.rowcount)
 
 
-@cache  # compiling costs more than the database's work
-def _compiled(statement: ClauseElement, vendor: str, names: tuple[str, ...]) -> Any:
+@cache  # compiling a statement takes longer than executing it
+def _compile(statement: ClauseElement, vendor: str, names: tuple[str, ...]) -> Any:
     return statement.compile(dialect=dialect_of(vendor), column_keys=list(names))

@@ -1,6 +1,6 @@
-"""Creates reliamq's tables in a migration of Django, and notices when they are missing.
+"""Creates reliamq's tables in a Django migration, and detects missing tables.
 
-The statements come from the definitions that `create_tables` uses, with the prefix and the schema in the settings.
+The DDL is generated from the same definitions that `create_tables` uses, with the configured prefix and schema.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from django.db.migrations.operations.base import Operation
 from sqlalchemy import ClauseElement, Table, insert
 from sqlalchemy.schema import CreateIndex, CreateSchema, CreateTable
 
-from reliamq.database import has_table, lasting_faults, open_engine
+from reliamq.database import has_table, open_engine, permanent_errors
 from reliamq.django.configuration import read_configuration
 from reliamq.django.statements import dialect_of
 from reliamq.outbox.table import BUCKETS, KEY_LOCKS, outbox_tables
@@ -22,88 +22,113 @@ from reliamq.settings import TableSettings
 from reliamq.spi import ConfigurationError
 from reliamq.stores.metadata import metadata_for
 
-__all__ = ["CreateMissingTables", "check_migrated", "create_without_migrations", "how_to_make_again", "missing_tables"]
+__all__ = [
+    "CreateMissingTables",
+    "check_migrated",
+    "create_without_migrations",
+    "missing_tables",
+    "recreate_tables_hint",
+]
 
 
 class CreateMissingTables(Operation):
-    """Creates the tables that the configured database lacks.  Tables that exist stay as they are, with their rows.
+    """A migration operation that creates the missing tables. Existing tables and their rows are not changed.
 
-    The alias in `RELIAMQ` alone chooses the database, whatever routers say, because reliamq looks nowhere else.
+    Database routers are ignored, because reliamq only ever uses the database of `RELIAMQ['alias']`.
     """
 
     def describe(self) -> str:
         return "Create the missing tables of reliamq"
 
     def state_forwards(self, app_label: str, state: object) -> None:
-        """Change no model, so that `makemigrations` does not depend on the names of the tables."""
+        """Leave the model state unchanged, so that `makemigrations` does not depend on the table names."""
 
     def database_forwards(self, app_label: str, schema_editor: Any, from_state: object, to_state: object) -> None:
-        configuration, connection = read_configuration(), schema_editor.connection
+        configuration = read_configuration()
+        connection = schema_editor.connection
         if connection.alias != configuration.alias:
             return
+
         dialect = dialect_of(connection.vendor)
-        for statement in _statements(connection, configuration.settings.tables):
+        for statement in _create_statements(connection, configuration.settings.tables):
             text = str(statement.compile(dialect=dialect, compile_kwargs={"literal_binds": True}))
             schema_editor.execute(text.strip(), params=None)
 
     def database_backwards(self, app_label: str, schema_editor: Any, from_state: object, to_state: object) -> None:
-        """Keep the tables, because without them messages would be lost, or applied twice."""
+        """Keep the tables, because dropping them would lose messages, or let messages be applied twice."""
 
 
 def create_without_migrations(using: str, **_: object) -> None:
-    """Create the missing tables after `migrate` if migrations are turned off, as they often are for tests."""
+    """Create the missing tables after `migrate` if migrations are disabled, as they often are in tests."""
     if MigrationLoader.migrations_module("reliamq")[0] is not None:
         return
-    configuration, connection = read_configuration(), connections[using]
+
+    configuration = read_configuration()
+    connection = connections[using]
     if using == configuration.alias and missing_tables(connection, configuration.settings.tables):
         with connection.schema_editor() as editor:
             CreateMissingTables().database_forwards("reliamq", editor, None, None)
 
 
 def missing_tables(connection: Any, names: TableSettings) -> Sequence[Table]:
-    """Return the tables of reliamq that the database of a Django connection lacks."""
+    """Return reliamq's tables that do not exist in the database of a Django connection."""
     tables = metadata_for(names).sorted_tables
-    if connection.vendor == "postgresql":  # Django's own list has only the schemas in the search path
-        quoted = dialect_of("postgresql").identifier_preparer.format_table
-        return [table for table in tables if _ask(connection, "SELECT to_regclass(%s) IS NULL", quoted(table))]
-    there = connection.introspection.table_names()
-    return [table for table in tables if table.name not in there]
+    if connection.vendor == "postgresql":  # Django's introspection only covers the schemas in the search path
+        quote = dialect_of("postgresql").identifier_preparer.format_table
+        return [table for table in tables if _fetch_value(connection, "SELECT to_regclass(%s) IS NULL", quote(table))]
+
+    existing = connection.introspection.table_names()
+    return [table for table in tables if table.name not in existing]
 
 
 async def check_migrated(database: str, names: TableSettings, alias: str) -> None:
-    """Raise ConfigurationError if the database at a URL lacks a needed table.  alias: its name, for the error."""
+    """Check that all required tables exist.
+
+    Args:
+        database: The URL of the database.
+        names: The prefix and schema of the tables.
+        alias: The database's alias, for the error message.
+
+    Raises:
+        ConfigurationError: A required table is missing.
+    """
     optional = {table.name for table in outbox_tables(names).optional}  # new code may start before the migration runs
     tables = [table for table in metadata_for(names).sorted_tables if table.name not in optional]
+
     async with open_engine(database) as engine:
-        with lasting_faults(engine.url):
+        with permanent_errors(engine.url):
             async with engine.connect() as connection:
                 missing = [table.fullname for table in tables if not await connection.run_sync(has_table, table)]
+
     if missing:
         raise ConfigurationError(
-            f"the database lacks {', '.join(missing)}; run 'manage.py migrate --database {alias}'. If that finds "
-            f"nothing to do, {how_to_make_again(alias)}"
+            f"the database lacks {', '.join(missing)}; run 'manage.py migrate --database {alias}'. If there are no "
+            f"migrations to apply, {recreate_tables_hint(alias)}"
         )
 
 
-def how_to_make_again(alias: str) -> str:
-    """Return what to do if tables are missing although the migration has run, for example with another prefix."""
-    return f"run 'manage.py migrate reliamq zero --database {alias}', which removes no table, and migrate again"
+def recreate_tables_hint(alias: str) -> str:
+    """Return the fix for tables that are missing although the migrations are applied, as after a change of prefix."""
+    return f"run 'manage.py migrate reliamq zero --database {alias}', which drops no tables, and migrate again"
 
 
-def _statements(connection: Any, names: TableSettings) -> Iterator[ClauseElement]:
-    # Even IF NOT EXISTS would need the right to create schemas
-    if names.schema and not _ask(connection, "SELECT count(*) FROM pg_namespace WHERE nspname = %s", names.schema):
+def _create_statements(connection: Any, names: TableSettings) -> Iterator[ClauseElement]:
+    # Even CREATE SCHEMA IF NOT EXISTS would need the privilege to create schemas
+    count_schemas = "SELECT count(*) FROM pg_namespace WHERE nspname = %s"
+    if names.schema and not _fetch_value(connection, count_schemas, names.schema):
         yield CreateSchema(names.schema)
-    first_rows = _first_rows(names, connection.vendor)
+
+    initial_rows = _initial_rows(names, connection.vendor)
     for table in missing_tables(connection, names):
         yield CreateTable(table)
-        yield from (CreateIndex(index) for index in sorted(table.indexes, key=lambda index: str(index.name)))
-        if rows := first_rows.get(table.name):
+        for index in sorted(table.indexes, key=lambda index: str(index.name)):
+            yield CreateIndex(index)
+        if rows := initial_rows.get(table.name):
             yield insert(table).values(rows)
 
 
-def _first_rows(names: TableSettings, vendor: str) -> dict[str, list[dict[str, float]]]:
-    """Return the rows with which tables begin, by the names of the tables."""
+def _initial_rows(names: TableSettings, vendor: str) -> dict[str, list[dict[str, float]]]:
+    """Return the rows to insert into new tables, by table name."""
     outbox = outbox_tables(names)
     return {
         outbox.lease.name: [{"bucket": bucket, "until": 0.0} for bucket in range(BUCKETS)],
@@ -112,7 +137,7 @@ def _first_rows(names: TableSettings, vendor: str) -> dict[str, list[dict[str, f
     }
 
 
-def _ask(connection: Any, query: str, value: str) -> object:
+def _fetch_value(connection: Any, query: str, value: str) -> object:
     with connection.cursor() as cursor:
         cursor.execute(query, [value])
         return cursor.fetchone()[0]

@@ -1,6 +1,6 @@
-"""A backend for the tasks of Django 6: `enqueue` adds a row to the outbox, and reliamq's workers run the task.
+"""A backend for Django 6's Tasks framework: `enqueue` adds a message to the outbox, and a worker runs the task.
 
-Each queue is a topic.  A message has the name of its task, and the arguments as JSON.
+Each queue is a topic. A message contains the task's import path, and its arguments as JSON.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from django.utils.module_loading import autodiscover_modules
 from pydantic import BaseModel, JsonValue
 
 from reliamq.django import outbox
-from reliamq.django.connections import in_transactions
+from reliamq.django.connections import connections_in_atomic
 from reliamq.django.project import app
 from reliamq.spi import ConfigurationError, Delivery, TransactionRequired
 from reliamq.spi.arguments import need
@@ -39,12 +39,18 @@ __all__ = ["OutboxBackend", "TaskCall", "declare_queues"]
 
 GROUP = "django-tasks"
 OPTIONS = {"effects", "concurrency", "timeout", "retry", "topic"}
-_loaded_at_start: set[str] = set()
-"""The modules that every process of the project has, and so every worker."""
+_modules_at_startup: set[str] = set()
+"""The modules that every process of the project has imported at startup, and that workers therefore have too."""
 
 
 class TaskCall(BaseModel):
-    """The message that asks for one run of a task.  task: the module and the name of its function."""
+    """A message that requests one run of a task.
+
+    Attributes:
+        task: The import path of the task's function.
+        args: The positional arguments.
+        keywords: The keyword arguments.
+    """
 
     __message_type__: ClassVar[str] = "django-task"
 
@@ -55,59 +61,78 @@ class TaskCall(BaseModel):
 
 def declare_queues() -> None:
     """If `TASKS` has this backend, declare its topics and handlers, and import each installed app's `tasks`."""
-    backends = [one for one in task_backends.all() if isinstance(one, OutboxBackend)]
+    backends = [backend for backend in task_backends.all() if isinstance(backend, OutboxBackend)]
     for backend in backends:
         backend.declare()
+
     if backends:
         autodiscover_modules("tasks")
-        _loaded_at_start.update(sys.modules)
+        _modules_at_startup.update(sys.modules)
 
 
 class OutboxBackend(BaseTaskBackend):
-    """Enqueues a task in the current transaction.  It keeps no results, and knows no priorities and no `run_after`.
+    """Enqueues tasks in the current transaction. It does not support stored results, priorities or `run_after`.
 
-    `OPTIONS`: `effects` (required), `concurrency`, `timeout` and `retry`, as in `app.handler`; and
-    `topic`, with which the names of the queues' topics begin (`"tasks"`).
+    `OPTIONS` accepts `effects` (required), `concurrency`, `timeout` and `retry`, as in `app.handler`. It also accepts
+    `topic`, the prefix of the queues' topic names, which defaults to `"tasks"`.
     """
 
-    supports_defer = supports_get_result = supports_priority = False
+    supports_defer = False
+    supports_get_result = False
+    supports_priority = False
 
     def __init__(self, alias: str, params: Mapping[str, Any]) -> None:
         super().__init__(alias, params)
-        where = f"TASKS['{alias}']"
-        need(bool(self.queues), f"{where}['QUEUES']", "a list of names, because each queue is a topic", [])
-        fine = "effects" in self.options and OPTIONS.issuperset(self.options)
-        wanted = f"a dict with 'effects', such as 'transaction', and no keys but {sorted(OPTIONS)}"
-        need(fine, f"{where}['OPTIONS']", wanted, sorted(self.options))
+        setting = f"TASKS['{alias}']"
+        need(bool(self.queues), f"{setting}['QUEUES']", "a list of names, because each queue is a topic", [])
+
+        is_valid = "effects" in self.options and OPTIONS.issuperset(self.options)
+        expected = f"a dict with 'effects', such as 'transaction', and no keys other than {sorted(OPTIONS)}"
+        need(is_valid, f"{setting}['OPTIONS']", expected, sorted(self.options))
+
         self.supports_async_task = self.options["effects"] != "transaction"
 
     def declare(self) -> None:
         """Declare a topic and a handler for each queue."""
         options = {name: value for name, value in self.options.items() if name != "topic"}
         for queue in sorted(self.queues):
-            app.handler(app.topic(self._topic_name(queue), TaskCall), group=GROUP, **options)(self.run)
+            topic = app.topic(self._topic_name(queue), TaskCall)
+            app.handler(topic, group=GROUP, **options)(self.run)
 
     def enqueue(self, task: Task, args: Sequence[object], kwargs: Mapping[str, object]) -> TaskResult:
-        """Add the task to the outbox in the current transaction; outside of a transaction, commit it at once.
+        """Add the task to the outbox in the current transaction. Outside of a transaction, it is committed immediately.
 
-        Raises InvalidTask if workers would not find the task, TypeError or InvalidMessage if an argument is no JSON,
-        TooLarge, and TransactionRequired if only other databases than that of the outbox are in a transaction.
+        Raises:
+            InvalidTask: Workers would not find the task.
+            TypeError: An argument is not JSON serializable.
+            InvalidMessage: An argument cannot be encoded in a message.
+            TooLarge: The message exceeds the size limit.
+            TransactionRequired: A transaction is open on another database, but not on the outbox's database.
         """
         self.validate_task(task)
-        topic, result = self._topic_of(task), self._result(task, new_message_id(), args, kwargs, timezone.now())
-        _check_workers_find(task)
+        topic = self._topic_of(task)
+        result = self._ready_result(task, new_message_id(), args, kwargs, timezone.now())
+
+        _check_discoverable(task)
         _check_transaction()
         _check_keys(task, [result.args, result.kwargs])
+
         call = TaskCall(task=task.module_path, args=result.args, keywords=result.kwargs)
         with transaction.atomic(using=app.alias):
             outbox.add(topic, call, id=result.id)
+
         task_enqueued.send(type(self), task_result=result)
         return result
 
     def run(self, call: TaskCall, delivery: Delivery) -> None:
-        """Run the task that a message names.  Raises LookupError if there is no such task, and what the task raises."""
-        result = self._started(call, delivery)
+        """Run the task that a message names. Exceptions from the task propagate.
+
+        Raises:
+            LookupError: This worker has no such task.
+        """
+        result = self._running_result(call, delivery)
         task_started.send(type(self), task_result=result)
+
         context = [TaskContext(task_result=result)] if result.task.takes_context else []
         try:
             value = result.task.call(*context, *result.args, **result.kwargs)
@@ -121,12 +146,15 @@ class OutboxBackend(BaseTaskBackend):
         else:  # on_commit would connect, and so fail a finished task while the database is down
             finish()
 
-    def _started(self, call: TaskCall, delivery: Delivery) -> TaskResult:
-        if (task := _find(call.task)) is None:  # it is tried again, because a newer worker may have the task
+    def _running_result(self, call: TaskCall, delivery: Delivery) -> TaskResult:
+        if (task := _find_task(call.task)) is None:  # the message is retried, because a newer worker may have the task
             raise LookupError(f"this worker has no task '{call.task}'; deploy it, then replay the message")
-        result = self._result(task, delivery.message.id, call.args, call.keywords, delivery.message.time)
-        # Django counts the attempts by this list, and nobody remembers which workers made the earlier ones
-        workers = [*[""] * (delivery.attempt - 1), f"{socket.gethostname()}:{os.getpid()}"]
+
+        result = self._ready_result(task, delivery.message.id, call.args, call.keywords, delivery.message.time)
+
+        # Django counts attempts by the length of `worker_ids`. The workers of earlier attempts are not recorded
+        earlier_workers = [""] * (delivery.attempt - 1)
+        workers = [*earlier_workers, f"{socket.gethostname()}:{os.getpid()}"]
         now = timezone.now()
         return replace(
             result, status=TaskResultStatus.RUNNING, started_at=now, last_attempted_at=now, worker_ids=workers
@@ -138,17 +166,27 @@ class OutboxBackend(BaseTaskBackend):
         finished = replace(result, status=status, finished_at=timezone.now())
         object.__setattr__(finished, "_return_value", value)  # Django has no other way for a backend to set it
 
-        # Django logs the errors of receivers; they must not repeat a task, or hide its own error
+        # `send_robust` only logs a receiver's error, which must not retry the task or hide the task's own error
         task_finished.send_robust(type(self), task_result=finished)
 
-    def _result(
+    def _ready_result(
         self, task: Task, id: str, args: Sequence[object], kwargs: Mapping[str, object], enqueued_at: datetime
     ) -> TaskResult:
-        """Return the state of a task that waits.  Django makes JSON of its arguments, or raises TypeError."""
-        not_yet = {"started_at": None, "last_attempted_at": None, "finished_at": None}
-        given = {"task": task, "id": id, "args": args, "kwargs": kwargs, "enqueued_at": enqueued_at}
-        ready = TaskResultStatus.READY
-        return TaskResult(status=ready, backend=self.alias, errors=[], worker_ids=[], **given, **not_yet)
+        """Return the result of a task that has not started. Django converts its arguments to JSON, or raises."""
+        return TaskResult(
+            task=task,
+            id=id,
+            status=TaskResultStatus.READY,
+            enqueued_at=enqueued_at,
+            started_at=None,
+            last_attempted_at=None,
+            finished_at=None,
+            args=args,
+            kwargs=kwargs,
+            backend=self.alias,
+            errors=[],
+            worker_ids=[],
+        )
 
     def _topic_name(self, queue: str) -> str:
         return f"{self.options.get('topic', 'tasks')}.{queue}"
@@ -156,24 +194,24 @@ class OutboxBackend(BaseTaskBackend):
     def _topic_of(self, task: Task) -> Topic[TaskCall]:
         if (topic := app.topics.get(self._topic_name(task.queue_name))) is None:
             raise ConfigurationError(
-                f"queue '{task.queue_name}' has no topic; add 'reliamq.django' to INSTALLED_APPS, and have the queue "
-                "in TASKS when Django starts"
+                f"queue '{task.queue_name}' has no topic; add 'reliamq.django' to INSTALLED_APPS, and list the queue "
+                "in TASKS before Django starts"
             )
         return topic
 
 
-def _find(name: str) -> Task | None:
-    """Return the task with this name, or None.  Nothing is imported, because the name comes from a message."""
+def _find_task(name: str) -> Task | None:
+    """Return the task with this import path, or None. Nothing is imported, because the path comes from a message."""
     module, _, attribute = name.rpartition(".")
     found = getattr(sys.modules.get(module), "__dict__", {}).get(attribute)
     return found if isinstance(found, Task) else None
 
 
-def _check_workers_find(task: Task) -> None:
-    found = _find(task.module_path)
-    if found is None or found.func is not task.func or task.func.__module__ not in _loaded_at_start:
+def _check_discoverable(task: Task) -> None:
+    found = _find_task(task.module_path)
+    if found is None or found.func is not task.func or task.func.__module__ not in _modules_at_startup:
         raise InvalidTask(
-            f"workers would not find the task {task.module_path}, because they import nothing that a message names; "
+            f"workers would not find the task {task.module_path}, because they do not import modules on demand; "
             "define it with @task as its outermost decorator in the tasks.py of an installed app, or import it there"
         )
 
@@ -194,7 +232,7 @@ def _check_keys(task: Task, value: object) -> None:
 
 
 def _check_transaction() -> None:
-    aliases = [one.alias for one in in_transactions()]
+    aliases = [connection.alias for connection in connections_in_atomic()]
     if aliases and app.alias not in aliases:
         raise TransactionRequired(
             f"the task would run even if the transaction on {aliases} is rolled back, because the outbox is in "
@@ -203,5 +241,5 @@ def _check_transaction() -> None:
 
 
 def _as_task_error(error: Exception) -> TaskError:
-    kind = f"{type(error).__module__}.{type(error).__qualname__}"
-    return TaskError(exception_class_path=kind, traceback="".join(format_exception(error)))
+    class_path = f"{type(error).__module__}.{type(error).__qualname__}"
+    return TaskError(exception_class_path=class_path, traceback="".join(format_exception(error)))

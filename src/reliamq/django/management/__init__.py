@@ -1,1 +1,1 @@
-"""Holds the commands for `manage.py`."""
+"""Django's management package for the `reliamq.django` app."""

@@ -1,4 +1,4 @@
-"""Creates reliamq's tables, or adopts the tables that exist, and names the admin's pages."""
+"""Creates reliamq's tables unless they exist, and the unmanaged models behind the admin pages."""
 
 from django.db import migrations, models
 

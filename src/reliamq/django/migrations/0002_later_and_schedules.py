@@ -1,4 +1,4 @@
-"""Creates the tables for later messages and for schedules."""
+"""Creates the tables for delayed messages and for schedules."""
 
 from django.db import migrations
 

@@ -1,1 +1,1 @@
-"""The migrations of the app `reliamq.django`."""
+"""The migrations of the `reliamq.django` app."""

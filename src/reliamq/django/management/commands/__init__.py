@@ -1,1 +1,1 @@
-"""The commands for `manage.py`."""
+"""Management commands for `manage.py`."""

@@ -1,4 +1,4 @@
-"""`manage.py reliamq COMMAND`: runs a command of the program `reliamq` with the project's application."""
+"""`manage.py reliamq COMMAND`: runs a command of the `reliamq` CLI with the project's application."""
 
 from __future__ import annotations
 
@@ -23,23 +23,23 @@ __all__ = ["Command"]
 
 APPLICATION = "reliamq.django.entry:app"
 AS_WORKER = "--as-worker"
-"""Makes `manage.py reliamq run` one of its own workers.  The arguments of the worker process follow it."""
+"""Makes `manage.py reliamq run` act as a worker process. The worker's arguments follow this flag."""
 
 
-class _Help(DjangoHelpFormatter, RawDescriptionHelpFormatter):
-    """Keeps the lines of the list of commands."""
+class _HelpFormatter(DjangoHelpFormatter, RawDescriptionHelpFormatter):
+    """Preserves the line breaks in the list of commands."""
 
 
 class Command(BaseCommand):
-    """Passes its arguments to the program `reliamq`, which also chooses the exit code and takes the signals."""
+    """Passes its arguments to the `reliamq` CLI, which also sets the exit code and handles signals."""
 
-    help = "\n".join(["Run a command of reliamq:", *(f"  {name:14}{line}" for name, (_, line) in COMMANDS.items())])
+    help = "\n".join(["Run a reliamq command:", *(f"  {name:14}{summary}" for name, (_, summary) in COMMANDS.items())])
     requires_system_checks = ("reliamq",)
 
     def create_parser(self, prog_name: str, subcommand: str, **options: Any) -> Any:
         # django-configurations replaces the inherited method with one that takes no options
         parser = super().create_parser(prog_name, subcommand, **options)
-        parser.formatter_class = _Help
+        parser.formatter_class = _HelpFormatter
         return parser
 
     def run_from_argv(self, argv: list[str]) -> None:
@@ -48,13 +48,13 @@ class Command(BaseCommand):
             return
 
         context = copy_context()
-        if (script := _own_script(argv)) is not None:
+        if (script := _script_arguments(argv)) is not None:
             context.run(worker_program.set, [*script, *argv[1:], AS_WORKER])
         context.run(super().run_from_argv, argv)
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument("name", metavar="COMMAND", choices=list(COMMANDS))
-        parser.add_argument("arguments", nargs=REMAINDER, help="Those of the command; see COMMAND --help.")
+        parser.add_argument("arguments", nargs=REMAINDER, help="The command's arguments; see COMMAND --help.")
 
     def check(self, *arguments: Any, **options: Any) -> None:
         try:
@@ -64,20 +64,21 @@ class Command(BaseCommand):
             raise
 
     def handle(self, *_: object, name: str, arguments: Sequence[str], **options: object) -> None:
-        os.environ["PYTHONPATH"] = os.pathsep.join(_folders_of_the_project())  # for the workers
+        os.environ["PYTHONPATH"] = os.pathsep.join(_project_paths())  # for worker processes
         program = typer.main.get_command(command(name))
-        _fill_in_application(program)
+        _bind_application(program)
+
         try:
-            program(_without_options_of_django(arguments), prog_name=f"manage.py reliamq {name}")
-        except SystemExit as end:
-            if end.code:  # after a success, whoever uses `call_command` goes on
+            program(_strip_django_options(arguments), prog_name=f"manage.py reliamq {name}")
+        except SystemExit as error:
+            if error.code:  # on success, return normally to a caller of `call_command`
                 raise
 
 
-def _own_script(argv: Sequence[str]) -> list[str] | None:
+def _script_arguments(argv: Sequence[str]) -> list[str] | None:
     """Return the arguments that make Python run this process's script again, so that workers get the same setup.
 
-    Returns None if the script has not taken `argv` from its command line, because it would not become a worker.
+    Returns None if `argv` did not come from the script's command line, because a rerun would not start a worker.
     """
     arguments = list(argv[1:])
     if sys.orig_argv[-len(arguments) :] != arguments or WORKER_NUMBER in os.environ:
@@ -98,26 +99,28 @@ def _run_worker(arguments: Sequence[str]) -> None:
     program(arguments)
 
 
-def _fill_in_application(program: Any) -> None:
-    """Replace the parameter `MODULE:APP` of a command, and of the commands below it, by the project's application."""
-    for parameter in [one for one in program.params if "MODULE:APP" in (one.metavar or "")]:
-        program.params.remove(parameter)
-        program.callback = partial(program.callback, **{parameter.name: APPLICATION})
-    for below in getattr(program, "commands", {}).values():
-        _fill_in_application(below)
+def _bind_application(program: Any) -> None:
+    """Remove the `MODULE:APP` parameter from a command and its subcommands, and pass the project's application."""
+    for parameter in list(program.params):
+        if "MODULE:APP" in (parameter.metavar or ""):
+            program.params.remove(parameter)
+            program.callback = partial(program.callback, **{parameter.name: APPLICATION})
+
+    for subcommand in getattr(program, "commands", {}).values():
+        _bind_application(subcommand)
 
 
-def _without_options_of_django(arguments: Sequence[str]) -> list[str]:
-    """Leave out the options that `manage.py` has applied already, wherever they stand."""
+def _strip_django_options(arguments: Sequence[str]) -> list[str]:
+    """Remove the options that `manage.py` has already applied, at any position."""
     parser = ArgumentParser(add_help=False, allow_abbrev=False)
     parser.add_argument("--settings")
     parser.add_argument("--pythonpath")
-    parser.add_argument("--configuration")  # of django-configurations
+    parser.add_argument("--configuration")  # from django-configurations
     return parser.parse_known_args(arguments)[1]
 
 
-def _folders_of_the_project() -> list[str]:
-    """Return the folders in `sys.path` that are not Python's own, such as the folder of `manage.py`."""
+def _project_paths() -> list[str]:
+    """Return the directories in `sys.path` outside of the Python installation, such as that of `manage.py`."""
     paths = sysconfig.get_paths()
-    of_python = tuple(paths[name] for name in ("stdlib", "platstdlib", "purelib", "platlib"))
-    return [os.path.abspath(one) for one in sys.path if os.path.isdir(one) and not one.startswith(of_python)]
+    python_paths = tuple(paths[name] for name in ("stdlib", "platstdlib", "purelib", "platlib"))
+    return [os.path.abspath(path) for path in sys.path if os.path.isdir(path) and not path.startswith(python_paths)]
