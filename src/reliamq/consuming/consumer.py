@@ -149,7 +149,7 @@ class Consumer:
                     health.trouble = "its database is unreachable"
                 else:
                     health.trouble = "it is not in its group" if is_missing else None
-                health.not_live = self._threads.why_not_live(is_stalled=health.is_stalled)
+                health.not_live = self._threads.restart_reason(is_stalled=health.is_stalled)
                 if in_flight:
                     health.has_work()
 

@@ -28,7 +28,7 @@ class HungThreads:
         """Record an attempt that has ended while its handler still runs in a thread."""
         self._abandoned_at[limit] = time.monotonic()
 
-    def why_not_live(self, *, is_stalled: bool) -> str | None:
+    def restart_reason(self, *, is_stalled: bool) -> str | None:
         """Return why the worker must be restarted, or None.
 
         Args:
