@@ -1,8 +1,9 @@
-"""Settings hold what differs between a laptop and production.
+"""Configuration that differs between environments, such as development and production.
 
-They are read from the arguments of `Settings`, the environment (`RELIAMQ_BROKER`, `RELIAMQ_WORKER__LEASE`),
-`.env`, `reliamq.toml`, and the table `[tool.reliamq]` of `pyproject.toml`.  The first that has a value wins.
-An error names the setting and its source.  An unknown name is refused.  Secrets are masked wherever settings are shown.
+In order of precedence, settings are read from the arguments of `Settings`, environment variables (`RELIAMQ_BROKER`,
+`RELIAMQ_WORKER__LEASE`), `.env`, `reliamq.toml`, and the table `[tool.reliamq]` of `pyproject.toml`.
+
+Unknown names are rejected, and errors name the setting and its source. Secrets are masked wherever settings are shown.
 """
 
 from reliamq.runtime.masking import masked as masked

@@ -1,4 +1,4 @@
-"""Checks the setting `brokers`, which gives the URLs of several brokers by name."""
+"""Validates the setting `brokers`, which maps broker names to URLs."""
 
 from __future__ import annotations
 
@@ -11,26 +11,28 @@ from pydantic import AfterValidator
 __all__ = ["DEFAULT_BROKER", "BrokerUrl", "check_broker_names"]
 
 DEFAULT_BROKER = "default"
-"""Among several brokers, the broker of the setting `broker` has this name."""
-_NAME = re.compile(r"[a-z][a-z0-9]*(_[a-z0-9]+)*")  # only such a name can be set by a variable of the environment
+"""The name of the broker that the setting `broker` configures."""
+_NAME = re.compile(r"[a-z][a-z0-9]*(_[a-z0-9]+)*")  # other names cannot be set through an environment variable
 
 
-def _as_url(value: str) -> str:
+def _check_url(value: str) -> str:
     if "://" not in value:
-        raise ValueError("is no URL; write something like embedded:///app.db or kafka://host:9092")
+        raise ValueError("is not a URL; write something like embedded:///app.db or kafka://host:9092")
     return value.strip()  # a secret that is mounted as a file ends with a line break
 
 
-BrokerUrl = Annotated[str, AfterValidator(_as_url)]
+BrokerUrl = Annotated[str, AfterValidator(_check_url)]
 
 
 def check_broker_names(brokers: object) -> object:
-    """Return the setting as it is.  Raises ValueError for a name that no broker may have."""
-    # This comes before the check of the URLs, whose error would show a name that holds a password
+    """Return the setting unchanged, or raise `ValueError` if it has an invalid broker name."""
+    # This runs before the URLs are validated, because their errors would quote a name that contains a password
     for name in map(str, brokers if isinstance(brokers, Mapping) else ()):
         if name == DEFAULT_BROKER:
-            raise ValueError(f"has the name '{name}', which stands for the setting 'broker'; set that instead")
+            raise ValueError(f"has the name '{name}', which is reserved for the setting 'broker'; set that instead")
         if not _NAME.fullmatch(name):
             shown = "a URL" if ":" in name or "@" in name else repr(name)
-            raise ValueError(f"has {shown} as a name; use small letters, digits and single underscores, as in eu_west")
+            raise ValueError(
+                f"has {shown} as a name; use lower-case letters, digits and single underscores, as in eu_west"
+            )
     return brokers

@@ -1,6 +1,6 @@
-"""Makes errors about settings: each says which setting is wrong, where its value came from, and what it must be.
+"""Translates validation errors into messages that name the setting, its source and the valid values.
 
-The errors repeat no value that may hold a secret.
+The messages never quote a value that may contain a secret.
 """
 
 from __future__ import annotations
@@ -15,19 +15,21 @@ from typing import Any
 from pydantic import BaseModel, ValidationError
 
 from reliamq.settings.durations import FORMS
-from reliamq.settings.sources import nearest, unreadable, variable
+from reliamq.settings.sources import decoding_error, suggest_name, variable_name
 from reliamq.spi import ConfigurationError
 
-__all__ = ["ENVIRONMENT", "ENV_FILE", "PYPROJECT", "SETTINGS_FILE", "Origins", "clear_faults"]
+__all__ = ["ENVIRONMENT", "ENV_FILE", "PYPROJECT", "SETTINGS_FILE", "Origins", "translate_errors"]
 
 SETTINGS_FILE = Path("reliamq.toml")
 PYPROJECT = Path("pyproject.toml")
-ENVIRONMENT, ENV_FILE = "the environment", ".env"
+ENVIRONMENT = "the environment"
+ENV_FILE = ".env"
+
 Origins = Callable[[], Sequence[tuple[str, Mapping[str, Any]]]]
-"""Returns the values of each source, the strongest first.  It is called only when something is wrong."""
+"""Returns the name and values of each source, in order of precedence. It is called only to report an error."""
 
 _reading: ContextVar[bool] = ContextVar("reading", default=False)
-_SENTENCES = {
+_MESSAGES = {
     "extra_forbidden": "is unknown",
     "bool": "must be true or false",
     "int": "must be a whole number",
@@ -44,22 +46,25 @@ _SENTENCES = {
 
 
 @contextmanager
-def clear_faults(model: type[BaseModel], origins: Origins) -> Iterator[None]:
-    """Raise one ConfigurationError for all wrong settings that the `with` block reads.
+def translate_errors(model: type[BaseModel], origins: Origins) -> Iterator[None]:
+    """Raise a single `ConfigurationError` for all invalid settings that the `with` block reads.
 
-    model: the class of the settings.  origins: returns each source of settings, such as a file, with its values.
+    Args:
+        model: The settings class.
+        origins: Used to find the source of each invalid value.
     """
-    if _reading.get():  # this is a section inside other settings, whose error names these faults too
+    if _reading.get():  # a nested section: the enclosing model reports its errors too
         yield
         return
+
     token = _reading.set(True)
     try:
         yield
     except ValidationError as error:
-        faults = error.errors(include_url=False, include_input=False)
-        raise ConfigurationError("; ".join(_sentence(model, one, origins) for one in faults)) from error
-    except UnicodeDecodeError as error:  # only .env; for a TOML file its reader says it
-        raise unreadable(ENV_FILE, error) from error
+        details = error.errors(include_url=False, include_input=False)
+        raise ConfigurationError("; ".join(_format_error(model, detail, origins) for detail in details)) from error
+    except UnicodeDecodeError as error:  # only from .env; the TOML reader translates its own errors
+        raise decoding_error(ENV_FILE, error) from error
     except OSError as error:
         raise ConfigurationError(f"{error.filename}: {error.strerror}") from error
     except ValueError as error:  # pydantic-settings raises it for a variable that should be JSON
@@ -68,19 +73,21 @@ def clear_faults(model: type[BaseModel], origins: Origins) -> Iterator[None]:
         _reading.reset(token)
 
 
-def _sentence(model: type[BaseModel], fault: Any, origins: Origins) -> str:
-    path = tuple(str(part) for part in fault["loc"])
-    kind = fault["type"]
-    text = _SENTENCES.get(kind) or _SENTENCES.get(kind.rpartition("_")[0]) or _SENTENCES.get(kind.partition("_")[0])
-    said = fault["msg"] if text is None else text.format(**fault.get("ctx", {}))
-    said = re.sub(r"\b(\d+)000 microseconds", r"\1 ms", said)  # how pydantic writes a bound of 100 ms
+def _format_error(model: type[BaseModel], detail: Any, origins: Origins) -> str:
+    path = tuple(str(part) for part in detail["loc"])
+    kind = detail["type"]
+    template = _MESSAGES.get(kind) or _MESSAGES.get(kind.rpartition("_")[0]) or _MESSAGES.get(kind.partition("_")[0])
+
+    message = detail["msg"] if template is None else template.format(**detail.get("ctx", {}))
+    message = re.sub(r"\b(\d+)000 microseconds", r"\1 ms", message)  # pydantic writes 100 ms in microseconds
     if kind == "extra_forbidden":
-        said += nearest(path[-1], _fields(model, path[:-1]))
-    return f"setting {_place(path, origins)} {said}" if path else said
+        message += suggest_name(path[-1], _fields(model, path[:-1]))
+
+    return f"setting {_locate(path, origins)} {message}" if path else message
 
 
 def _fields(model: type[BaseModel], path: tuple[str, ...]) -> Sequence[str]:
-    """Return the names of the settings in a section of `model`.  path: the section, such as `("worker",)`."""
+    """Return the names of the settings in the section at `path`, such as `("worker",)`."""
     for name in path:
         annotation = model.model_fields[name].annotation
         if not (isinstance(annotation, type) and issubclass(annotation, BaseModel)):
@@ -89,12 +96,13 @@ def _fields(model: type[BaseModel], path: tuple[str, ...]) -> Sequence[str]:
     return list(model.model_fields)
 
 
-def _place(path: tuple[str, ...], origins: Origins) -> str:
-    """Return a setting's name and the first of `origins` that has it.  path: such as `("worker", "lease")`."""
+def _locate(path: tuple[str, ...], origins: Origins) -> str:
+    """Return the name of a setting as its source spells it, followed by the name of that source."""
     dotted = f"'{'.'.join(path)}'"
-    for where, values in origins():
+    for source, values in origins():
         if _has(values, path):
-            return f"{variable(*path) if where in (ENVIRONMENT, ENV_FILE) else dotted} in {where}"
+            name = variable_name(*path) if source in (ENVIRONMENT, ENV_FILE) else dotted
+            return f"{name} in {source}"
     return dotted
 
 

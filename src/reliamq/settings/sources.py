@@ -1,6 +1,6 @@
-"""Reads settings from variables of the environment and of `.env`, and from TOML files.
+"""Reads settings from environment variables, `.env` and TOML files.
 
-An unknown name that begins with `RELIAMQ_` is refused as probably misspelt.  Variables of other programs are ignored.
+An unknown name that begins with `RELIAMQ_` is rejected as a likely typo. Other variables are ignored.
 """
 
 from __future__ import annotations
@@ -29,22 +29,40 @@ from reliamq.parts._partitions import without_overridden_spelling
 from reliamq.settings.env_file import check_env_file
 from reliamq.spi import WORKER_NUMBER, ConfigurationError
 
-__all__ = ["DELIMITER", "PREFIX", "OurVariables", "PyprojectFile", "SettingsFile", "nearest", "unreadable", "variable"]
+__all__ = [
+    "DELIMITER",
+    "PREFIX",
+    "PyprojectFile",
+    "SettingsFile",
+    "VariableSource",
+    "decoding_error",
+    "suggest_name",
+    "variable_name",
+]
 
-PREFIX, DELIMITER = "RELIAMQ_", "__"
-NO_SETTINGS = {"RELIAMQ_TRACEBACK", WORKER_NUMBER, "RELIAMQ_TEST_BROKER", "RELIAMQ_TEST_DATABASE"}
-"""The command line reads the first two variables, and `reliamq.testing.run` reads the others."""
-# Kubernetes and Docker set such variables for a service with the name reliamq
-_OF_A_SERVICE = re.compile(r"RELIAMQ_(?:\w+_)?(?:SERVICE_HOST|SERVICE_PORT(?:_\w+)?|PORT(?:_\d+_(?:TCP|UDP)\w*)?)")
-_LIKE_OUR_TABLE = re.compile(r"(?:tools?\.)?relia[-_]?mq", re.IGNORECASE)
+PREFIX = "RELIAMQ_"
+DELIMITER = "__"
+OTHER_VARIABLES = {"RELIAMQ_TRACEBACK", WORKER_NUMBER, "RELIAMQ_TEST_BROKER", "RELIAMQ_TEST_DATABASE"}
+"""Variables that are not settings. The CLI reads the first two, and `reliamq.testing.run` reads the others."""
+
+# Kubernetes and Docker set these variables for a service named reliamq
+_SERVICE_VARIABLE = re.compile(r"RELIAMQ_(?:\w+_)?(?:SERVICE_HOST|SERVICE_PORT(?:_\w+)?|PORT(?:_\d+_(?:TCP|UDP)\w*)?)")
+_SIMILAR_TABLE = re.compile(r"(?:tools?\.)?relia[-_]?mq", re.IGNORECASE)
 
 
-class OurVariables(PydanticBaseSettingsSource):
-    """Reads reliamq's settings from `source`: the environment or `.env`.  where: the source's name in errors."""
+class VariableSource(PydanticBaseSettingsSource):
+    """Wraps pydantic's source for the environment or `.env`, and rejects unknown variables.
 
-    def __init__(self, settings: type[BaseSettings], source: PydanticBaseSettingsSource, where: str) -> None:
+    Args:
+        settings: The settings class.
+        source: The source to wrap.
+        label: The name of the source in error messages.
+    """
+
+    def __init__(self, settings: type[BaseSettings], source: PydanticBaseSettingsSource, label: str) -> None:
         super().__init__(settings)
-        self._source, self._where = source, where
+        self._source = source
+        self._label = label
 
     def get_field_value(self, field: Any, field_name: str) -> tuple[Any, str, bool]:
         return self._source.get_field_value(field, field_name)
@@ -56,29 +74,30 @@ class OurVariables(PydanticBaseSettingsSource):
                 check_env_file(Path(file).expanduser(), self._source.env_file_encoding, _may_be_setting)
         if isinstance(self._source, EnvSettingsSource):
             self._check(self._source.env_vars)
+
         values = {name: value for name, value in self._source().items() if name in self.settings_cls.model_fields}
         return _without_overridden(values, self.current_state)
 
     def _check(self, variables: Mapping[str, str | None]) -> None:
         sections = _sections(self.settings_cls)
-        known = {variable(name) for name in self.settings_cls.model_fields}.union(NO_SETTINGS, *sections.values())
+        known = {variable_name(name) for name in self.settings_cls.model_fields}
+        known.update(OTHER_VARIABLES, *sections.values())
+        free_form = (variable_name("backends", ""), variable_name("brokers", ""))
+
         for name, value in variables.items():
             name = name.upper()
-            if (
-                not name.startswith(PREFIX)
-                or name.startswith((variable("backends", ""), variable("brokers", "")))
-                or _OF_A_SERVICE.fullmatch(name)
-            ):
+            if not name.startswith(PREFIX) or name.startswith(free_form) or _SERVICE_VARIABLE.fullmatch(name):
                 continue
+
             if name not in known:
-                raise ConfigurationError(f"{name} in {self._where} is no setting{nearest(name, known)}")
-            if name in sections and not _is_object(value or ""):
-                example = f"set its fields one by one, such as {sections[name][0]}"
-                raise ConfigurationError(f"{name} in {self._where} is a section; {example}")
+                raise ConfigurationError(f"{name} in {self._label} is not a setting{suggest_name(name, known)}")
+            if name in sections and not _is_json_object(value or ""):
+                advice = f"set its fields individually, such as {sections[name][0]}"
+                raise ConfigurationError(f"{name} in {self._label} is a section; {advice}")
 
 
 class _TomlFile(TomlConfigSettingsSource):
-    """Reads a TOML file, or raises a ConfigurationError that says why it cannot be read."""
+    """Reads a TOML file, and reports decoding errors as `ConfigurationError`."""
 
     def __call__(self) -> dict[str, Any]:
         return _without_overridden(super().__call__(), self.current_state)
@@ -87,17 +106,17 @@ class _TomlFile(TomlConfigSettingsSource):
         try:
             return tomllib.loads(file_path.read_bytes().decode("utf-8-sig"))  # Windows writes a byte order mark
         except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-            raise unreadable(file_path.name, error) from error
+            raise decoding_error(file_path.name, error) from error
 
 
 class SettingsFile(_TomlFile):
-    """Reads settings from the file `reliamq.toml`.  Raises ConfigurationError if it is no file but, say, a folder."""
+    """Reads settings from `reliamq.toml`, which must be a regular file if it exists."""
 
     def __init__(self, settings: type[BaseSettings]) -> None:
         path = Path(str(settings.model_config.get("toml_file")))
-        # Docker makes a folder when the file that it should mount is missing, and pydantic would ignore that
+        # Docker creates a directory if the file to mount is missing, and pydantic would silently ignore that
         if os.path.lexists(path) and not path.is_file():
-            raise ConfigurationError(f"{path} is no file; make it one, or remove it")
+            raise ConfigurationError(f"{path} is not a file; replace it with a file, or remove it")
         super().__init__(settings)
 
 
@@ -107,7 +126,7 @@ class PyprojectFile(_TomlFile, PyprojectTomlConfigSettingsSource):
     def _read_file(self, file_path: Any) -> dict[str, Any]:
         document = super()._read_file(file_path)
         for table in _tables_in(document):
-            if table != ("tool", "reliamq") and _LIKE_OUR_TABLE.fullmatch(".".join(table)):
+            if table != ("tool", "reliamq") and _SIMILAR_TABLE.fullmatch(".".join(table)):
                 written = ".".join(f'"{part}"' if "." in part else part for part in table)
                 raise ConfigurationError(f"{file_path.name}: [{written}] is not read; rename it to [tool.reliamq]")
 
@@ -146,42 +165,49 @@ def _tables_in(document: Mapping[str, Any]) -> Iterator[tuple[str, ...]]:
 
 
 def _may_be_setting(name: str) -> bool:
-    return name not in NO_SETTINGS and not _OF_A_SERVICE.fullmatch(name)
+    return name not in OTHER_VARIABLES and not _SERVICE_VARIABLE.fullmatch(name)
 
 
-def unreadable(file: str, error: ValueError) -> ConfigurationError:
-    """Return a ConfigurationError that says why a settings file cannot be read.  error: what its decoder raised."""
+def decoding_error(file: str, error: ValueError) -> ConfigurationError:
+    """Return the error to raise for a settings file that is not valid UTF-8 or TOML."""
     if not isinstance(error, UnicodeDecodeError):
         return ConfigurationError(f"{file}: not valid TOML: {error}")
     if error.object.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
         return ConfigurationError(f"{file}: not UTF-8 but UTF-16, as Windows PowerShell writes it; save it as UTF-8")
+
     line = error.object.count(b"\n", 0, error.start) + 1
     return ConfigurationError(f"{file}: not UTF-8 in line {line}; save it as UTF-8")
 
 
-def variable(*path: str) -> str:
+def variable_name(*path: str) -> str:
     """Return the environment variable of a setting, such as `RELIAMQ_WORKER__LEASE` for `worker`, `lease`."""
     return PREFIX + DELIMITER.join(path).upper()
 
 
-def nearest(name: str, known: Collection[str]) -> str:
-    """Return the end of an error about an unknown name: the known name that was probably meant, or all known names."""
-    ends = {one.removeprefix(PREFIX): one for one in known}  # with the common prefix all names would look alike
-    close = get_close_matches(name.removeprefix(PREFIX), sorted(ends), n=1, cutoff=0.75)
-    return f"; did you mean {ends[close[0]]}?" if close else f"; there are {', '.join(sorted(known))}"
+def suggest_name(name: str, known: Collection[str]) -> str:
+    """Return the suffix of an error about an unknown name: the closest known name, or else all known names."""
+    # With their common prefix, all names would look similar
+    by_suffix = {candidate.removeprefix(PREFIX): candidate for candidate in known}
+    matches = get_close_matches(name.removeprefix(PREFIX), sorted(by_suffix), n=1, cutoff=0.75)
+    if matches:
+        return f"; did you mean {by_suffix[matches[0]]}?"
+    return f"; valid names are {', '.join(sorted(known))}"
 
 
 def _sections(settings: type[BaseSettings]) -> dict[str, list[str]]:
-    """Return the variable of each section, such as `RELIAMQ_WORKER`, with the variables of the settings in it."""
-    found = {variable("backends"): [variable("backends", "embedded", "max_bytes")]}
-    found[variable("brokers")] = [variable("brokers", "legacy")]
+    """Map the variable of each section, such as `RELIAMQ_WORKER`, to the variables of its settings."""
+    # These two sections have no fixed fields, so each lists an example
+    found = {
+        variable_name("backends"): [variable_name("backends", "embedded", "max_bytes")],
+        variable_name("brokers"): [variable_name("brokers", "legacy")],
+    }
     for name, field in settings.model_fields.items():
         if isinstance(field.annotation, type) and issubclass(field.annotation, BaseModel):
-            found[variable(name)] = [variable(name, inner) for inner in field.annotation.model_fields]
+            found[variable_name(name)] = [variable_name(name, inner) for inner in field.annotation.model_fields]
     return found
 
 
-def _is_object(text: str) -> bool:
+def _is_json_object(text: str) -> bool:
     try:
         return isinstance(json.loads(text), dict)
     except ValueError:

@@ -1,6 +1,6 @@
-"""Shows what reliamq does: metrics, health, traces, and log lines that name their message.
+"""Observability: metrics, health checks, tracing, and log records with message context.
 
-Nothing here loads OpenTelemetry or the Prometheus client until somebody uses them.
+OpenTelemetry and the Prometheus client are imported only if the application uses them.
 """
 
 from reliamq.telemetry.health import Health

@@ -45,12 +45,12 @@ def format_traceback(error: BaseException, frames: TracebackType | None) -> str:
 
 def _format_chain(error: BaseException, frames: TracebackType | None, *, seen: set[int], depth: int) -> Iterator[str]:
     seen.add(id(error))
-    sections = ["".join(_format_one(error, frames, seen=seen, depth=depth))]
+    sections = ["".join(_format_exception(error, frames, seen=seen, depth=depth))]
 
     while (earlier := _earlier_exception(error)) is not None and id(earlier) not in seen:
         seen.add(id(earlier))
         sections.append(CAUSE if earlier is error.__cause__ else CONTEXT)
-        sections.append("".join(_format_one(earlier, earlier.__traceback__, seen=seen, depth=depth)))
+        sections.append("".join(_format_exception(earlier, earlier.__traceback__, seen=seen, depth=depth)))
         error = earlier
 
     return reversed(sections)
@@ -62,7 +62,9 @@ def _earlier_exception(error: BaseException) -> BaseException | None:
     return error.__context__
 
 
-def _format_one(error: BaseException, frames: TracebackType | None, *, seen: set[int], depth: int) -> Iterator[str]:
+def _format_exception(
+    error: BaseException, frames: TracebackType | None, *, seen: set[int], depth: int
+) -> Iterator[str]:
     if frames is not None:
         yield "Traceback (most recent call last):\n"
         yield visible("".join(traceback.format_tb(frames)), keep="\n\t")
@@ -90,8 +92,8 @@ def _text_of(error: BaseException) -> str:
 
     try:
         return _sanitize(str(error))
-    except Exception as fault:  # the exception class of a user may have a broken __str__
-        return f"(its text cannot be had: {type(fault).__qualname__})"
+    except Exception as failure:  # the exception class of a user may have a broken __str__
+        return f"(str() failed with {type(failure).__qualname__})"
 
 
 def _sanitize(text: str) -> str:

@@ -1,7 +1,7 @@
-"""Judges whether a process is live, and whether its work gets done.
+"""Liveness and readiness.
 
-*Live* requires only what a restart can restore: an event loop that runs, and no hung threads that block the worker.
-*Ready* also requires progress.
+*Liveness* covers only what a restart can fix: the event loop runs, and no hung threads block the worker.
+*Readiness* also requires progress.
 """
 
 from __future__ import annotations
@@ -14,20 +14,23 @@ from math import inf
 __all__ = ["BEAT_SECONDS", "SILENT_SECONDS", "STUCK_SECONDS", "Health", "Pulse"]
 
 BEAT_SECONDS = 1.0
+"""The interval between the heartbeats of the event loop."""
 SILENT_SECONDS = 10.0
-"""An event loop that has not run for this many seconds counts as dead."""
+"""Liveness fails after this many seconds without a heartbeat."""
 STUCK_SECONDS = 30.0
-"""A busy part is not ready after this many seconds without progress.  A worker adds its longest handler timeout."""
+"""A busy component is not ready after this many seconds without progress. A worker adds its longest handler timeout."""
 IDLE_SECONDS = 10.0
-"""After this many seconds without work a part counts as idle, and the time without progress starts again from zero."""
+"""A component is idle after this many seconds without work, which resets its time without progress."""
 
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """Describes whether an application is live and ready.
+    """The liveness and readiness of an application.
 
-    not_live, not_ready: a sentence for each reason why the application is not live, or not ready.
-    started: whether a worker or a relay is running.  Until then, a blocked event loop counts as a slow start.
+    Attributes:
+        not_live: The reasons why the application is not live.
+        not_ready: The reasons why the application is not ready.
+        started: Whether a worker or a relay is running. Until then, a blocked event loop counts as a slow start.
     """
 
     not_live: tuple[str, ...] = ()
@@ -36,56 +39,64 @@ class Health:
 
     @property
     def live(self) -> bool:
-        """False if the event loop is blocked, or hung threads block the worker.  Restart the process then."""
+        """False if the event loop is blocked, or hung threads block the worker. The process then needs a restart."""
         return not self.not_live
 
     @property
     def ready(self) -> bool:
-        """True if everything has started, the broker answers, all groups are joined, and work makes progress."""
+        """True if startup is complete, the broker responds, all groups are joined, and work makes progress."""
         return not self.not_ready
 
 
 class Pulse:
-    """Notes whether one part of an application, such as a member of a group or a relay, gets its work done.
+    """Tracks the health and progress of one component, such as a consumer or a relay.
 
-    patience: how many seconds the part may have work without finishing any.
-    trouble: why the part cannot work now, or None.  The text quotes no error, because anybody may read it in a probe.
-    ended: a text saying that the part is stopping or has stopped, or None.  It takes precedence over `trouble`.
-    not_live: why only a restart of the process lets the part work again, or None.
+    Args:
+        label: The name of the component in health messages.
+        stall_timeout: How many seconds the component may have pending work without making progress.
+        trouble: The initial value of that attribute.
+
+    Attributes:
+        trouble: Why the component cannot work now, or None. It must not quote errors, as probes are unauthenticated.
+        ended: A message that the component is stopping or has stopped, or None. It takes precedence over `trouble`.
+        not_live: Why the component cannot recover without a restart of the process, or None.
     """
 
-    def __init__(self, label: str, patience: float = STUCK_SECONDS, trouble: str = "it is starting") -> None:
-        self.label, self._patience = label, patience
+    def __init__(self, label: str, stall_timeout: float = STUCK_SECONDS, trouble: str = "it is starting") -> None:
+        self.label = label
         self.trouble: str | None = trouble
         self.ended: str | None = None
         self.not_live: str | None = None
-        self._since = self._busy_at = -inf
+        self._stall_timeout = stall_timeout
+        self._active_at = -inf
+        self._busy_at = -inf
 
     @property
     def active_at(self) -> float:
-        """When this part last finished work or stopped being idle, in monotonic seconds."""
-        return self._since
+        """When the component last made progress or stopped being idle, in seconds on the monotonic clock."""
+        return self._active_at
 
     @property
     def is_stalled(self) -> bool:
-        """True if this part has work, and has finished none for longer than it may."""
-        return time.monotonic() - self._busy_at <= IDLE_SECONDS and self._busy_at - self._since > self._patience
+        """True if the component has pending work and has made no progress within its stall timeout."""
+        is_busy = time.monotonic() - self._busy_at <= IDLE_SECONDS
+        return is_busy and self._busy_at - self._active_at > self._stall_timeout
 
     def has_work(self) -> None:
-        """Note that this part has work.  Call this every few seconds while work remains."""
+        """Record that work is pending. Call this every few seconds while work remains."""
         now = time.monotonic()
         if now - self._busy_at > IDLE_SECONDS:
-            self._since = now
+            self._active_at = now
         self._busy_at = now
 
     def made_progress(self) -> None:
-        """Note that some work was finished."""
-        self._since = time.monotonic()
+        """Record that some work was completed."""
+        self._active_at = time.monotonic()
 
     def why_not_ready(self) -> Iterator[str]:
-        """Yield a sentence if this part cannot work, or gets nothing done."""
+        """Yield the reason why the component is not ready, if there is one."""
         now = time.monotonic()
-        if why := self.ended or self.trouble:
-            yield f"{self.label}: {why}"
+        if reason := self.ended or self.trouble:
+            yield f"{self.label}: {reason}"
         elif self.is_stalled:
-            yield f"{self.label}: messages wait, and none was finished for {now - self._since:.0f} s"
+            yield f"{self.label}: messages are pending, but none was finished for {now - self._active_at:.0f} s"

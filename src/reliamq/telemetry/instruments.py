@@ -1,4 +1,4 @@
-"""Hands the numbers of this process to OpenTelemetry's API."""
+"""Exports the metrics registry through OpenTelemetry instruments."""
 
 from __future__ import annotations
 
@@ -11,16 +11,18 @@ from opentelemetry.metrics import CallbackOptions, Histogram, Observation, get_m
 from reliamq.telemetry.names import METRICS, Metric
 from reliamq.telemetry.registry import Labels, tally
 
-__all__ = ["connect_once"]
+__all__ = ["register_instruments"]
 
-MOST_RECORDED = 100
-"""A histogram of the SDK needs one call per value, so it gets at most this many evenly spaced values of each batch."""
+MAX_SAMPLES = 100
+"""An SDK histogram needs one call per value, so it receives at most this many evenly spaced values of each batch."""
 
 
 @cache
-def connect_once() -> None:
-    """Make an instrument for each metric."""
-    meter, histograms = get_meter("reliamq", version("reliamq")), dict[str, Histogram]()
+def register_instruments() -> None:
+    """Create an instrument for each metric, and enable the collection of metrics."""
+    meter = get_meter("reliamq", version("reliamq"))
+    histograms: dict[str, Histogram] = {}
+
     for name, metric in METRICS.items():
         if metric.kind == "histogram":
             histograms[name] = meter.create_histogram(
@@ -30,14 +32,18 @@ def connect_once() -> None:
             meter.create_observable_counter(name, [partial(_observations, name)], metric.unit, metric.description)
         else:
             meter.create_observable_gauge(name, [partial(_observations, name)], metric.unit, metric.description)
-    tally.wanted, tally.record = True, partial(_record, histograms)
+
+    tally.wanted = True
+    tally.on_observe = partial(_record, histograms)
 
 
-def _observations(wanted: str, _options: CallbackOptions) -> Iterator[Observation]:
-    return (Observation(values[0], dict(labels)) for (name, labels), values in tally.read().items() if name == wanted)
+def _observations(metric_name: str, _options: CallbackOptions) -> Iterator[Observation]:
+    series = tally.read().items()
+    return (Observation(values[0], dict(labels)) for (name, labels), values in series if name == metric_name)
 
 
 def _record(histograms: Mapping[str, Histogram], metric: Metric, labels: Labels, ordered: Sequence[float]) -> None:
-    attributes, count = dict(labels), min(len(ordered), MOST_RECORDED)
+    attributes = dict(labels)
+    count = min(len(ordered), MAX_SAMPLES)
     for step in range(count):
         histograms[metric.name].record(ordered[(2 * step + 1) * len(ordered) // (2 * count)], attributes)

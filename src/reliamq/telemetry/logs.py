@@ -1,4 +1,4 @@
-"""Adds the current message's id, topic and other fields to log lines, and keeps a message from forging such lines."""
+"""Adds the context of the current message to log records, and prevents log injection through message content."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from reliamq.telemetry.traceparent import trace_id_of
 __all__ = ["JsonFormatter", "MessageFilter", "TextFormatter", "enable_loggers", "handling"]
 
 handling: ContextVar[Delivery | None] = ContextVar("reliamq.handling", default=None)
-"""Holds the delivery of the running attempt.  Tasks that a handler starts inherit it, as do `to_thread` threads."""
+"""The delivery of the running attempt. Tasks that a handler starts inherit it, as do `to_thread` threads."""
 FIELDS = ("message_id", "topic", "group", "attempt", "trace_id")
-_OF_LOGGING = {*vars(logging.makeLogRecord({})), "message", "asctime"}
+_BUILT_IN = {*vars(logging.makeLogRecord({})), "message", "asctime"}
 LOGGER_NAMES = (
     "reliamq",
     "reliamq.app",
@@ -55,7 +55,7 @@ def _sanitize_record(record: logging.LogRecord) -> bool:
     """Escape control characters in a record of reliamq, so that it is safe with any formatter."""
     try:
         text = record.getMessage()
-    except Exception:  # the logging handler meets the same error, and reports it
+    except Exception:  # the logging handler will hit the same error, and report it
         return True
 
     if not text.isprintable():
@@ -87,29 +87,31 @@ def enable_loggers() -> None:
 
 
 class MessageFilter(logging.Filter):
-    """Gives log records the attributes `message_id`, `topic`, `group`, `attempt` and `trace_id`.
+    """Adds the attributes `message_id`, `topic`, `group`, `attempt` and `trace_id` to log records.
 
-    Add the filter to a `logging.Handler`.  It drops no record.  Outside a message handler the attributes are None,
-    except that `trace_id` names the current trace, if any.  An attribute that was set with `extra=` is not changed.
+    Attach the filter to a `logging.Handler`. It never drops a record. Outside a message handler the attributes are
+    None, except that `trace_id` identifies the current trace, if any. Attributes set with `extra=` are not changed.
     """
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Add the attributes to a record, and return True."""
-        for name, value in zip(FIELDS, _values(), strict=True):
+        for name, value in zip(FIELDS, _field_values(), strict=True):
             vars(record).setdefault(name, value)
         return True
 
 
-def _values() -> tuple[object, ...]:
-    delivery, trace_id = handling.get(), None if otel.spans is None else otel.spans.trace_id()
+def _field_values() -> tuple[object, ...]:
+    delivery = handling.get()
+    trace_id = None if otel.spans is None else otel.spans.trace_id()
     if delivery is None:
         return None, None, None, None, trace_id
+
     message = delivery.message
     return message.id, message.topic, delivery.group, delivery.attempt, trace_id or trace_id_of(message)
 
 
 class TextFormatter(logging.Formatter):
-    """Writes a record's time, level, logger and text, followed by the fields of `MessageFilter` in brackets.
+    """Formats a record as time, level, logger and text, followed by the fields of `MessageFilter` in brackets.
 
     Line breaks and other control characters in the text of a record or of an exception are escaped.
     """
@@ -126,16 +128,16 @@ class TextFormatter(logging.Formatter):
     def formatMessage(self, record: logging.LogRecord) -> str:  # noqa: N802  # the name in the standard library
         """Return the line of a record, without its traceback."""
         values = {name: str(value) for name in FIELDS if (value := vars(record).get(name)) is not None}
-        # Another program may have put a line break into an id
-        about = " ".join(f"{name}={text if text.isprintable() else repr(text)}" for name, text in values.items())
-        return visible(super().formatMessage(record), keep="\t") + (f" [{about}]" if about else "")
+        # An external producer may have put a line break into an id
+        fields = " ".join(f"{name}={text if text.isprintable() else repr(text)}" for name, text in values.items())
+        return visible(super().formatMessage(record), keep="\t") + (f" [{fields}]" if fields else "")
 
 
 class JsonFormatter(logging.Formatter):
-    """Writes a record as one line of JSON.
+    """Formats a record as one line of JSON.
 
-    The line has `time`, `level`, `logger`, `pid` and `message`, and any traceback as `exception`.  It also
-    has each attribute that `MessageFilter` or `extra=` has added, unless the value is None.
+    The object has `time`, `level`, `logger`, `pid` and `message`, and any traceback as `exception`. It also has each
+    attribute that `MessageFilter` or `extra=` has added, unless the value is None.
     """
 
     def format(self, record: logging.LogRecord) -> str:
@@ -147,14 +149,15 @@ class JsonFormatter(logging.Formatter):
             "pid": record.process,
             "message": record.getMessage(),
         }
-        added = {name: value for name, value in vars(record).items() if name not in _OF_LOGGING and name not in line}
+
+        added = {name: value for name, value in vars(record).items() if name not in _BUILT_IN and name not in line}
         added["exception"] = _exception_text(record)
         added["stack"] = record.stack_info
         return json.dumps(line | {name: _for_json(value) for name, value in added.items() if value is not None})
 
 
 def _for_json(value: object) -> object:
-    """Return a value in a form that JSON can hold, so that NaN or an unsupported key does not lose the log line."""
+    """Return a JSON-safe form of a value, so that NaN or an unsupported key does not lose the log line."""
     try:
         return json.loads(json.dumps(value, default=str, allow_nan=False))
     except (TypeError, ValueError):

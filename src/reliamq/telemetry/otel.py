@@ -1,4 +1,4 @@
-"""Finds out whether the application has set up an OpenTelemetry SDK, without loading OpenTelemetry if it has not."""
+"""Detects whether the application has configured an OpenTelemetry SDK, without importing OpenTelemetry otherwise."""
 
 from __future__ import annotations
 
@@ -16,17 +16,17 @@ if TYPE_CHECKING:
 __all__ = ["find_metrics", "find_spans", "quiet", "spans", "with_trace"]
 
 logger = logging.getLogger("reliamq")
-OLDEST = (1, 30)
-OUTBOX = "reliamq"
-"""The span of adding a message to the outbox names this messaging system, because only the relay knows the broker."""
+MIN_VERSION = (1, 30)
+OUTBOX_SYSTEM = "reliamq"
+"""The messaging system of the span for adding a message to the outbox. Only the relay knows the actual broker."""
 spans: Spans | None = None
-"""Holds the result of `find_spans`, for code that runs for each message and cannot afford the call."""
+"""The cached result of `find_spans`, for per-message code that cannot afford the call."""
 
 
 def find_spans() -> Spans | None:
-    """Return the object that makes spans, or None if no SDK for traces is set up."""
+    """Return the span factory, or None if no tracing SDK is configured."""
     global spans
-    if spans is None and _is_set_up("opentelemetry.trace", "get_tracer_provider"):
+    if spans is None and _is_configured("opentelemetry.trace", "get_tracer_provider"):
         from reliamq.telemetry.spans import Spans
 
         spans = Spans()
@@ -34,31 +34,32 @@ def find_spans() -> Spans | None:
 
 
 def quiet() -> AbstractContextManager[None]:
-    """Return a context manager in which instrumented clients make no spans, because an idle relay polls all day."""
+    """Return a context manager that suppresses the spans of instrumented clients, which polling would flood."""
     found = find_spans()
     return nullcontext() if found is None else found.quiet()
 
 
-def with_trace(message: Message, most_bytes: int) -> Message:
-    """Return a new outbox message with the current trace added, if the message then still fits in `most_bytes`."""
+def with_trace(message: Message, max_bytes: int) -> Message:
+    """Add the current trace context to a new outbox message, unless it would then exceed `max_bytes`."""
     found = find_spans()
-    if found is not None and (span := found.begin("create", message, OUTBOX, most_bytes)) is not None:
+    if found is not None and (span := found.begin("create", message, OUTBOX_SYSTEM, max_bytes)) is not None:
         span.end()
     return message
 
 
 def find_metrics() -> bool:
-    """Return whether an SDK for metrics is set up.  If so, the SDK gets the numbers of this process from now on."""
-    if not _is_set_up("opentelemetry.metrics", "get_meter_provider"):
+    """Return whether a metrics SDK is configured. If so, start exporting this process's metrics through it."""
+    if not _is_configured("opentelemetry.metrics", "get_meter_provider"):
         return False
-    from reliamq.telemetry.instruments import connect_once
 
-    connect_once()
+    from reliamq.telemetry.instruments import register_instruments
+
+    register_instruments()
     return True
 
 
-def _is_set_up(module: str, getter: str) -> bool:
-    """Return whether this module of OpenTelemetry's API is loaded, is new enough, and has the provider of an SDK."""
+def _is_configured(module: str, getter: str) -> bool:
+    """Return whether an OpenTelemetry API module is imported, is recent enough, and has an SDK's provider."""
     get_provider = getattr(sys.modules.get(module), getter, None)
     return get_provider is not None and not type(get_provider()).__module__.startswith(module) and _is_new_enough()
 
@@ -67,7 +68,12 @@ def _is_set_up(module: str, getter: str) -> bool:
 def _is_new_enough() -> bool:
     from opentelemetry.version import __version__
 
-    if tuple(map(int, __version__.split(".")[:2])) >= OLDEST:
+    if tuple(map(int, __version__.split(".")[:2])) >= MIN_VERSION:
         return True
-    logger.warning("no traces and metrics of reliamq: opentelemetry-api is %s, and must be %d.%d", __version__, *OLDEST)
+
+    logger.warning(
+        "traces and metrics are disabled: opentelemetry-api is %s, and must be %d.%d or newer",
+        __version__,
+        *MIN_VERSION,
+    )
     return False

@@ -1,4 +1,4 @@
-"""Builds the pages that probes and Prometheus request, independently of the web server that serves them."""
+"""The health and metrics endpoints, independent of the web server that serves them."""
 
 from __future__ import annotations
 
@@ -11,26 +11,33 @@ __all__ = ["Page", "Pages", "answer", "health_pages", "metrics_pages"]
 
 
 class Page(NamedTuple):
+    """An HTTP response."""
+
     status: int
     body: bytes
     content_type: str = "text/plain; charset=utf-8"
 
 
 Pages = Mapping[str, Callable[[], Page]]
-"""Maps each path to the function that makes its page."""
+"""Maps each path to the function that renders its response."""
 
 
 def health_pages(health: Callable[[], Health]) -> Pages:
-    """Return `/livez` and `/readyz`, which answer 200 and `ok`, or 503 and a line for each reason."""
+    """Return `/livez` and `/readyz`, which respond with 200 and `ok`, or with 503 and one line per reason."""
 
-    def verdict(reasons: tuple[str, ...]) -> Page:
-        return Page(503 if reasons else 200, "".join(f"{line}\n" for line in reasons or ["ok"]).encode())
+    def render(reasons: tuple[str, ...]) -> Page:
+        body = "".join(f"{line}\n" for line in reasons or ["ok"])
+        return Page(503 if reasons else 200, body.encode())
 
-    return {"/livez": lambda: verdict(health().not_live), "/readyz": lambda: verdict(health().not_ready)}
+    return {"/livez": lambda: render(health().not_live), "/readyz": lambda: render(health().not_ready)}
 
 
 def metrics_pages() -> Pages:
-    """Return `/metrics`, and start counting.  Raises ConfigurationError if the extra `prometheus` is missing."""
+    """Return `/metrics`, and enable the collection of metrics.
+
+    Raises:
+        ConfigurationError: The extra `prometheus` is not installed.
+    """
     from reliamq.telemetry import prometheus
 
     collector = prometheus.ReliamqCollector()
@@ -38,8 +45,9 @@ def metrics_pages() -> Pages:
 
 
 def answer(pages: Pages, method: str, path: str) -> Page:
-    """Return the answer to a request.  `path` must not include the query string."""
+    """Return the response to a request. `path` must not include the query string."""
     if method not in ("GET", "HEAD"):
-        return Page(405, b"only GET\n")
+        return Page(405, b"only GET and HEAD are allowed\n")
+
     page = pages.get(path.removesuffix("/"))
-    return page() if page else Page(404, f"there are: {', '.join(pages)}\n".encode())
+    return page() if page else Page(404, f"not found; available paths: {', '.join(pages)}\n".encode())

@@ -1,4 +1,4 @@
-"""Writes the numbers of this process as the page that Prometheus scrapes."""
+"""Exports the metrics registry in the Prometheus text format."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ try:
     from prometheus_client.registry import Collector
 except ImportError as error:
     raise ConfigurationError(
-        "the page for Prometheus needs its client; install it with: pip install 'reliamq[prometheus]'"
+        "Prometheus metrics require prometheus-client; install it with: pip install 'reliamq[prometheus]'"
     ) from error
 
 __all__ = ["CONTENT_TYPE", "ReliamqCollector", "page"]
@@ -22,7 +22,7 @@ CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 
 class ReliamqCollector(Collector):
-    """Gives reliamq's metrics to a `prometheus_client` registry.  Create the collector before opening the app."""
+    """Exposes reliamq's metrics to a `prometheus_client` registry. Create it before opening the application."""
 
     def __init__(self) -> None:
         tally.wanted = True
@@ -31,19 +31,22 @@ class ReliamqCollector(Collector):
         """Yield each metric that has a value."""
         families: dict[str, Family] = {}
         for (name, labels), values in sorted(tally.read().items()):
-            metric, named = METRICS[name], {label.replace(".", "_"): value for label, value in labels}
-            short = metric.in_prometheus.removesuffix("_total")
-            family = families.setdefault(name, Family(short, metric.description, metric.kind))
+            metric = METRICS[name]
+            sample_labels = {label.replace(".", "_"): value for label, value in labels}
+            family_name = metric.in_prometheus.removesuffix("_total")
+            family = families.setdefault(name, Family(family_name, metric.description, metric.kind))
+
             if metric.kind == "histogram":
                 for bound, count in zip([*map(str, metric.buckets), "+Inf"], values, strict=False):
-                    family.add_sample(f"{short}_bucket", named | {"le": bound}, count)
-                family.add_sample(f"{short}_count", named, values[-2])
-                family.add_sample(f"{short}_sum", named, values[-1])
+                    family.add_sample(f"{family_name}_bucket", sample_labels | {"le": bound}, count)
+                family.add_sample(f"{family_name}_count", sample_labels, values[-2])
+                family.add_sample(f"{family_name}_sum", sample_labels, values[-1])
             else:
-                family.add_sample(metric.in_prometheus, named, values[0])
+                family.add_sample(metric.in_prometheus, sample_labels, values[0])
+
         yield from families.values()
 
 
 def page(collector: ReliamqCollector) -> bytes:
-    """Return the page with all metrics."""
+    """Render all metrics in the text format."""
     return generate_latest(collector)

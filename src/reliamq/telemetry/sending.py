@@ -1,4 +1,4 @@
-"""Counts what a backend's publisher sends, and makes the spans of a relay."""
+"""Metrics for published batches, and tracing for the relay's publisher."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ _TOPIC = attrgetter("topic")
 
 
 def traced(publisher: Publisher, system: str, *, continues: bool) -> Publisher:
-    """Wrap a relay's publisher so that it makes a span for each traced message.  Without an SDK, return it as it is."""
+    """Wrap a relay's publisher to create a span per traced message. Without an SDK, return it unchanged."""
     spans = find_spans()
-    return publisher if spans is None else _Tracing(publisher, spans, system, continues)
+    return publisher if spans is None else _TracingPublisher(publisher, spans, system, continues)
 
 
 class SendMetrics:
@@ -47,21 +47,25 @@ class SendMetrics:
         tally.observe(names.SEND_TIME, labels if failure is None else (*labels, (names.ERROR, failure)), [seconds])
 
         for kind, number in counts.items():
-            if number or topic not in self._topics:
+            if number or topic not in self._topics:  # a topic's first batch creates the series of all outcomes
                 error = ((names.ERROR, ERRORS[kind]),) if kind in ERRORS else ()
                 tally.count(names.SENT, (*labels, (names.OUTCOME, OUTCOMES[kind]), *error), number)
         self._topics.add(topic)
 
 
-class _Tracing:
-    """Passes a relay's batches on to a publisher, and makes a span for each message that is in a sampled trace."""
+class _TracingPublisher:
+    """Wraps a relay's publisher, and creates a span for each message in a sampled trace."""
 
     def __init__(self, publisher: Publisher, spans: Spans, system: str, continues: bool) -> None:
-        self._publisher, self._spans, self._system, self._continues = publisher, spans, system, continues
-        self.route, self.gathering_rounds = publisher.route, publisher.gathering_rounds
+        self._publisher = publisher
+        self._spans = spans
+        self._system = system
+        self._continues = continues
+        self.route = publisher.route
+        self.gathering_rounds = publisher.gathering_rounds
 
     async def send(self, batch: Sequence[Message], *, deadline: float, chained: bool = False) -> Sequence[Outcome]:
-        started = [self._spans.relay(one, self._system, continues=self._continues) for one in batch]
+        started = [self._spans.relay(message, self._system, continues=self._continues) for message in batch]
         outcomes: Sequence[Outcome] = ()
         try:
             outcomes = await self._publisher.send(batch, deadline=deadline, chained=chained)

@@ -148,9 +148,9 @@ def test_brokers_come_from_the_environment_and_the_file_and_show_no_secret(
 @pytest.mark.parametrize(
     ("brokers", "said"),
     [
-        ({"a": "ada:hunter2@host"}, "'brokers.a' in code is no URL"),
+        ({"a": "ada:hunter2@host"}, "'brokers.a' in code is not a URL"),
         ({"a": 5}, "'brokers.a' in code must be text"),
-        ({"default": "memory://"}, "stands for the setting 'broker'"),
+        ({"default": "memory://"}, "is reserved for the setting 'broker'"),
         ({"Old-One": "memory://"}, "has 'Old-One' as a name"),
         ({"redis://ada:hunter2@host": "memory://"}, "has a URL as a name"),
         ({"redis://ada:hunter2@host": "legacy"}, "has a URL as a name"),

@@ -182,7 +182,7 @@ async def test_a_worker_whose_messages_all_fail_is_not_ready_until_one_succeeds(
                 while app.health().ready:
                     await jobs.publish(Job(number=1))
                     await anyio.sleep(0.2)
-            assert "messages wait, and none was finished for" in (await client.get("/readyz")).text
+            assert "messages are pending, but none was finished for" in (await client.get("/readyz")).text
             assert (await client.get("/livez/")).status_code == 200
             failing.clear()
             await jobs.publish(Job(number=2))

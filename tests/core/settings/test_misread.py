@@ -87,8 +87,8 @@ def test_a_line_that_the_environment_overrides_needs_no_value(line: str, monkeyp
         ('"6M"', "write 6m for minutes"),
         ('"30:00"', "write hours:minutes:seconds"),
         ('"1 day, 30:00"', "write hours:minutes:seconds"),
-        ("true", "must be a length of time"),
-        ("false", "must be a length of time"),
+        ("true", "must be a duration"),
+        ("false", "must be a duration"),
     ],
 )
 def test_an_ambiguous_duration_is_refused(value: str, advice: str) -> None:

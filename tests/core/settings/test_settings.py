@@ -69,9 +69,12 @@ def test_a_backends_section_is_kept_for_the_backend(folder: Path) -> None:
     [
         ("broker = [", "reliamq.toml: not valid TOML"),
         ('brokr = "memory://a"', "setting 'brokr' in reliamq.toml is unknown; did you mean broker?"),
-        ('colour = "red"', "setting 'colour' in reliamq.toml is unknown; there are backends, broker, brokers, "),
-        ('broker = "localhost"', "setting 'broker' in reliamq.toml is no URL; write something like embedded:///app.db"),
-        ('leases = "localhost"', "setting 'leases' in reliamq.toml is no URL; write something like redis://host"),
+        ('colour = "red"', "setting 'colour' in reliamq.toml is unknown; valid names are backends, broker, brokers, "),
+        (
+            'broker = "localhost"',
+            "setting 'broker' in reliamq.toml is not a URL; write something like embedded:///app.db",
+        ),
+        ('leases = "localhost"', "setting 'leases' in reliamq.toml is not a URL; write something like redis://host"),
         ("broker = 3", "setting 'broker' in reliamq.toml must be text"),
         ("[worker]\nprefetch = 0", "setting 'worker.prefetch' in reliamq.toml must be at least 1"),
         ('[worker]\nprefetch = "many"', "setting 'worker.prefetch' in reliamq.toml must be a whole number"),
@@ -84,14 +87,14 @@ def test_a_backends_section_is_kept_for_the_backend(folder: Path) -> None:
             "setting 'durability' in reliamq.toml must be one of development, fsynced, replicated",
         ),
         ("durability = 1", "must be one of development, fsynced, replicated, not int 1"),
-        ('[relay]\npoll = "soon"', "setting 'relay.poll' in reliamq.toml must be a length of time, such as 500ms, 30s"),
-        ('[worker]\nlease = "9999999999999d"', "must be a length of time"),
+        ('[relay]\npoll = "soon"', "setting 'relay.poll' in reliamq.toml must be a duration, such as 500ms, 30s"),
+        ('[worker]\nlease = "9999999999999d"', "must be a duration"),
         ("[worker]\nlease = 0", "setting 'worker.lease' in reliamq.toml must be at least 100 ms"),
         ("[relay]\nlease = 0.1", "setting 'relay.lease' in reliamq.toml must be at least 500 ms"),
         ("[outbox]\nkeep = 1000000000", "setting 'outbox.keep' in reliamq.toml must be at most 3650 days"),
         (
             '[outbox]\nkeep = "for ever"',
-            "setting 'outbox.keep' in reliamq.toml must be a length of time, such as 500ms",
+            "setting 'outbox.keep' in reliamq.toml must be a duration, such as 500ms",
         ),
         ("[outbox]\nkept = 3", "setting 'outbox.kept' in reliamq.toml is unknown; did you mean keep?"),
         ("[worker]\nlease = 30000000", "setting 'worker.lease' in reliamq.toml must be at most 1 day"),
@@ -108,19 +111,23 @@ def test_a_wrong_setting_names_its_field_or_file(folder: Path, text: str, said: 
 @pytest.mark.parametrize(
     ("name", "value", "said"),
     [
-        ("RELIAMQ_BROKR", "memory://a", "RELIAMQ_BROKR in {} is no setting; did you mean RELIAMQ_BROKER?"),
-        ("RELIAMQ_WORKER_LEASE", "9s", "RELIAMQ_WORKER_LEASE in {} is no setting; did you mean RELIAMQ_WORKER__LEASE?"),
-        ("reliamq_worker__leese", "9s", "RELIAMQ_WORKER__LEESE in {} is no setting; did you mean RELIAMQ_WORKER__L"),
-        ("RELIAMQ_XYZ", "9", "RELIAMQ_XYZ in {} is no setting; there are RELIAMQ_BACKENDS, "),
+        ("RELIAMQ_BROKR", "memory://a", "RELIAMQ_BROKR in {} is not a setting; did you mean RELIAMQ_BROKER?"),
+        (
+            "RELIAMQ_WORKER_LEASE",
+            "9s",
+            "RELIAMQ_WORKER_LEASE in {} is not a setting; did you mean RELIAMQ_WORKER__LEASE?",
+        ),
+        ("reliamq_worker__leese", "9s", "RELIAMQ_WORKER__LEESE in {} is not a setting; did you mean RELIAMQ_WORKER__L"),
+        ("RELIAMQ_XYZ", "9", "RELIAMQ_XYZ in {} is not a setting; valid names are RELIAMQ_BACKENDS, "),
         (
             "RELIAMQ_WORKER",
             "x",
-            "RELIAMQ_WORKER in {} is a section; set its fields one by one, such as RELIAMQ_WORKER__L",
+            "RELIAMQ_WORKER in {} is a section; set its fields individually, such as RELIAMQ_WORKER__L",
         ),
         (
             "RELIAMQ_BACKENDS",
             "x",
-            "is a section; set its fields one by one, such as RELIAMQ_BACKENDS__EMBEDDED__MAX_BYTES",
+            "is a section; set its fields individually, such as RELIAMQ_BACKENDS__EMBEDDED__MAX_BYTES",
         ),
         ("RELIAMQ_BACKENDS__EMBEDDED", "x", "setting RELIAMQ_BACKENDS__EMBEDDED in {} is a section"),
         ("RELIAMQ_WORKER__PREFETCH", "x", "setting RELIAMQ_WORKER__PREFETCH in {} must be a whole number"),
@@ -189,9 +196,9 @@ def test_several_wrong_settings_are_told_together(folder: Path, monkeypatch: pyt
 def test_settings_made_in_code_are_refused_in_the_same_words() -> None:
     with pytest.raises(ConfigurationError, match=r"setting 'brokr' in code is unknown; did you mean broker\?"):
         Settings(brokr="memory://a")  # type: ignore[call-arg]
-    with pytest.raises(ConfigurationError, match="setting 'lease' in code must be a length of time"):
+    with pytest.raises(ConfigurationError, match="setting 'lease' in code must be a duration"):
         WorkerSettings(lease="soon")  # type: ignore[arg-type]
-    with pytest.raises(ConfigurationError, match=r"setting 'worker\.lease' in code must be a length of time"):
+    with pytest.raises(ConfigurationError, match=r"setting 'worker\.lease' in code must be a duration"):
         Settings(worker={"lease": "soon"})  # type: ignore[arg-type]
 
 
@@ -230,7 +237,7 @@ def test_a_folder_in_the_place_of_the_file_is_refused(folder: Path) -> None:
     """Docker makes one of a mounted file that is missing; all settings would be missed."""
     (folder / "reliamq.toml").mkdir()
 
-    with pytest.raises(ConfigurationError, match=r"reliamq\.toml is no file"):
+    with pytest.raises(ConfigurationError, match=r"reliamq\.toml is not a file"):
         load_settings()
 
 
@@ -265,7 +272,9 @@ def test_broker_and_database_are_not_one_file(folder: Path, broker: str, databas
 
 @pytest.mark.parametrize("database", ["sqlite://", "sqlite:///", "sqlite+aiosqlite:///:memory:", "sqlite://?timeout=3"])
 def test_a_database_in_memory_is_refused_because_each_connection_would_have_another(database: str) -> None:
-    with pytest.raises(ConfigurationError, match=r"'database' in code is in memory.*; write sqlite:///app\.db"):
+    with pytest.raises(
+        ConfigurationError, match=r"'database' in code is in memory.*; use a file, such as sqlite:///app\.db"
+    ):
         Settings(database=database)
 
 

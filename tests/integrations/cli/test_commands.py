@@ -165,7 +165,7 @@ def test_an_id_or_a_name_that_is_not_there_is_named(run: Run, folder: Path, argu
         (["prove", "--database", "not a url"], "not a SQLAlchemy URL"),
         (["prove", "--messages", "-1"], "--messages"),
         (["prove", "--messages", "5", "--input", "x"], "--messages and --input"),
-        (["prove", "--broker", "foo"], "setting 'broker' in code is no URL"),
+        (["prove", "--broker", "foo"], "setting 'broker' in code is not a URL"),
         (["prove", "--report", "."], "Is a directory: '.'"),
         (["prove", "--report", "nofolder/page.html"], "No such file or directory: 'nofolder/page.html'"),
     ],
