@@ -20,10 +20,10 @@ from reliamq.cli.terminal import fail
 from reliamq.proving.bodies import copy_bodies
 from reliamq.proving.brokers import BrokerKiller
 from reliamq.proving.plan import Plan, Rule
-from reliamq.proving.processes import Fleet
+from reliamq.proving.processes import ProcessPool
 from reliamq.proving.proof import Result, prepare, run
 from reliamq.proving.report import write_report
-from reliamq.proving.showing import print_introduction, print_result, progress_shower, result_json
+from reliamq.proving.showing import print_introduction, print_result, progress_reporter, result_json
 
 __all__ = ["exit_code", "prove"]
 
@@ -145,10 +145,10 @@ def prove(
 
 def _run(plan: Plan, brokers: BrokerKiller, console: Console) -> Result:
     live = Live(console=console, refresh_per_second=8, transient=True)
-    with closing(Fleet(plan)) as fleet, live:  # the fleet forks, so it must start before the display's thread
+    with closing(ProcessPool(plan)) as pool, live:  # the pool forks, so it must start before the display's thread
         anyio.run(prepare, plan, brokers)
         print_introduction(plan, console)
-        return run(plan, fleet, brokers, progress_shower(live, plan))
+        return run(plan, pool, brokers, progress_reporter(live, plan))
 
 
 def exit_code(result: Result) -> int:

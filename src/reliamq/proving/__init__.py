@@ -1,4 +1,4 @@
-"""The prover behind `reliamq prove`: it sends orders through reliamq, kills processes, and counts every message.
+"""The crash test behind `reliamq prove`: it sends orders through reliamq, kills processes, and checks every message.
 
-A check that cannot fail proves nothing.  So a rule can be broken on purpose, and the prover must notice it.
+To show that the check can fail, `--break` violates one delivery rule on purpose, and the prover must detect the result.
 """

@@ -1,6 +1,6 @@
-"""Checks and copies the user's own message bodies, which `reliamq prove --input` names.
+"""Validates and copies the message bodies given with `reliamq prove --input`.
 
-The processes read the copy, so the source may be a pipe, and nobody can change the file while they read it.
+The processes read the copy, so the source can be a pipe, and later changes to it do not affect the run.
 """
 
 from __future__ import annotations
@@ -18,15 +18,23 @@ from reliamq.spi import ConfigurationError, DeliveryError, PublishError
 __all__ = ["copy_bodies"]
 
 STDIN = Path("-")
-A_LARGE_NUMBER = 9_999_999
-"""An order with this number has the largest message."""
+LARGE_SEQUENCE_NUMBER = 9_999_999
+"""Used for validation, so that the message is at least as large as it will be in the run."""
 
 
 def copy_bodies(source: Path, copy: Path, *, keys: int) -> int:
-    """Check the message bodies in `source`, one a line, copy them to `copy`, and return how many there are.
+    """Validate message bodies and copy them.
 
-    keys: the number of accounts for bodies that name none.
-    Raises ConfigurationError if the source cannot be read or is empty, and for its first wrong line, which it names.
+    Args:
+        source: A file with one JSON object per line, or `-` for standard input.
+        copy: The file to write.
+        keys: The number of accounts for bodies that specify none.
+
+    Returns:
+        The number of bodies.
+
+    Raises:
+        ConfigurationError: The source is unreadable or empty, or has an invalid line, whose number the error gives.
     """
     count = 0
     try:
@@ -36,12 +44,14 @@ def copy_bodies(source: Path, copy: Path, *, keys: int) -> int:
                     _check(count, line, keys)
                 except ValueError as error:
                     raise ConfigurationError(f"--input {source}, line {number}: {error}") from error
+
                 out.write(line.rstrip(b"\r\n") + b"\n")
                 count += 1
     except OSError as error:
         raise ConfigurationError(f"--input {source}: cannot be read: {error.strerror or error}") from error
+
     if not count:
-        raise ConfigurationError(f"--input {source}: holds no line")
+        raise ConfigurationError(f"--input {source}: contains no message bodies")
     return count
 
 
@@ -53,30 +63,30 @@ def _numbered(lines: Iterable[bytes]) -> Iterator[tuple[int, bytes]]:
 
 
 def _check(order: int, line: bytes, keys: int) -> None:
-    """Raise ValueError if an order with the body in `line` could not be stored, or sent, or decoded by a worker.
-
-    order: its place in the proof, from 0.  keys: how many accounts there are for bodies that name none.
-    """
-    body = _body(line)
+    """Raise `ValueError` if the order with this index and body could not be stored, published or decoded."""
+    body = _parse_body(line)
     account = account_of(order, body, keys)
     if len(account) > MAX_ACCOUNT_CHARACTERS:
         raise ValueError(f"its key has {len(account)} characters, at most {MAX_ACCOUNT_CHARACTERS} can be stored")
     if "\0" in account:
-        raise ValueError("its key holds a NUL character, which a database does not store")
+        raise ValueError("its key contains a NUL character, which databases cannot store")
+
     topic = order_topic("prove")
     try:
-        topic.decode(topic.message(Order(order=order, account=account, amount=1, number=A_LARGE_NUMBER, body=body)))
+        value = Order(order=order, account=account, amount=1, number=LARGE_SEQUENCE_NUMBER, body=body)
+        topic.decode(topic.message(value))
     except (PublishError, DeliveryError, ValueError, RecursionError) as error:
-        raise ValueError(f"can never be placed: {getattr(error, 'detail', error)}") from error
+        raise ValueError(f"cannot be sent as a message: {getattr(error, 'detail', error)}") from error
 
 
-def _body(line: bytes) -> dict[str, Any]:
+def _parse_body(line: bytes) -> dict[str, Any]:
     try:
         body = load_body(line)
     except UnicodeDecodeError as error:
         raise ValueError(f"not valid UTF-8: {error.reason} at byte {error.start + 1}") from error
     except (ValueError, RecursionError) as error:
         raise ValueError(f"not valid JSON: {error}") from error
+
     if not isinstance(body, dict):
         raise ValueError(f"must be a JSON object, not {type(body).__name__}")
     return body

@@ -1,8 +1,11 @@
-"""Kills brokers while a proof runs, one at a time, by a command of the user, and always starts them again.
+"""Kills and restarts brokers during a run, one at a time, through a command that the user provides.
 
-`COMMAND list` prints the names of the brokers, one a line.  `COMMAND kill NAME` kills a broker as a power cut
-would.  `COMMAND start NAME` starts the broker, and returns when it answers and has caught up with the others, because
-a cluster does not promise to survive two missing brokers.  A failed command ends with an exit code that is not 0.
+- `COMMAND list` prints the names of the brokers, one per line.
+- `COMMAND kill NAME` kills a broker abruptly, as a power failure would.
+- `COMMAND start NAME` starts the broker. It must return only when the broker responds and is back in sync, because a
+  cluster is not guaranteed to survive the loss of two brokers.
+
+The command reports failure with a non-zero exit code.
 """
 
 from __future__ import annotations
@@ -18,27 +21,35 @@ from reliamq.spi import ConfigurationError
 
 __all__ = ["BrokerKiller"]
 
-LONGEST_SECONDS = 300.0
-LONGEST_WORDS = 300
+COMMAND_TIMEOUT = 300.0
+MAX_QUOTED_CHARACTERS = 300
 
 
 class BrokerKiller:
-    """Kills brokers one at a time, and starts each again.
+    """Kills brokers one at a time, and restarts each before it kills the next.
 
-    command: the user's command that does this; None: no broker is killed.  seed: for the choice of the brokers.
-    every: seconds between the start of one broker and the next kill.  kills: Unix time and name of each killed broker.
-    Raises ConfigurationError if `COMMAND list` cannot be run, fails, or names no broker.
+    Args:
+        command: The user's command, or None to kill no brokers.
+        every: The seconds between the restart of a broker and the next kill.
+        seed: The seed for choosing brokers.
+
+    Attributes:
+        kills: The Unix time and name of each killed broker.
+
+    Raises:
+        ConfigurationError: `COMMAND list` cannot be run, fails, or lists no brokers.
     """
 
     def __init__(self, command: str | None, *, every: float, seed: int) -> None:
-        self._words = [] if command is None else _words(command)
-        said = "" if command is None else self._run("list")
-        self._names = [line.strip() for line in said.splitlines() if line.strip()]
+        self._argv = [] if command is None else _split_command(command)
+        output = "" if command is None else self._run("list")
+        self._names = [line.strip() for line in output.splitlines() if line.strip()]
         if command is not None and not self._names:
-            raise self._failed(("list",), "named no broker")
+            raise self._error(("list",), "listed no brokers")
+
         self._every = every
         self._random = random.Random(seed)  # noqa: S311  # repeatable, not secret
-        self._enough = threading.Event()
+        self._stopped = threading.Event()
         self._killing: Future[None] | None = None
         self.kills: list[tuple[float, str]] = []
 
@@ -47,69 +58,73 @@ class BrokerKiller:
         return bool(self._names)
 
     @property
-    def is_at_work(self) -> bool:
-        """True while more brokers may be killed, or while a killed broker does not run again yet."""
+    def is_active(self) -> bool:
+        """True while more brokers may be killed, or a killed broker has not restarted yet."""
         return self._killing is not None and not self._killing.done()
 
     def start(self) -> None:
+        """Start killing brokers, if a command was given."""
         if self.kills_brokers:
-            # In a thread of its own, because it takes long to start a broker
-            self._killing = ThreadPoolExecutor(1).submit(self._kill_until_enough)
+            # In a separate thread, because restarting a broker is slow
+            self._killing = ThreadPoolExecutor(1).submit(self._kill_until_stopped)
 
     def end(self) -> None:
-        """Kill no more brokers, but still start again a broker that is dead now."""
-        self._enough.set()
+        """Stop killing brokers. A broker that is down now is still restarted."""
+        self._stopped.set()
 
     def wait(self) -> None:
-        """Kill no more brokers, and return when all run again, or when a command has failed; see `check`."""
+        """Stop killing brokers, and wait until all are up or a command has failed, which `check` reports."""
         self.end()
         if self._killing is not None:
             wait([self._killing])
 
     def check(self) -> None:
-        """Raise ConfigurationError if the command that kills and starts brokers has failed."""
+        """Raise `ConfigurationError` if the command that kills and starts brokers has failed."""
         if self._killing is not None and self._killing.done():
             self._killing.result()
 
-    def _kill_until_enough(self) -> None:
-        while not self._enough.wait(self._every):
-            name, at = self._random.choice(self._names), time.time()
+    def _kill_until_stopped(self) -> None:
+        while not self._stopped.wait(self._every):
+            name = self._random.choice(self._names)
+            at = time.time()
             try:
                 self._run("kill", name)
                 self.kills.append((at, name))
-            finally:  # also where killing failed, because nobody knows how far it came
+            finally:  # even a failed kill may have stopped the broker
                 self._run("start", name)
 
     def _run(self, *arguments: str) -> str:
         try:
-            done = subprocess.run(  # noqa: S603  # what the user gave us to run
-                [*self._words, *arguments],
+            done = subprocess.run(  # noqa: S603  # the user's own command
+                [*self._argv, *arguments],
                 stdin=subprocess.DEVNULL,
                 capture_output=True,
                 text=True,
                 errors="replace",
-                timeout=LONGEST_SECONDS,
+                timeout=COMMAND_TIMEOUT,
                 start_new_session=True,  # a Ctrl-C in the terminal must not stop a broker's start
             )
         except OSError as error:
-            raise self._failed(arguments, f"cannot be run: {error.strerror or error}") from error
+            raise self._error(arguments, f"cannot be run: {error.strerror or error}") from error
         except subprocess.TimeoutExpired as error:
-            raise self._failed(arguments, f"had not ended after {LONGEST_SECONDS:.0f} s") from error
+            raise self._error(arguments, f"timed out after {COMMAND_TIMEOUT:.0f} s") from error
+
         if done.returncode:
-            said = (done.stderr or done.stdout).strip().splitlines()[-1:]
-            words = f": {said[0][:LONGEST_WORDS]}" if said else ""
-            raise self._failed(arguments, f"ended with {done.returncode}{words}")
+            lines = (done.stderr or done.stdout).strip().splitlines()
+            detail = f": {lines[-1][:MAX_QUOTED_CHARACTERS]}" if lines else ""
+            raise self._error(arguments, f"exited with code {done.returncode}{detail}")
         return done.stdout
 
-    def _failed(self, arguments: tuple[str, ...], what: str) -> ConfigurationError:
-        return ConfigurationError(f"--kill-broker: '{shlex.join([*self._words, *arguments])}' {what}")
+    def _error(self, arguments: tuple[str, ...], problem: str) -> ConfigurationError:
+        return ConfigurationError(f"--kill-broker: '{shlex.join([*self._argv, *arguments])}' {problem}")
 
 
-def _words(command: str) -> list[str]:
+def _split_command(command: str) -> list[str]:
     try:
-        words = shlex.split(command)
+        argv = shlex.split(command)
     except ValueError as error:
-        raise ConfigurationError(f"--kill-broker {command}: cannot be read: {error}") from error
-    if not words:
+        raise ConfigurationError(f"--kill-broker {command}: cannot be parsed: {error}") from error
+
+    if not argv:
         raise ConfigurationError("--kill-broker: the command is empty")
-    return words
+    return argv

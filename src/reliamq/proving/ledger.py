@@ -1,6 +1,6 @@
-"""The ledger of a proof: the files in which its processes note what they do, each process in a file of its own.
+"""The ledger of a run: an append-only event log with one file per process.
 
-The database has the truth about commits and effects.  The ledger adds when they happened, and what the broker said.
+The database is the source of truth for commits and effects. The ledger adds timing, confirmations and deliveries.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ __all__ = ["Ledger", "LedgerReader"]
 
 
 class Ledger:
-    """The file in which one process of a proof notes what it does."""
+    """Writes the ledger file of one process."""
 
     def __init__(self, folder: Path, name: str) -> None:
         folder.mkdir(exist_ok=True)
@@ -24,27 +24,32 @@ class Ledger:
         self._file: int | None = None
 
     def begin(self) -> int:
-        """Create the file if it does not exist, and return its file descriptor."""
-        if self._file is None:  # from now on, the process counts as begun
+        """Create the file if necessary, which marks the process as started, and return its file descriptor."""
+        if self._file is None:
             self._file = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
         return self._file
 
     def write(self, kind: str, ids: Sequence[str] = ("",)) -> None:
-        """Append a line about an event to the file.
+        """Append an event to the file.
 
-        kind: *committed*, *rolled_back*, *confirmed*, *delivered*, *settled*, or *exposed*: a rule is broken, and a
-            crash at this moment would show it.
-        ids: the ids of the messages; for *rolled_back*, the numbers of the orders; for *settled* and *exposed*, none.
+        Args:
+            kind: `committed`, `rolled_back`, `confirmed`, `delivered`, `settled` or `exposed`. The last means that a
+                crash at this moment would reveal the broken rule.
+            ids: The message ids, or the order numbers for `rolled_back`. Omitted for `settled` and `exposed`.
         """
-        # All at once, so that a SIGKILL cannot leave half a line
+        # A single write, so that SIGKILL cannot leave a partial line
         os.write(self.begin(), json.dumps([kind, time.time(), list(ids)]).encode() + b"\n")
 
 
 class LedgerReader:
-    """Reads the notes of all processes.  said: by kind, the ids given to `Ledger.write`, with Unix times."""
+    """Incrementally reads the ledger files of all processes.
+
+    Attributes:
+        events: For each kind of event, the ids passed to `Ledger.write`, each with its Unix time.
+    """
 
     def __init__(self, folder: Path) -> None:
-        self.said: defaultdict[str, list[tuple[str, float]]] = defaultdict(list)
+        self.events: defaultdict[str, list[tuple[str, float]]] = defaultdict(list)
         self._folder = folder
         self._offsets: defaultdict[Path, int] = defaultdict(int)
         self._first_read: dict[tuple[Path, str], float] = {}
@@ -54,7 +59,7 @@ class LedgerReader:
         new = [(path, line) for path in sorted(self._folder.glob("*")) for line in self._new_lines(path)]
         for path, line in new:
             kind, at, ids = json.loads(line)
-            self.said[kind] += [(id_, at) for id_ in ids]
+            self.events[kind] += [(id_, at) for id_ in ids]
             self._first_read.setdefault((path, kind), time.monotonic())
         return bool(new)
 
@@ -62,14 +67,14 @@ class LedgerReader:
         with path.open("rb") as file:
             file.seek(self._offsets[path])
             for line in file:
-                if line.endswith(b"\n"):  # else its writer is in the middle of it, or died there
+                if line.endswith(b"\n"):  # otherwise the line is still being written, or its writer died
                     self._offsets[path] += len(line)
                     yield line
 
     def has_begun(self, name: str) -> bool:
-        """Return whether the process whose file has this name has begun its work."""
+        """Return whether the process that writes the file `name` has started."""
         return (self._folder / name).exists()
 
     def first_read(self, name: str, kind: str) -> float | None:
-        """Return when the first line of this kind in the file `name` was read, in monotonic seconds, or None."""
+        """Return the monotonic time at which the first event of a kind was read from the file `name`, or None."""
         return self._first_read.get((self._folder / name, kind))

@@ -1,4 +1,4 @@
-"""The settings of one run of `reliamq prove`, which is called a *proof*."""
+"""The options of a run of `reliamq prove`."""
 
 from __future__ import annotations
 
@@ -11,34 +11,42 @@ __all__ = ["Plan", "Rule"]
 
 
 class Rule(StrEnum):
-    """A rule of reliamq that a proof can break on purpose, to show what it is for.  Its name says how it is broken."""
+    """A delivery rule that a run can break on purpose. Each value names the mistake that is made."""
 
     COMMIT_THEN_SEND = "commit-then-send"
-    """No outbox: commit, then publish.  A crash between the two loses the message."""
+    """Commit, then publish without the outbox. A crash between the two loses the message."""
     FORGET_CONFIRM = "forget-confirm"
-    """The outbox row is deleted before the broker confirmed.  A crash while sending loses the message."""
+    """Delete the outbox row before the broker confirms. A crash while sending loses the message."""
     ACK_FIRST = "ack-first"
-    """A message is acknowledged before its handler runs.  A crash of the worker loses it."""
+    """Acknowledge a message before its handler runs. A crash of the worker loses it."""
     NO_IDEMPOTENCY = "no-idempotency"
-    """The effect is stored without the processed id.  A crash before the acknowledgement doubles it."""
+    """Store the effect without the inbox. A crash before the acknowledgement duplicates the effect."""
 
     @property
     def victim(self) -> str:
-        """The role whose crash shows that the rule is broken: *application*, *relay* or *worker*."""
+        """The role whose crash reveals the broken rule: `application`, `relay` or `worker`."""
         return {"commit-then-send": "application", "forget-confirm": "relay"}.get(self.value, "worker")
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """The settings of one run of `reliamq prove`.  broker, database: URLs.  topic: a name that no other run has.
+    """The options of a run of `reliamq prove`.
 
-    folder: for everything that the processes write.  seed: for all random choices.  broken: the rule to break, or None.
-    messages: how many orders to place, including orders that are rolled back; None: place orders for `seconds`,
-        counted from the first acknowledgement, or longer, until enough processes were killed.
-    keys: how many accounts there are.  processes: how many there are of each role: *application*, *relay*, *worker*.
-    kill_every: seconds between two kills of processes; 0: no process is killed.
-    deadline: when all orders are placed and all brokers run, the run ends after so many seconds without a new effect.
-    bodies: a file with a checked copy of the user's own message bodies, one JSON object a line; None: there are none.
+    Attributes:
+        broker: The URL of the broker.
+        database: The URL of the database.
+        folder: The directory for all files that the processes write.
+        topic: A topic name that is unique to this run.
+        messages: The number of orders to place, including those that are rolled back. If None, `seconds` applies.
+        keys: The number of accounts.
+        processes: The number of processes for each role: `application`, `relay` and `worker`.
+        seed: The seed for all random choices.
+        seconds: How long to place orders, from the first acknowledgement. Extended until there were enough kills.
+        kill_every: The seconds between process kills, or 0 to kill none.
+        deadline: Once all orders are placed and all brokers are up, the run ends after this many seconds without a
+            new effect.
+        broken: The rule to break, if any.
+        bodies: The validated copy of `--input`, with one JSON object per line, if any.
     """
 
     broker: str = field(repr=False)
@@ -57,15 +65,15 @@ class Plan:
 
     @property
     def ledger(self) -> Path:
-        """The folder in which each process has a file of its own, where it notes what it has done."""
+        """The directory of the ledger, in which each process has its own file."""
         return self.folder / "ledger"
 
     @property
-    def closed(self) -> Path:
-        """The path of a file that exists when no more orders are to be placed."""
+    def stop_file(self) -> Path:
+        """A marker file that tells the applications to stop placing orders."""
         return self.folder / "closed"
 
     @property
-    def crowded(self) -> Path:
-        """The path of a file that exists while applications must wait, because many orders have no effect yet."""
+    def throttle_file(self) -> Path:
+        """A marker file that pauses the applications while too many orders are pending."""
         return self.folder / "crowded"

@@ -1,8 +1,8 @@
-"""Starts the processes of a proof, kills them, starts them again, and leaves none behind.
+"""Starts, kills and restarts the processes of a run, and ensures that none outlives it.
 
-All are forked by the *nursery*: a process that has imported everything and does nothing else, so that a restart takes
-milliseconds.  The nursery itself is forked before the prover has threads, event loops or open databases, which a fork
-would break.
+All processes are forked by a fork server that has already imported everything, so a restart takes milliseconds. The
+fork server itself is forked before the prover has threads, event loops or database connections, which are not
+fork-safe.
 """
 
 from __future__ import annotations
@@ -19,19 +19,22 @@ from pathlib import Path
 
 from reliamq.proving.ledger import Ledger
 from reliamq.proving.plan import Plan
-from reliamq.proving.roles import import_all, run_role
+from reliamq.proving.roles import preload, run_role
 
-__all__ = ["Fleet", "Member"]
+__all__ = ["Child", "ProcessPool"]
 
-HOPELESS = 10
-LONGEST_WORDS = 300
+MAX_APPLICATION_CRASHES = 10
+MAX_QUOTED_CHARACTERS = 300
 
 
 @dataclass(slots=True)
-class Member:
-    """A process of a proof.  index: its number among the processes of its role.  exit_code: None while it runs.
+class Child:
+    """A child process of a run.
 
-    number: no other process has the same number, not even a process that replaces this one.
+    Attributes:
+        index: Its index among the processes of its role. A replacement has the same index.
+        number: A unique id. A replacement has a new one.
+        exit_code: None while it is running.
     """
 
     role: str
@@ -47,126 +50,136 @@ class Member:
 
     @property
     def ledger(self) -> str:
-        """The name of the file in which the process notes what it does."""
+        """The name of the process's ledger file."""
         return f"{self.name}-{self.number}"
 
 
-class Fleet:
-    """Starts, kills and replaces the processes of a proof.
+class ProcessPool:
+    """Starts, kills and replaces the processes of a run.
 
-    kills: the Unix time and name of each process that was killed.  crashes: a line on each that ended with an error.
-    Create it before there are threads, event loops or open databases, and close it at the end.
+    Create it before any thread, event loop or database connection exists, and close it at the end.
+
+    Attributes:
+        kills: The Unix time and name of each killed process.
+        crashes: A description of each process that exited with an error.
     """
 
     def __init__(self, plan: Plan) -> None:
         self._plan = plan
-        self._pipe, theirs = Pipe()
-        self._nursery = get_context("fork").Process(target=_serve, args=(self._pipe, theirs, plan))
-        self._nursery.start()
-        theirs.close()
+        self._pipe, server_end = Pipe()
+        self._fork_server = get_context("fork").Process(target=_serve, args=(self._pipe, server_end, plan))
+        self._fork_server.start()
+        server_end.close()
+
         self._numbers = count()
-        self._members: dict[int, Member] = {}
+        self._children: dict[int, Child] = {}
         self.kills: list[tuple[float, str]] = []
         self.crashes: list[str] = []
 
     def start(self) -> None:
-        for role, members in self._plan.processes.items():
-            for index in range(members):
+        """Start all processes of the plan."""
+        for role, processes in self._plan.processes.items():
+            for index in range(processes):
                 self._start(role, index)
 
     def _start(self, role: str, index: int) -> None:
-        member = Member(role, index, next(self._numbers))
-        self._members[member.number] = member
-        self._pipe.send(("start", member))
+        child = Child(role, index, next(self._numbers))
+        self._children[child.number] = child
+        self._pipe.send(("start", child))
 
-    def _replace(self, member: Member) -> None:
-        del self._members[member.number]
-        self._start(member.role, member.index)
+    def _replace(self, child: Child) -> None:
+        del self._children[child.number]
+        self._start(child.role, child.index)
 
-    def _listen(self, seconds: float = 0.0) -> None:
-        """Note which processes have ended.  seconds: how long to wait if none has ended yet."""
+    def _collect_exits(self, seconds: float = 0.0) -> None:
+        """Record the exit codes that the fork server reports, waiting up to `seconds` for the first."""
         while self._pipe.poll(seconds):
             number, exit_code = self._pipe.recv()
-            self._members[number].exit_code = exit_code
+            self._children[number].exit_code = exit_code
             seconds = 0.0
 
-    def kill(self, member: Member) -> None:
-        """Kill a process with SIGKILL, and start it again, unless it has just ended by itself."""
-        self._pipe.send(("kill", member))
-        while member.exit_code is None:
-            self._listen(1.0)
-        if member.exit_code == -signal.SIGKILL:  # else it had ended by itself before
-            self.kills.append((time.time(), member.name))
-            self._replace(member)
+    def kill(self, child: Child) -> None:
+        """Kill a process with SIGKILL and restart it, unless it has just exited on its own."""
+        self._pipe.send(("kill", child))
+        while child.exit_code is None:
+            self._collect_exits(1.0)
 
-    def look_after(self) -> None:
-        """Note which processes ended with an error, and start them again."""
-        self._listen()
-        for member in [one for one in self._members.values() if one.exit_code]:
-            self.crashes.append(f"{member.name} ended with {member.exit_code}{self._last_words(member)}")
-            self._replace(member)
+        if child.exit_code == -signal.SIGKILL:  # otherwise it exited before the signal arrived
+            self.kills.append((time.time(), child.name))
+            self._replace(child)
 
-    def _last_words(self, member: Member) -> str:
-        """Return the last line of a process's log, where the exception is if there was one."""
+    def restart_crashed(self) -> None:
+        """Record and restart the processes that exited with an error."""
+        self._collect_exits()
+        crashed = [child for child in self._children.values() if child.exit_code]
+        for child in crashed:
+            self.crashes.append(f"{child.name} exited with code {child.exit_code}{self._last_log_line(child)}")
+            self._replace(child)
+
+    def _last_log_line(self, child: Child) -> str:
+        """Return the last line of a process's log as a message suffix. After a traceback, that is the exception."""
         try:
-            said = _log(self._plan, member).read_text(encoding="utf-8", errors="replace")
+            log = _log_path(self._plan, child).read_text(encoding="utf-8", errors="replace")
         except OSError:
             return ""
-        plain = (line.strip(" |+-") for line in reversed(said.split("\n")))  # without the frame of an exception group
-        last = next((line for line in plain if line), "")
-        return f": {last[:LONGEST_WORDS]}" if last else ""
+
+        lines = (line.strip(" |+-") for line in reversed(log.split("\n")))  # strip the frame of an exception group
+        last = next((line for line in lines if line), "")
+        return f": {last[:MAX_QUOTED_CHARACTERS]}" if last else ""
 
     def has_placed_all(self) -> bool:
         """Return whether every application process has placed all its orders."""
-        return all(one.exit_code == 0 for one in self._members.values() if one.role == "application")
+        return all(child.exit_code == 0 for child in self._children.values() if child.role == "application")
 
     def cannot_place(self) -> bool:
-        """Return whether applications crash again and again, so that nobody should wait for them."""
-        return sum(crash.startswith("application") for crash in self.crashes) >= HOPELESS
+        """Return whether the applications are in a crash loop, so that the run should stop waiting for them."""
+        return sum(crash.startswith("application") for crash in self.crashes) >= MAX_APPLICATION_CRASHES
 
-    def running(self) -> list[Member]:
-        self._listen()
-        return [one for one in self._members.values() if one.exit_code is None]
+    def running(self) -> list[Child]:
+        """Return the processes that have not exited."""
+        self._collect_exits()
+        return [child for child in self._children.values() if child.exit_code is None]
 
-    def stop(self, patience: float) -> None:
-        """Ask all processes to finish, and kill the processes that still run after `patience` seconds."""
-        for member in self.running():
-            self._pipe.send(("terminate", member))
-        deadline = time.monotonic() + patience
-        while self.running() and (left := deadline - time.monotonic()) > 0:
-            self._listen(left)
+    def stop(self, timeout: float) -> None:
+        """Send SIGTERM to all processes, and kill those that are still running after `timeout` seconds."""
+        for child in self.running():
+            self._pipe.send(("terminate", child))
+
+        deadline = time.monotonic() + timeout
+        while self.running() and (remaining := deadline - time.monotonic()) > 0:
+            self._collect_exits(remaining)
+
         self.close()
 
     def close(self) -> None:
-        """Kill all processes at once, and return when they are dead."""
+        """Kill all processes immediately, and wait until they have exited."""
         self._pipe.close()
-        self._nursery.join()
+        self._fork_server.join()
 
 
-def _log(plan: Plan, member: Member) -> Path:
-    return plan.folder / f"{member.name}.log"
+def _log_path(plan: Plan, child: Child) -> Path:
+    return plan.folder / f"{child.name}.log"
 
 
-def _serve(provers: Connection, pipe: Connection, plan: Plan) -> None:
-    """Start and end processes as the prover says, and tell it when one has ended, until the prover is gone.
-
-    pipe: leads to the prover.  provers: the prover's end of that pipe, which is closed here.
-    """
-    # With its copy of the prover's end open, this process would not notice that the prover is gone
-    provers.close()
-    os.setpgid(0, 0)  # a signal to the prover's whole process group must leave somebody who ends the members
+def _serve(prover_end: Connection, pipe: Connection, plan: Plan) -> None:
+    """Run the fork server: execute the prover's commands and report exits, until the prover disconnects."""
+    # While this inherited copy of the prover's end is open, the pipe would never report EOF
+    prover_end.close()
+    os.setpgid(0, 0)  # survive a signal to the prover's process group, in order to kill the children
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
     processes: dict[int, BaseProcess] = {}
     try:
         while True:
-            if pipe in wait([pipe, *(one.sentinel for one in processes.values())]):
-                _obey(pipe.recv(), processes, plan)
+            if pipe in wait([pipe, *(process.sentinel for process in processes.values())]):
+                _execute(pipe.recv(), processes, plan)
+
             for number, process in list(processes.items()):
                 if process.exitcode is not None:
                     pipe.send((number, process.exitcode))
                     del processes[number]
     except (EOFError, ConnectionError):
-        pass  # the prover has closed its end, or is dead
+        pass  # the prover has closed its end, or has died
     finally:
         for process in processes.values():
             process.kill()
@@ -174,14 +187,14 @@ def _serve(provers: Connection, pipe: Connection, plan: Plan) -> None:
             process.join()
 
 
-def _obey(order: tuple[str, Member], processes: dict[int, BaseProcess], plan: Plan) -> None:
-    """Start or end a process.  order: `start`, `kill` or `terminate`, and the process.  processes: by number."""
-    what, member = order
-    if what == "start":
-        import_all(plan.broker, plan.database)
-        ledger, log = Ledger(plan.ledger, member.ledger), _log(plan, member)
-        arguments = (member.role, member.index, plan, ledger, log)
-        processes[member.number] = get_context("fork").Process(target=run_role, args=arguments, daemon=True)
-        processes[member.number].start()
-    elif process := processes.get(member.number):  # else it has ended by itself just now
-        getattr(process, what)()
+def _execute(command: tuple[str, Child], processes: dict[int, BaseProcess], plan: Plan) -> None:
+    """Execute `start`, `kill` or `terminate` for a child, given the running processes by number."""
+    action, child = command
+    if action == "start":
+        preload(plan.broker, plan.database)
+        ledger = Ledger(plan.ledger, child.ledger)
+        arguments = (child.role, child.index, plan, ledger, _log_path(plan, child))
+        processes[child.number] = get_context("fork").Process(target=run_role, args=arguments, daemon=True)
+        processes[child.number].start()
+    elif process := processes.get(child.number):  # otherwise it has just exited
+        getattr(process, action)()

@@ -1,7 +1,7 @@
-"""One run of the prover, from the first process to the verdict.
+"""Runs the prover, from starting the processes to the verdict.
 
-It starts the processes and kills some of them again and again.  It waits until every committed purchase order has taken
-effect, or until the deadline, and then gathers the facts for the verdict.
+A run starts the processes and repeatedly kills them at random. It then waits until every committed order has been
+applied or the deadline passes, and collects the facts for the checker.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from reliamq.database import READING, open_engine, open_sync_engine
 from reliamq.proving.brokers import BrokerKiller
 from reliamq.proving.checker import Entry, Facts, Verdict, check
 from reliamq.proving.plan import Plan
-from reliamq.proving.processes import Fleet, Member
+from reliamq.proving.processes import Child, ProcessPool
 from reliamq.proving.scenario import GROUP, accounts, effects, make_app, orders, remove_unsent, reset_tables
 from reliamq.proving.traffic import Traffic
 from reliamq.settings import masked
@@ -29,18 +29,23 @@ from reliamq.spi import ConfigurationError
 
 __all__ = ["Progress", "Result", "prepare", "run"]
 
-LOOK_EVERY = 0.05
-LEAST_KILLS = 5
-WORK = {"application": "committed", "relay": "confirmed", "worker": "settled"}
-"""What a process notes in the ledger when it has done some of its work."""
-STOP_PATIENCE = 15.0
-MOST_ON_THEIR_WAY = 150
-"""If time is the limit, applications wait while more orders than this have no effect, so that the end comes soon."""
+POLL_SECONDS = 0.05
+MIN_KILLS = 5
+PROGRESS_EVENTS = {"application": "committed", "relay": "confirmed", "worker": "settled"}
+"""For each role, the ledger event that shows that a process has done some work."""
+STOP_TIMEOUT = 15.0
+MAX_PENDING = 150
+"""In a timed run, applications pause while more orders than this are pending, so that the backlog drains quickly."""
 
 
 @dataclass(frozen=True, slots=True)
 class Progress:
-    """How far a proof is after `seconds`.  seconds_left: for placing orders; None if their number is the limit."""
+    """The counters of a run in progress.
+
+    Attributes:
+        seconds_left: The remaining time for placing orders, or None if the run has a fixed number of orders.
+        seconds: The elapsed time.
+    """
 
     phase: str
     seconds_left: float | None
@@ -55,15 +60,18 @@ class Progress:
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The result of a proof.
+    """The result of a run.
 
-    messages: how many orders were to be placed.  rolled_back: how many of them were rolled back on purpose.
-    kills, broker_kills: the Unix time and the name of each process, or broker, that was killed.
-    crashes: a line about each process that ended with an error.
-    finished: True if every order took effect before the deadline.
-    interrupted: True if Ctrl-C or SIGTERM ended the proof; then the verdict is about what happened until then.
-    latencies: seconds from each commit to its effect.
-    timeline: for each kind of event its Unix times, in order.
+    Attributes:
+        messages: The number of planned orders.
+        rolled_back: The number of orders that were rolled back on purpose.
+        kills: The Unix time and name of each killed process.
+        crashes: A description of each process that exited with an error.
+        finished: True if every order was applied before the deadline.
+        interrupted: True if Ctrl-C or SIGTERM ended the run. The verdict then covers the run up to that point.
+        latencies: The seconds from each commit to its effect.
+        broker_kills: The Unix time and name of each killed broker.
+        timeline: The sorted Unix times of each kind of event.
     """
 
     verdict: Verdict
@@ -80,251 +88,297 @@ class Result:
 
     @property
     def unplaced(self) -> int:
-        """How many planned orders were neither committed nor rolled back; 0 if the proof was interrupted."""
+        """The number of planned orders that were neither committed nor rolled back; 0 if the run was interrupted."""
         return 0 if self.interrupted else self.messages - self.verdict.committed - self.rolled_back
 
     @property
     def holds(self) -> bool:
-        """True if all planned orders were placed, no process crashed, and no message went wrong."""
+        """True if all planned orders were placed, no process crashed, and the checker found no violation."""
         return self.verdict.holds and not self.crashes and not self.unplaced
 
 
 async def prepare(plan: Plan, brokers: BrokerKiller) -> None:
-    """Check that the proof can use its broker and database, and empty its tables.
+    """Check that the broker and the database are usable, and reset the prover's tables.
 
-    brokers: if it is to kill brokers, `plan.broker` must not be a file.
-    Raises ReliamqError, SQLAlchemyError or OSError if something is wrong.
+    Raises:
+        ReliamqError: The broker or the database is unsuitable or unavailable.
+        SQLAlchemyError: A database operation failed.
+        OSError: A file or a server cannot be accessed.
     """
     app, _ = make_app(plan)
     if not app.backend.capabilities.shared_between_processes:
         raise ConfigurationError(
-            f"{masked(plan.broker)} is in the memory of one process, and the prover has several; "
+            f"{masked(plan.broker)} is in the memory of one process, but the prover runs several; "
             "use embedded:///file.db or a networked broker"
         )
     if brokers.kills_brokers and not app.backend.capabilities.networked:
-        raise ConfigurationError(f"--kill-broker: {masked(plan.broker)} is a file and no broker; give --broker")
+        raise ConfigurationError(f"--kill-broker: {masked(plan.broker)} is a file, not a server; pass --broker")
+
     async with open_engine(plan.database) as engine:
         await app.create_tables()
         await remove_unsent(engine)
+
         async with app.outbox_store() as store:
             status = await store.status()
         if status.waiting or status.parked:
             raise ConfigurationError(
-                f"the database's outbox holds {status.waiting + status.parked} rows of somebody else; "
-                "prove with a database of its own"
+                f"the database's outbox has {status.waiting + status.parked} rows of another application; "
+                "give the prover a dedicated database"
             )
+
         await reset_tables(engine, plan)
-    async with app:
+
+    async with app:  # opening the application checks the broker
         pass
 
 
-def run(plan: Plan, fleet: Fleet, brokers: BrokerKiller, show: Callable[[Progress], None]) -> Result:
-    """Run a proof after `prepare`, and return its result.  show: is called with the progress many times a second.
+def run(plan: Plan, pool: ProcessPool, brokers: BrokerKiller, show: Callable[[Progress], None]) -> Result:
+    """Execute a run, after `prepare`. On Ctrl-C or SIGTERM, the result covers the run so far.
 
-    After Ctrl-C or SIGTERM the result covers the run so far.  Raises ConfigurationError if killing brokers fails.
+    Args:
+        plan: The options of the run.
+        pool: The processes, which this function starts and stops.
+        brokers: Kills brokers during the run, if configured to.
+        show: Called with the progress many times per second.
+
+    Raises:
+        ConfigurationError: The command that kills and restarts brokers failed.
     """
     with ExitStack() as stack:
         engine = stack.enter_context(open_sync_engine(plan.database))
-        stack.callback(brokers.wait)  # whatever happens, no broker is left dead
-        stack.callback(fleet.close)  # and no process is left behind
-        proof = _Proof(plan, fleet, brokers, Traffic(plan, engine), show)
+        stack.callback(brokers.wait)  # never leave a broker down
+        stack.callback(pool.close)  # never leave a process running
+
+        proof = _Proof(plan, pool, brokers, Traffic(plan, engine), show)
         for number in (signal.SIGINT, signal.SIGTERM):
-            stack.callback(signal.signal, number, signal.signal(number, proof.interrupt))
+            previous_handler = signal.signal(number, proof.interrupt)
+            stack.callback(signal.signal, number, previous_handler)
+
         finished = False
         try:
-            fleet.start()
+            pool.start()
             brokers.start()
-            proof.work_under_fire()
+            proof.inject_faults()
             proof.await_brokers()
             finished = proof.drain()
-            fleet.stop(STOP_PATIENCE)
+            pool.stop(STOP_TIMEOUT)
         except KeyboardInterrupt:
-            fleet.close()
+            pool.close()
             brokers.wait()
             brokers.check()
+
         return proof.result(engine, finished)
 
 
 class _Proof:
-    """Runs a proof phase by phase, and chooses the processes to kill."""
+    """Implements the phases of a run, and chooses the processes to kill."""
 
     def __init__(
-        self, plan: Plan, fleet: Fleet, brokers: BrokerKiller, traffic: Traffic, show: Callable[[Progress], None]
+        self, plan: Plan, pool: ProcessPool, brokers: BrokerKiller, traffic: Traffic, show: Callable[[Progress], None]
     ) -> None:
-        self._plan, self._fleet, self._brokers, self._traffic, self._show = plan, fleet, brokers, traffic, show
+        self._plan = plan
+        self._pool = pool
+        self._brokers = brokers
+        self._traffic = traffic
+        self._show = show
         self._random = random.Random(plan.seed)  # noqa: S311  # repeatable, not secret
-        self._began = time.monotonic()
+        self._started_at = time.monotonic()
         self._killed_at = 0.0
         self._interrupted = False
 
     def interrupt(self, _number: int, _frame: FrameType | None) -> None:
-        """End the proof early, because of Ctrl-C or SIGTERM."""
-        self._interrupted = True  # Python drops an exception that is raised in a finalizer, so the loops look as well
+        """Handle Ctrl-C or SIGTERM by ending the run early."""
+        self._interrupted = True  # Python ignores exceptions raised in a finalizer, so `_poll` checks this flag too
         raise KeyboardInterrupt
 
     # --- phases ----------------------------------------------------------------------------------------------------
 
-    def work_under_fire(self) -> None:
-        """Kill processes again and again, until all orders are placed and there were enough kills."""
-        while not (self._fleet.has_placed_all() or self._fleet.cannot_place()) or self._needs_kills():
-            self._look("under fire")
-            # Orders are placed until there were enough kills, even if that takes longer.  So on a slow machine, too,
-            # processes are killed in the midst of work
+    def inject_faults(self) -> None:
+        """Kill processes until all orders are placed and the minimum number of kills is reached."""
+        while not (self._pool.has_placed_all() or self._pool.cannot_place()) or self._needs_kills():
+            self._poll("placing orders")
+
+            # Keep placing orders past the time limit until there were enough kills, so that processes are killed
+            # under load on a slow machine too
             if self._seconds_left() == 0 and not self._needs_kills():
-                self._plan.closed.touch()
+                self._plan.stop_file.touch()
             if self._plan.kill_every and self._is_time_to_kill():
-                self._kill_one()
-            self._keep_pace()
+                self._kill_random_process()
+            self._apply_backpressure()
 
     def await_brokers(self) -> None:
-        """Kill no more brokers, and wait until the one that was killed last runs again."""
+        """Stop killing brokers, and wait until the last killed broker has restarted."""
         self._brokers.end()
-        while self._brokers.is_at_work:
-            self._look("waiting for a broker")
+        while self._brokers.is_active:
+            self._poll("waiting for a broker")
         self._brokers.check()
 
     def drain(self) -> bool:
-        """Wait until all committed orders took effect and the outbox is empty.  Return False if effects stop before."""
+        """Wait until all committed orders are applied and the outbox is empty, or until progress stalls.
+
+        Returns:
+            Whether all committed orders were applied.
+        """
         traffic = self._traffic
         traffic.count()
-        traffic.moved_at = time.monotonic()  # the deadline counts from when all brokers run
-        # A message may have taken effect while its relay is still in doubt, and sends it again
-        while (
-            traffic.on_their_way or traffic.has_unsent
-        ) and time.monotonic() < traffic.moved_at + self._plan.deadline:
-            left = f"{traffic.on_their_way} orders on their way"
-            self._look(left if traffic.on_their_way else "waiting for the last confirmations")
-        return not traffic.on_their_way
+        traffic.last_effect_at = time.monotonic()  # the deadline starts when all brokers are up
 
-    def _look(self, phase: str) -> None:
+        # An applied message can still be in the outbox if its relay is in doubt and will resend it
+        while traffic.pending or traffic.has_unsent:
+            if time.monotonic() >= traffic.last_effect_at + self._plan.deadline:
+                break
+            self._poll(f"{traffic.pending} orders pending" if traffic.pending else "waiting for the last confirmations")
+
+        return not traffic.pending
+
+    def _poll(self, phase: str) -> None:
+        """Sleep briefly, restart crashed processes, and report the progress."""
         if self._interrupted:
             raise KeyboardInterrupt
-        time.sleep(LOOK_EVERY)
-        self._fleet.look_after()
+
+        time.sleep(POLL_SECONDS)
+        self._pool.restart_crashed()
         self._brokers.check()
-        self._traffic.look()
-        said = self._traffic.ledger.said
+        self._traffic.poll()
+
+        events = self._traffic.ledger.events
         progress = Progress(
             phase=phase,
             seconds_left=self._seconds_left(),
-            committed=len(said["committed"]),
-            confirmed=len(said["confirmed"]),
-            delivered=len(said["delivered"]),
+            committed=len(events["committed"]),
+            confirmed=len(events["confirmed"]),
+            delivered=len(events["delivered"]),
             effects=self._traffic.effects,
-            kills=len(self._fleet.kills),
+            kills=len(self._pool.kills),
             broker_kills=len(self._brokers.kills),
-            seconds=time.monotonic() - self._began,
+            seconds=time.monotonic() - self._started_at,
         )
         self._show(progress)
 
     def _seconds_left(self) -> float | None:
         if self._plan.messages is not None:
             return None
-        return max(0.0, self._plan.seconds - max(0.0, time.monotonic() - self._traffic.flows_since))
 
-    def _keep_pace(self) -> None:
-        """Make applications wait while many orders have no effect yet."""
-        # Orders that a broken rule has lost would make them wait for ever
+        elapsed = max(0.0, time.monotonic() - self._traffic.flowing_since)
+        return max(0.0, self._plan.seconds - elapsed)
+
+    def _apply_backpressure(self) -> None:
+        """Pause the applications while too many orders are pending."""
+        # Not with a broken rule: lost orders stay pending, and would pause the applications forever
         limited = self._plan.messages is None and self._plan.broken is None
-        if limited and self._traffic.on_their_way > MOST_ON_THEIR_WAY:
-            self._plan.crowded.touch()
+        if limited and self._traffic.pending > MAX_PENDING:
+            self._plan.throttle_file.touch()
         else:
-            self._plan.crowded.unlink(missing_ok=True)
+            self._plan.throttle_file.unlink(missing_ok=True)
 
     # --- kills -----------------------------------------------------------------------------------------------------
 
     def _needs_kills(self) -> bool:
-        """Return whether there were too few kills, and there is a process or a broker to kill."""
-        if self._fleet.cannot_place():
+        """Return whether the minimum number of kills is not reached yet, and can still be reached."""
+        if self._pool.cannot_place():
             return False
         if self._brokers.kills_brokers and not self._brokers.kills:
             return True
         if not self._plan.kill_every:
             return False
-        return len(self._fleet.kills) < LEAST_KILLS and any(map(self._is_victim, self._fleet.running()))
+        return len(self._pool.kills) < MIN_KILLS and any(map(self._is_victim, self._pool.running()))
 
     def _is_time_to_kill(self) -> bool:
         # The first kill waits until a message was handled
-        due = max(self._traffic.flows_since, self._killed_at + self._plan.kill_every)
-        return self._is_in_haste() or time.monotonic() >= due
+        due = max(self._traffic.flowing_since, self._killed_at + self._plan.kill_every)
+        return self._kills_eagerly() or time.monotonic() >= due
 
-    def _is_in_haste(self) -> bool:
-        """Return whether a rule is broken on purpose, and too few processes were killed so far to show the fault."""
-        # Then each is killed as soon as that could lose or double a message, because a fast machine would soon be done
-        return self._plan.broken is not None and len(self._fleet.kills) < LEAST_KILLS
+    def _kills_eagerly(self) -> bool:
+        """Return whether to kill each process as soon as that could lose or duplicate a message.
 
-    def _kill_one(self) -> None:
-        ready = [one for one in self._fleet.running() if self._is_victim(one) and self._is_worth_killing(one)]
-        if ready:
-            self._fleet.kill(self._random.choice(ready))
+        This applies to the first kills with a broken rule. A fast machine could otherwise finish without a violation.
+        """
+        return self._plan.broken is not None and len(self._pool.kills) < MIN_KILLS
+
+    def _kill_random_process(self) -> None:
+        candidates = [child for child in self._pool.running() if self._is_victim(child) and self._has_worked(child)]
+        if candidates:
+            self._pool.kill(self._random.choice(candidates))
             self._killed_at = time.monotonic()
 
-    def _is_victim(self, member: Member) -> bool:
-        return self._plan.broken is None or member.role == self._plan.broken.victim
+    def _is_victim(self, child: Child) -> bool:
+        return self._plan.broken is None or child.role == self._plan.broken.victim
 
-    def _is_worth_killing(self, member: Member) -> bool:
-        """Return whether a process has worked for long enough to be killed."""
-        # Usually that is as long as it took to start.  Otherwise a slow machine would do nothing but start processes
+    def _has_worked(self, child: Child) -> bool:
+        """Return whether a process has worked for long enough to be killed.
+
+        Normally it must have worked for as long as it took to start. Otherwise a slow machine would do nothing but
+        restart processes.
+        """
         ledger = self._traffic.ledger
-        if not self._has_work(member.role):  # then it is enough that it has started
-            return ledger.has_begun(member.ledger)
-        sign = "exposed" if self._is_in_haste() and member.role != "application" else WORK[member.role]
-        since = ledger.first_read(member.ledger, sign)
-        if since is None:
+        if not self._has_work(child.role):  # an idle process only needs to have started
+            return ledger.has_begun(child.ledger)
+
+        event = "exposed" if self._kills_eagerly() and child.role != "application" else PROGRESS_EVENTS[child.role]
+        working_since = ledger.first_read(child.ledger, event)
+        if working_since is None:
             return False
-        return self._is_in_haste() or time.monotonic() - since > since - member.started_at
+
+        startup_seconds = working_since - child.started_at
+        return self._kills_eagerly() or time.monotonic() - working_since > startup_seconds
 
     def _has_work(self, role: str) -> bool:
-        waiting = {"application": True, "relay": self._traffic.has_unsent, "worker": self._traffic.on_their_way > 0}
-        # Orders that a broken rule has lost are no work for anybody
-        is_stuck = time.monotonic() - self._traffic.heard_at > self._plan.deadline
-        return waiting[role] and (role == "application" or not is_stuck)
+        has_backlog = {"application": True, "relay": self._traffic.has_unsent, "worker": self._traffic.pending > 0}
+        # Orders that a broken rule has lost stay pending, but no process will ever receive them
+        is_stuck = time.monotonic() - self._traffic.last_event_at > self._plan.deadline
+        return has_backlog[role] and (role == "application" or not is_stuck)
 
-    # --- the end ---------------------------------------------------------------------------------------------------
+    # --- result ----------------------------------------------------------------------------------------------------
 
     def result(self, engine: Engine, finished: bool) -> Result:
-        """Judge the proof by the database and the processes' notes.  finished: True if every order took effect."""
+        """Check the contents of the database and the ledger. `finished` is the result of `drain`."""
         self._traffic.ledger.read()
-        said = self._traffic.ledger.said
+        events = self._traffic.ledger.events
+
         with engine.connect().execution_options(**{READING: True}) as connection:
-            # Effects first: a server may still finish a killed process's commit, and no effect is before its order.
-            applied = _entries(connection, effects, "applied_at", "place")
-            committed = _entries(connection, orders, "committed_at", "committed_at")
+            # Read the effects first. The server may still complete the commit of a killed process, and reading in
+            # this order never finds an effect without its order.
+            applied = _read_entries(connection, effects, "applied_at", "place")
+            committed = _read_entries(connection, orders, "committed_at", "committed_at")
             balances = dict(connection.execute(select(accounts.c.name, accounts.c.balance)).tuples().all())
+
         facts = Facts(
             committed=committed,
             effects=applied,
-            confirmed=[id_ for id_, _ in said["confirmed"]],
-            delivered=[id_ for id_, _ in said["delivered"]],
+            confirmed=[id_ for id_, _ in events["confirmed"]],
+            delivered=[id_ for id_, _ in events["delivered"]],
             dead_letters=anyio.run(_dead_letters, self._plan),
             balances=balances,
             interrupted=self._interrupted,
         )
-        rolled_back = len({order for order, _ in said["rolled_back"]})
-        committed_at = {one.message_id: one.at for one in committed}
-        times = {"committed": committed_at.values(), "effects": [one.at for one in applied]}
-        times |= {kind: [at for _, at in said[kind]] for kind in ("confirmed", "delivered")}
+
+        rolled_back = len({order for order, _ in events["rolled_back"]})
+        committed_at = {order.message_id: order.at for order in committed}
+        times = {"committed": committed_at.values(), "effects": [effect.at for effect in applied]}
+        times |= {kind: [at for _, at in events[kind]] for kind in ("confirmed", "delivered")}
+
         return Result(
             verdict=check(facts),
             messages=len(committed) + rolled_back if self._plan.messages is None else self._plan.messages,
             rolled_back=rolled_back,
-            kills=self._fleet.kills,
+            kills=self._pool.kills,
             broker_kills=self._brokers.kills,
-            crashes=self._fleet.crashes,
-            seconds=time.monotonic() - self._began,
+            crashes=self._pool.crashes,
+            seconds=time.monotonic() - self._started_at,
             finished=finished,
             interrupted=self._interrupted,
-            latencies=[max(0.0, one.at - committed_at.get(one.message_id, one.at)) for one in applied],
+            latencies=[max(0.0, effect.at - committed_at.get(effect.message_id, effect.at)) for effect in applied],
             timeline={kind: sorted(moments) for kind, moments in times.items()},
         )
 
 
-def _entries(connection: Connection, table: Table, at: str, order: str) -> list[Entry]:
-    columns = [table.c[name] for name in ("message_id", "account", "number", "amount", at)]
-    return [Entry(*row) for row in connection.execute(select(*columns).order_by(table.c[order]))]
+def _read_entries(connection: Connection, table: Table, time_column: str, order_by: str) -> list[Entry]:
+    columns = [table.c[name] for name in ("message_id", "account", "number", "amount", time_column)]
+    return [Entry(*row) for row in connection.execute(select(*columns).order_by(table.c[order_by]))]
 
 
 async def _dead_letters(plan: Plan) -> list[str]:
     app, topic = make_app(plan)
-    async with app.dead_letters() as desk:
-        return [one.message.id for one in await desk.list(topic=topic.name, group=GROUP, limit=1_000_000)]
+    async with app.dead_letters() as queue:
+        letters = await queue.list(topic=topic.name, group=GROUP, limit=1_000_000)
+        return [letter.message.id for letter in letters]

@@ -1,4 +1,4 @@
-"""What the processes of a proof do: place orders, relay messages, apply effects.  Each may be killed at any moment."""
+"""The roles of a run's processes: placing orders, relaying messages and applying effects. Any may be killed."""
 
 from __future__ import annotations
 
@@ -23,44 +23,61 @@ from reliamq import outbox
 from reliamq.app import Reliamq
 from reliamq.backends import open_backend
 from reliamq.database import READING, open_engine, open_sync_engine
-from reliamq.proving.breaks import ForgetfulOutbox, WatchedBackend
+from reliamq.proving.breaks import EarlyDeleteOutbox, RecordingBackend
 from reliamq.proving.ledger import Ledger
 from reliamq.proving.plan import Plan, Rule
-from reliamq.proving.scenario import GROUP, RETRY, Order, Planned, make_app, orders, orders_of, place, record_effect
+from reliamq.proving.scenario import (
+    GROUP,
+    RETRY,
+    Order,
+    PlannedOrder,
+    make_app,
+    orders,
+    orders_of,
+    place,
+    record_effect,
+)
 from reliamq.spi import Delivery, Unconfirmed
 from reliamq.topics import Topic, new_message_id
 
-__all__ = ["import_all", "run_role"]
+__all__ = ["preload", "run_role"]
 
-UNSENT_AT_MOST = 10
+MAX_UNSENT = 10
+"""With `commit-then-send`, the number of committed orders that an application collects before it publishes them."""
 
 
 @cache
-def import_all(broker: str, database: str) -> None:
-    """Import what the processes need later for these URLs: the backend, the drivers, and the code of an event loop."""
+def preload(broker: str, database: str) -> None:
+    """Preload the backend, the database drivers and the event loop's modules, so that forked children start quickly."""
 
     async def open_and_close() -> None:
         async with open_engine(database):
             open_backend(broker)
             configure_mappers()
 
-    # This connects nothing and leaves no event loop, so a fork may follow
+    # This opens no connection and leaves no event loop, so it is safe to fork afterwards
     with open_sync_engine(database):
         anyio.run(open_and_close)
-    gc.freeze()  # else the first garbage collection in each fork would copy all of this memory
+    gc.freeze()  # otherwise the first garbage collection in each child would copy all of this memory
 
 
 def run_role(role: str, index: int, plan: Plan, ledger: Ledger, log: Path) -> None:
-    """Run one process of the proof until it is stopped or killed, or, as an application, has placed its orders.
+    """Run a child process until it is stopped or killed. An application also exits when it has placed its orders.
 
-    role: `application`, `relay` or `worker`.  index: the number of this process among those of its role.
-    ledger: where the process notes what it does.  log: the file that receives everything that the process prints.
+    Args:
+        role: `application`, `relay` or `worker`.
+        index: The index of this process among the processes of its role.
+        plan: The options of the run.
+        ledger: The process's ledger file.
+        log: The file to which standard output and standard error are redirected.
     """
-    threading.Thread(target=_die_with_parent, name="watch of the parent", daemon=True).start()
+    threading.Thread(target=_die_with_parent, name="parent watchdog", daemon=True).start()
+
     with log.open("a") as file:
         os.dup2(file.fileno(), 1)
         os.dup2(file.fileno(), 2)
     logging.basicConfig(level=logging.WARNING, format="%(asctime)s %(message)s")
+
     anyio.run(_main, role, index, plan, ledger)
 
 
@@ -71,17 +88,18 @@ def _die_with_parent() -> None:
 
 
 async def _main(role: str, index: int, plan: Plan, ledger: Ledger) -> None:
-    backend = WatchedBackend(open_backend(plan.broker), ledger, plan.broken)
+    backend = RecordingBackend(open_backend(plan.broker), ledger, plan.broken)
     app, topic = make_app(plan, backend)
     stop = anyio.Event()
+
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(_stop_on_signal, stop)
         if role == "application":
-            await _apply(app, topic, index, plan, ledger)
+            await _run_application(app, topic, index, plan, ledger)
         elif role == "relay":
-            await _relay(app, plan, ledger, stop)
+            await _run_relay(app, plan, ledger, stop)
         else:
-            await _work(app, topic, index, plan, stop)
+            await _run_worker(app, topic, index, plan, stop)
         tasks.cancel_scope.cancel()
 
 
@@ -91,60 +109,67 @@ async def _stop_on_signal(stop: anyio.Event) -> None:
             stop.set()
 
 
-async def _apply(app: Reliamq, topic: Topic[Order], index: int, plan: Plan, ledger: Ledger) -> None:
-    """Place the orders that this application process has not placed yet.  index: its number among the applications."""
+async def _run_application(app: Reliamq, topic: Topic[Order], index: int, plan: Plan, ledger: Ledger) -> None:
+    """Place the remaining orders of the application process with this index."""
     ledger.begin()
-    sends = plan.broken is Rule.COMMIT_THEN_SEND
+    bypasses_outbox = plan.broken is Rule.COMMIT_THEN_SEND
     unsent: list[tuple[str, Order]] = []
-    async with app if sends else nullcontext():  # the outbox needs no broker
+
+    async with app if bypasses_outbox else nullcontext():  # the outbox needs no broker
         with open_sync_engine(plan.database) as engine:  # this blocks the event loop, on which nothing else runs
-            for planned in _not_placed(engine, index, plan):
+            for planned in _remaining_orders(engine, index, plan):
                 with Session(engine) as session:
                     placed = _place(session, topic, plan, planned)
                 if placed is None:
                     ledger.write("rolled_back", [str(planned.order)])
                     continue
+
                 ledger.write("committed", [placed[0]])
-                if sends:
+                if bypasses_outbox:
                     unsent.append(placed)
-                    if len(unsent) >= UNSENT_AT_MOST:
-                        await _send_late(topic, unsent)
-        await _send_late(topic, unsent)
+                    if len(unsent) >= MAX_UNSENT:
+                        await _publish_directly(topic, unsent)
+
+        await _publish_directly(topic, unsent)
 
 
-def _not_placed(engine: Engine, index: int, plan: Plan) -> Iterator[Planned]:
+def _remaining_orders(engine: Engine, index: int, plan: Plan) -> Iterator[PlannedOrder]:
     """Yield the orders that the application process `index` must still place."""
     applications = plan.processes["application"]
-    own = orders.c.order % applications == index
+    is_own = orders.c.order % applications == index
     with engine.connect() as connection:
-        # A process with this index that was killed may have placed the first ones
-        last = connection.execution_options(**{READING: True}).scalar(select(func.max(orders.c.order)).where(own))
+        # A killed predecessor with the same index may have placed some already
+        last = connection.execution_options(**{READING: True}).scalar(select(func.max(orders.c.order)).where(is_own))
+
     for planned in orders_of(plan):
         if planned.order % applications != index or (last is not None and planned.order <= last):
             continue
-        while plan.crowded.exists() and not plan.closed.exists():
+
+        while plan.throttle_file.exists() and not plan.stop_file.exists():
             time.sleep(0.02)
-        if plan.closed.exists():
+        if plan.stop_file.exists():
             return
         yield planned
 
 
-def _place(session: Session, topic: Topic[Order], plan: Plan, planned: Planned) -> tuple[str, Order] | None:
-    """Place an order in one transaction, and return it with its message id; None if it was rolled back on purpose."""
+def _place(session: Session, topic: Topic[Order], plan: Plan, planned: PlannedOrder) -> tuple[str, Order] | None:
+    """Place an order in one transaction. Return its message id and message, or None if it was rolled back."""
     message_id = new_message_id()
     order = place(session, message_id, planned)
     if plan.broken is not Rule.COMMIT_THEN_SEND:
         outbox.add(session, topic, order, id=message_id)
         session.flush()
+
     if planned.is_rolled_back:
         session.rollback()
         return None
+
     session.commit()
     return message_id, order
 
 
-async def _send_late(topic: Topic[Order], unsent: list[tuple[str, Order]]) -> None:
-    """Publish the `unsent` orders after their commit, which breaks a rule on purpose (*commit-then-send*)."""
+async def _publish_directly(topic: Topic[Order], unsent: list[tuple[str, Order]]) -> None:
+    """Implement `commit-then-send`: publish orders after their commit, without the outbox."""
     while unsent:
         message_id, order = unsent[0]
         try:
@@ -154,28 +179,30 @@ async def _send_late(topic: Topic[Order], unsent: list[tuple[str, Order]]) -> No
         unsent.pop(0)
 
 
-async def _relay(app: Reliamq, plan: Plan, ledger: Ledger, stop: anyio.Event) -> None:
+async def _run_relay(app: Reliamq, plan: Plan, ledger: Ledger, stop: anyio.Event) -> None:
     async with app.outbox_store() as store:
-        await app.run_relay(stop, store=ForgetfulOutbox(store, ledger) if plan.broken is Rule.FORGET_CONFIRM else store)
+        await app.run_relay(
+            stop, store=EarlyDeleteOutbox(store, ledger) if plan.broken is Rule.FORGET_CONFIRM else store
+        )
 
 
-async def _work(app: Reliamq, topic: Topic[Order], index: int, plan: Plan, stop: anyio.Event) -> None:
-    """Handle orders until `stop` is set.  index: the number of this process among the workers."""
+async def _run_worker(app: Reliamq, topic: Topic[Order], index: int, plan: Plan, stop: anyio.Event) -> None:
+    """Handle orders until `stop` is set."""
     async with open_engine(plan.database) as engine:
 
-        async def apply_again(order: Order, delivery: Delivery) -> None:
-            """Break a rule on purpose (*no-idempotency*): apply an order without storing its message's processed id."""
+        async def apply_without_inbox(order: Order, delivery: Delivery) -> None:
+            """Implement `no-idempotency`: apply an order without recording its message in the inbox."""
             async with AsyncSession(engine) as session, session.begin():
                 await session.run_sync(record_effect, order, delivery)
 
         if plan.broken is Rule.NO_IDEMPOTENCY:
-            app.handler(topic, group=GROUP, effects="repeatable", concurrency=8, retry=RETRY)(apply_again)
+            app.handler(topic, group=GROUP, effects="repeatable", concurrency=8, retry=RETRY)(apply_without_inbox)
         else:
             handler = app.handler(topic, group=GROUP, effects="transaction", concurrency=8, retry=RETRY)
-            # Some processes handle orders on the event loop, the others in threads, so that a proof covers both
-            handler(_apply_on_the_loop if index % 2 else record_effect)
+            # Odd workers use an async handler and even workers a threaded one, so that a run covers both
+            handler(_apply_async if index % 2 else record_effect)
         await app.run_worker(stop)
 
 
-async def _apply_on_the_loop(order: Order, session: AsyncSession, delivery: Delivery) -> None:
+async def _apply_async(order: Order, session: AsyncSession, delivery: Delivery) -> None:
     await session.run_sync(record_effect, order, delivery)

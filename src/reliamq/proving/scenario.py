@@ -1,7 +1,7 @@
-"""The business that a proof plays: orders that change the balances of accounts.
+"""The prover's workload: orders that change account balances.
 
-An application stores an order and an outbox row in one transaction.  A worker stores the effect of the order and the
-new balance in one transaction.  Nothing makes the effects unique in the database, so a doubled effect is visible.
+An application stores an order and an outbox row in one transaction. A worker stores the order's effect and the new
+balance in one transaction. The effects table has no unique constraint on messages, so duplicates are visible.
 """
 
 from __future__ import annotations
@@ -32,13 +32,19 @@ from reliamq.topics.exact_json import ExactFloat
 GROUP = "accounting"
 RETRY = Backoff(attempts=50, first=timedelta(milliseconds=50), ceiling=timedelta(seconds=1))
 LEASE = timedelta(seconds=2)
-"""Short, so that other processes soon take over the work of a killed process."""
+"""Short, so that the work of a killed process is taken over quickly."""
 MAX_ACCOUNT_CHARACTERS = 200
 ROLLED_BACK_EVERY = 20
 
 
 class Order(BaseModel):
-    """An order's message.  order, number: its place in the proof, and in its account.  body: the user's, or None."""
+    """The message about an order.
+
+    Attributes:
+        order: The order's index in the run.
+        number: The order's sequence number within its account.
+        body: The line of `--input`, if any.
+    """
 
     order: int
     account: str
@@ -47,8 +53,13 @@ class Order(BaseModel):
     body: dict[str, Any] | None = None
 
 
-class Planned(NamedTuple):
-    """An order that a proof is going to place.  order: its place in the proof, from 0.  body: the user's, or None."""
+class PlannedOrder(NamedTuple):
+    """An order that a run will place.
+
+    Attributes:
+        order: The order's index in the run, from 0.
+        body: The line of `--input`, if any.
+    """
 
     order: int
     account: str
@@ -92,7 +103,7 @@ effects = sa.Table(
 
 # Statements are built once, because building one costs more than the database's work.
 _this_account = accounts.c.name == sa.bindparam("account")
-DRAW_NUMBER = sa.update(accounts).where(_this_account).values(numbers=accounts.c.numbers + 1)
+INCREMENT_NUMBER = sa.update(accounts).where(_this_account).values(numbers=accounts.c.numbers + 1)
 READ_NUMBER = sa.select(accounts.c.numbers).where(_this_account)
 INSERT_ORDER = sa.insert(orders)
 CHANGE_BALANCE = sa.update(accounts).where(_this_account).values(balance=accounts.c.balance + sa.bindparam("amount"))
@@ -100,47 +111,54 @@ INSERT_EFFECT = sa.insert(effects)
 
 
 async def remove_unsent(engine: AsyncEngine) -> None:
-    """Remove from the outbox the messages that an earlier, interrupted proof has left there.
+    """Delete the outbox rows that an earlier, interrupted run left behind.
 
-    Raises ConfigurationError if `reset_tables` would drop a table of another program.
+    Raises:
+        ConfigurationError: `reset_tables` would drop a table of another application.
     """
     async with engine.begin() as connection:
-        await connection.run_sync(_refuse_others)
+        await connection.run_sync(_check_table_ownership)
         await connection.run_sync(tables.create_all)
-        own = sa.select(orders.c.message_id)
-        await connection.execute(sa.delete(OutboxMessage).where(OutboxMessage.message_id.in_(own)))
+        own_ids = sa.select(orders.c.message_id)
+        await connection.execute(sa.delete(OutboxMessage).where(OutboxMessage.message_id.in_(own_ids)))
 
 
-def _refuse_others(connection: sa.Connection) -> None:
-    found = sa.inspect(connection)
+def _check_table_ownership(connection: sa.Connection) -> None:
+    inspector = sa.inspect(connection)
     for name, table in tables.tables.items():
-        if found.has_table(name) and {one["name"] for one in found.get_columns(name)} != set(table.c.keys()):
+        if not inspector.has_table(name):
+            continue
+
+        columns = {column["name"] for column in inspector.get_columns(name)}
+        if columns != set(table.c.keys()):
             raise ConfigurationError(
-                f"the database has a table {name} of somebody else, which a proof would replace; "
-                "prove with a database of its own"
+                f"the database has a table {name} of another application, which the prover would drop; "
+                "give the prover a dedicated database"
             )
 
 
 async def reset_tables(engine: AsyncEngine, plan: Plan) -> None:
-    """Create the tables of the proof anew: empty, except for a row for each account."""
-    names = _names(plan.keys) if plan.bodies is None else {one.account for one in orders_of(plan)}
+    """Recreate the prover's tables, and insert a row for each account."""
+    names = _account_names(plan.keys) if plan.bodies is None else {planned.account for planned in orders_of(plan)}
     async with engine.begin() as connection:
         await connection.run_sync(tables.drop_all)
         await connection.run_sync(tables.create_all)
         await connection.execute(sa.insert(accounts), [{"name": name} for name in sorted(names)])
 
 
-def orders_of(plan: Plan) -> Iterator[Planned]:
-    """Yield the orders of a proof, the same at each call.  If `plan.messages` is None, they never end."""
+def orders_of(plan: Plan) -> Iterator[PlannedOrder]:
+    """Yield the orders of a run, deterministically. The sequence is infinite if `plan.messages` is None."""
     if plan.bodies is not None:
         with plan.bodies.open("rb") as lines:
             for order, line in enumerate(lines):
                 body = load_body(line)
-                yield Planned(order, account_of(order, body, plan.keys), body)
+                yield PlannedOrder(order, account_of(order, body, plan.keys), body)
         return
-    draw, names = random.Random(plan.seed), _names(plan.keys)  # noqa: S311  # repeatable, not secret
+
+    generator = random.Random(plan.seed)  # noqa: S311  # repeatable, not secret
+    names = _account_names(plan.keys)
     for order in count() if plan.messages is None else range(plan.messages):
-        yield Planned(order, draw.choice(names), None)
+        yield PlannedOrder(order, generator.choice(names), None)
 
 
 def load_body(line: bytes) -> Any:
@@ -153,21 +171,24 @@ def _float_or_literal(literal: str) -> float | str:
     return literal if number.is_lossy and math.isfinite(number) else float(number)
 
 
-def _names(keys: int) -> Sequence[str]:
+def _account_names(keys: int) -> Sequence[str]:
     return [f"account-{number}" for number in range(keys)]
 
 
 def account_of(order: int, body: dict[str, Any], keys: int) -> str:
-    """Return the account of an order: *key* or *account* of its `body`, or else one of `keys` accounts in turn."""
+    """Return an order's account: the field `key` or `account` of `body`, or else one of `keys` accounts round-robin."""
     return str(body.get("key", body.get("account", order % keys)))
 
 
-def place(session: Session, message_id: str, planned: Planned) -> Order:
-    """Store an order with its account's next number, and return the message to send about it under `message_id`."""
-    connection, account = session.connection(), planned.account
-    # This locks the account, so that its numbers are in the order of commits
-    connection.execute(DRAW_NUMBER, {"account": account})
+def place(session: Session, message_id: str, planned: PlannedOrder) -> Order:
+    """Store an order with its account's next sequence number, and return the message to publish as `message_id`."""
+    connection = session.connection()
+    account = planned.account
+
+    # This locks the account, so that its sequence numbers are in commit order
+    connection.execute(INCREMENT_NUMBER, {"account": account})
     number = connection.scalars(READ_NUMBER, {"account": account}).one()
+
     row = {"order": planned.order, "account": account, "number": number, "amount": planned.order % 97 + 1}
     connection.execute(INSERT_ORDER, {**row, "message_id": message_id})
     return Order(**row, body=planned.body)
@@ -177,12 +198,12 @@ def record_effect(session: Session, order: Order, delivery: Delivery) -> None:
     """Store an order's effect and the new balance of its account."""
     connection = session.connection()
     effect = {"account": order.account, "number": order.number, "amount": order.amount}
-    connection.execute(CHANGE_BALANCE, effect)  # locks the account, so that its effects are in the order of commits
+    connection.execute(CHANGE_BALANCE, effect)  # locks the account, so that its effects are in commit order
     connection.execute(INSERT_EFFECT, {"message_id": delivery.message.id, **effect})
 
 
 def make_app(plan: Plan, backend: Backend | None = None) -> tuple[Reliamq, Topic[Order]]:
-    """Return the application and the topic of a proof.  backend: None means that of `plan.broker`."""
+    """Return the application and the topic of a run. Without `backend`, the application opens `plan.broker`."""
     settings = load_settings(
         broker=plan.broker,
         database=plan.database,
@@ -190,11 +211,13 @@ def make_app(plan: Plan, backend: Backend | None = None) -> tuple[Reliamq, Topic
         outbox=OutboxSettings(),
         relay=RelaySettings(lease=LEASE, poll=timedelta(milliseconds=20), batch=200),
     )
-    app, topic = Reliamq(settings, backend=backend), order_topic(plan.topic)
+
+    app = Reliamq(settings, backend=backend)
+    topic = order_topic(plan.topic)
     app.include(topic)
     return app, topic
 
 
 def order_topic(name: str) -> Topic[Order]:
-    """Return a topic for orders, which belongs to no application yet."""
+    """Return a topic for orders that is not bound to an application yet."""
     return Topic(name, Order, key=lambda order: order.account, groups=[GROUP])

@@ -1,4 +1,4 @@
-"""Shows a proof on the terminal: its progress, and its result.  For programs, the result is one line of JSON."""
+"""Prints the progress and the result of a run, as text or as one line of JSON."""
 
 from __future__ import annotations
 
@@ -14,40 +14,44 @@ from rich.table import Table
 from reliamq.proving.plan import Plan
 from reliamq.proving.proof import Progress, Result
 
-__all__ = ["print_introduction", "print_result", "progress_shower", "result_json"]
+__all__ = ["print_introduction", "print_result", "progress_reporter", "result_json"]
 
-SAY_EVERY = 5.0
+LINE_INTERVAL = 5.0
+"""The seconds between progress lines if the output is not a terminal."""
 
 
 def print_introduction(plan: Plan, console: Console) -> None:
-    """Print what the proof is going to do, and when it ends."""
+    """Print what the run will do, and when it ends."""
     count = sum(plan.processes.values())
-    killed = f" One of them is killed (SIGKILL) every {plan.kill_every:g} s." if plan.kill_every else ""
-    lasts = f"for {plan.seconds:g} s" if plan.messages is None else f"until there are {plan.messages}"
+    kills = f" One of them is killed (SIGKILL) every {plan.kill_every:g} s." if plan.kill_every else ""
+    limit = f"for {plan.seconds:g} s" if plan.messages is None else f"until there are {plan.messages}"
     console.print(
-        f"{count} processes place orders, relay their messages and apply their effects.{killed}\n"
-        f"Orders are placed {lasts}. Then every order that was committed must have taken effect once, in order.",
+        f"{count} processes place orders, relay their messages and apply their effects.{kills}\n"
+        f"Orders are placed {limit}. Then every committed order must have been applied exactly once, in order.",
         highlight=False,
         soft_wrap=True,
     )
 
 
-def progress_shower(live: Live, plan: Plan) -> Callable[[Progress], None]:
-    """Return a function that shows the progress: on a terminal as a table, and elsewhere as a line now and then."""
-    shown = -SAY_EVERY
+def progress_reporter(live: Live, plan: Plan) -> Callable[[Progress], None]:
+    """Return a callback that shows progress as a live table on a terminal, and as periodic lines elsewhere."""
+    printed_at = -LINE_INTERVAL
 
-    def say(progress: Progress) -> None:
-        nonlocal shown
-        if progress.seconds - shown >= SAY_EVERY:
-            shown = progress.seconds
+    def update_table(progress: Progress) -> None:
+        live.update(_progress_table(progress, plan))
+
+    def print_line(progress: Progress) -> None:
+        nonlocal printed_at
+        if progress.seconds - printed_at >= LINE_INTERVAL:
+            printed_at = progress.seconds
             live.console.print(
                 f"{progress.seconds:5.0f} s  committed {progress.committed}  confirmed {progress.confirmed}"
-                f"  effects {progress.effects}  kills {progress.kills}{_of_brokers(progress.broker_kills)}"
+                f"  effects {progress.effects}  kills {progress.kills}{_broker_kills(progress.broker_kills)}"
                 f"  {_phase(progress)}",
                 soft_wrap=True,
             )
 
-    return (lambda progress: live.update(_progress_table(progress, plan))) if live.console.is_terminal else say
+    return update_table if live.console.is_terminal else print_line
 
 
 def _progress_table(progress: Progress, plan: Plan) -> Table:
@@ -58,7 +62,7 @@ def _progress_table(progress: Progress, plan: Plan) -> Table:
         ("confirmed", str(progress.confirmed)),
         ("delivered", str(progress.delivered)),
         ("effects", f"{progress.effects}/{progress.committed}"),
-        ("kills", f"{progress.kills}{_of_brokers(progress.broker_kills)}"),
+        ("kills", f"{progress.kills}{_broker_kills(progress.broker_kills)}"),
     ):
         table.add_row(name, f"[bold]{value}[/]")
     table.add_row(_phase(progress), f"{progress.seconds:.0f} s")
@@ -67,40 +71,44 @@ def _progress_table(progress: Progress, plan: Plan) -> Table:
 
 def _phase(progress: Progress) -> str:
     if not progress.committed:
-        return "processes start"
+        return "starting processes"
     if not progress.seconds_left:
         return progress.phase
     return f"{progress.phase}, {progress.seconds_left:.0f} s left"
 
 
-def _of_brokers(kills: int) -> str:
-    return f" and {kills} of brokers" if kills else ""
+def _broker_kills(kills: int) -> str:
+    return f" (broker kills: {kills})" if kills else ""
 
 
 def print_result(result: Result, console: Console) -> None:
-    """Print what went wrong, then the counters, and the verdict as the last line."""
+    """Print any crashes and violations, then the counters, and the verdict as the last line."""
     verdict = result.verdict
 
-    def say(line: str, style: str = "") -> None:
-        console.print(line, style=style or None, markup=False, soft_wrap=True)  # a log may hold what looks like markup
+    def write(line: str, style: str = "") -> None:
+        console.print(line, style=style or None, markup=False, soft_wrap=True)  # a quoted log line may resemble markup
 
     for crash, times in Counter(result.crashes).items():
-        say(f"a process ended by itself: {crash}{f' ({times} times)' if times > 1 else ''}", "yellow")
-    for what, ids in verdict.examples.items():
-        say(f"{what}: {', '.join(ids)}", "red")
+        repeats = f" ({times} times)" if times > 1 else ""
+        write(f"a process crashed: {crash}{repeats}", "yellow")
+    for kind, ids in verdict.examples.items():
+        write(f"{kind}: {', '.join(ids)}", "red")
     if result.unplaced:
-        say(f"{result.unplaced} of {result.messages} planned orders were not placed", "red")
-    say(
+        write(f"{result.unplaced} of {result.messages} planned orders were not placed", "red")
+
+    write(
         f"{verdict.committed} committed · {verdict.confirmed} confirmed · {verdict.effects} effects · "
-        f"{verdict.redelivered} redelivered · {len(result.kills)} kills{_of_brokers(len(result.broker_kills))} · "
+        f"{verdict.redelivered} redelivered · {len(result.kills)} kills{_broker_kills(len(result.broker_kills))} · "
         f"{result.seconds:.1f} s"
     )
     if result.interrupted:
-        say(f"interrupted: this is the ledger so far; {verdict.in_flight} in flight, not judged", "yellow")
-    console.print(_line(result), style="bold green" if result.holds else "bold red", highlight=False, soft_wrap=True)
+        write(f"interrupted: these are partial results; {verdict.in_flight} in flight, not checked", "yellow")
+
+    style = "bold green" if result.holds else "bold red"
+    console.print(_verdict_line(result), style=style, highlight=False, soft_wrap=True)
 
 
-def _line(result: Result) -> str:
+def _verdict_line(result: Result) -> str:
     verdict = result.verdict
     line = f"lost {verdict.lost} · doubled {verdict.doubled} · reordered {verdict.reordered}"
     if verdict.phantom or verdict.false_confirms or verdict.unbalanced:
@@ -113,10 +121,11 @@ def _line(result: Result) -> str:
 
 
 def result_json(result: Result) -> str:
-    """Return the counters of a proof as one line of JSON."""
+    """Return the counters of a run as one line of JSON."""
     counters = asdict(result.verdict)
     del counters["examples"]
-    # Unless the proof was interrupted, messages = committed + rolled_back + unplaced
+
+    # Unless the run was interrupted, messages = committed + rolled_back + unplaced
     counters |= {name: getattr(result, name) for name in ("messages", "rolled_back", "unplaced", "interrupted")}
     counters |= {name: len(getattr(result, name)) for name in ("crashes", "kills", "broker_kills")}
     return json.dumps({**counters, "seconds": round(result.seconds, 3)})

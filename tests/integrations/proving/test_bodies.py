@@ -16,8 +16,8 @@ WRONG = {
     "broken JSON": (b"{broken", "not valid JSON"),
     "nesting without an end": (b"[" * 100_000, "not valid JSON"),
     "no object": (b"[1]", "must be a JSON object, not list"),
-    "half a character": (b'{"text": "\\ud800"}', "can never be placed"),
-    "half a character as its key": (b'{"key": "\\ud800"}', "can never be placed"),
+    "half a character": (b'{"text": "\\ud800"}', "cannot be sent as a message"),
+    "half a character as its key": (b'{"key": "\\ud800"}', "cannot be sent as a message"),
     "a key that is too long": (json.dumps({"key": "k" * 201}).encode(), "201 characters"),
     "a NUL in its key": (b'{"key": "a\\u0000b"}', "NUL"),
 }
@@ -46,5 +46,5 @@ def test_empty_lines_and_a_byte_order_mark_are_no_part_of_a_body(tmp_path: Path)
 def test_a_file_without_a_body_is_refused(tmp_path: Path, content: str) -> None:
     (tmp_path / "bodies").write_text(content)
 
-    with pytest.raises(ConfigurationError, match="holds no line"):
+    with pytest.raises(ConfigurationError, match="contains no message bodies"):
         copy_bodies(tmp_path / "bodies", tmp_path / "copy", keys=10)

@@ -59,7 +59,7 @@ def test_no_broker_is_killed_before_the_last_one_is_whole(tmp_path: Path) -> Non
     wait_for_kills(killer, 5)
     killer.wait()
 
-    assert not killer.is_at_work
+    assert not killer.is_active
     expected = [line for _, name in killer.kills for line in (f"kill {name}", f"start {name}", "whole")]
     assert cluster.told == ["list", *expected]
     assert {name for _, name in killer.kills} == {"one", "two"}
@@ -83,24 +83,24 @@ def test_a_command_that_fails_is_told_and_the_broker_is_started(tmp_path: Path, 
     killer = cluster.killer()
     killer.start()
     killer.wait()
-    while killer.is_at_work:
+    while killer.is_active:
         time.sleep(0.01)
 
     if len(cluster.told) > 1:  # it may have been told to end before it began
         assert len(killer.kills) == kills
         assert cluster.told[2].startswith("start ")
-        with pytest.raises(ConfigurationError, match=f"{verb} (one|two)' ended with 1: it would not {verb}"):
+        with pytest.raises(ConfigurationError, match=f"{verb} (one|two)' exited with code 1: it would not {verb}"):
             killer.check()
 
 
 WRONG = {
     "--kill-broker /nowhere": "'/nowhere list' cannot be run: No such file or directory",
-    "--kill-broker false": "'false list' ended with 1",
-    "--kill-broker true": "'true list' named no broker",
+    "--kill-broker false": "'false list' exited with code 1",
+    "--kill-broker true": "'true list' listed no brokers",
     "--kill-broker ''": "the command is empty",
-    '--kill-broker "\'"': "cannot be read: No closing quotation",
+    '--kill-broker "\'"': "cannot be parsed: No closing quotation",
     "--kill-broker-every 3": "requires --kill-broker",
-    "--kill-broker 'echo 1'": "is a file and no broker; give --broker",
+    "--kill-broker 'echo 1'": "is a file, not a server; pass --broker",
 }
 
 

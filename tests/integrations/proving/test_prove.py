@@ -140,7 +140,7 @@ def test_an_interruption_ends_every_process_and_judges_what_can_be_judged(tmp_pa
     assert counters["interrupted"] is True
     assert counters["committed"] == counters["effects"] + counters["in_flight"] > 0
     assert [counters[name] for name in ("lost", "false_confirms", "unbalanced", "unplaced")] == [0, 0, 0, 0]
-    assert f"{counters['in_flight']} in flight, not judged" in said
+    assert f"{counters['in_flight']} in flight, not checked" in said
     wait_until_gone(family)
     assert list(tmp_path.glob("reliamq-prove-*")) == []
 
@@ -173,7 +173,7 @@ def test_a_process_that_ends_by_itself_and_what_it_did_not_place_are_no_pass(tmp
     assert counters["committed"] + counters["rolled_back"] + counters["unplaced"] == 60
     assert counters["unplaced"] > 0
     assert counters["crashes"] > 0
-    assert "application-0 ended with 1: RuntimeError: cannot be placed" in done.stderr
+    assert "application-0 exited with code 1: RuntimeError: cannot be placed" in done.stderr
     assert "planned orders were not placed" in done.stderr
 
 

@@ -101,7 +101,7 @@ def test_an_interruption_starts_the_server_that_was_killed(cluster: Cluster, num
 
     assert all(server.running for server in cluster.servers)
     assert process.returncode == 130
-    assert "kills and 1 of brokers" in said
+    assert "kills (broker kills: 1)" in said
 
 
 def wait_until(condition: Callable[[], bool]) -> None:

@@ -86,5 +86,5 @@ async def test_a_table_of_somebody_else_is_not_replaced(tmp_path: Path) -> None:
         async with engine.begin() as connection:
             await connection.execute(text("CREATE TABLE prove_accounts (name TEXT, owner TEXT)"))
 
-        with pytest.raises(ConfigurationError, match="prove_accounts of somebody else"):
+        with pytest.raises(ConfigurationError, match="prove_accounts of another application"):
             await remove_unsent(engine)

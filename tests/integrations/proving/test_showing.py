@@ -38,16 +38,16 @@ def test_messages_are_what_was_asked_for_with_those_rolled_back_beside_the_commi
 
 
 def test_a_crash_or_an_order_that_was_not_placed_is_no_pass() -> None:
-    crashed = replace(RESULT, crashes=["worker-0 ended with 1: [boom]"] * 3)
+    crashed = replace(RESULT, crashes=["worker-0 exited with code 1: [boom]"] * 3)
     short = replace(RESULT, messages=5)
 
-    assert "a process ended by itself: worker-0 ended with 1: [boom] (3 times)" in said(crashed)
+    assert "a process crashed: worker-0 exited with code 1: [boom] (3 times)" in said(crashed)
     assert "3 of 5 planned orders were not placed" in said(short)
     assert [exit_code(one) for one in (RESULT, crashed, short)] == [0, 1, 1]
 
 
 def test_an_interruption_says_how_many_were_in_flight_and_has_anexit_code_of_its_own() -> None:
-    assert "interrupted: this is the ledger so far; 1 in flight, not judged" in said(CUT_OFF)
+    assert "interrupted: these are partial results; 1 in flight, not checked" in said(CUT_OFF)
     assert json.loads(result_json(CUT_OFF))["in_flight"] == 1
     assert exit_code(CUT_OFF) == 130
 
