@@ -70,7 +70,7 @@ from reliamq.stores import Databases
 from reliamq.stores.leases import DEFAULT_LOCK_LEASE, check_lock_arguments, open_locks, require_lease_store
 from reliamq.stores.pauses import Paused, Pauses
 from reliamq.telemetry import otel
-from reliamq.telemetry.health import Health, Pulse
+from reliamq.telemetry.health import ComponentHealth, Health
 from reliamq.telemetry.logs import enable_loggers
 from reliamq.tenancy import Tenants, check_tenants
 from reliamq.topics import DEFAULT_DEADLINE, Topic
@@ -402,7 +402,9 @@ class Reliamq(Declarations):
         need(store is None or self.tenants is None, "run_relay: store", "None if there are tenants", store)
 
         if isinstance(self._publisher, DeferredPublisher) and not self._publisher.is_connected:
-            async with self._health.running([Pulse("the relay", trouble="it is waiting for the broker")], stop):
+            async with self._health.running(
+                [ComponentHealth("the relay", problem="it is waiting for the broker")], stop
+            ):
                 if not await self._publisher.wait_until_connected(stop):
                     return
 
@@ -549,8 +551,8 @@ class Reliamq(Declarations):
         """
         await self._health.watch()
 
-    async def _poll_gauges(self, pulse: Pulse) -> None:
-        await poll_gauges(brokers_of(self.backend), self.specs(), partial(databases_of, self), pulse)
+    async def _poll_gauges(self, health: ComponentHealth) -> None:
+        await poll_gauges(brokers_of(self.backend), self.specs(), partial(databases_of, self), health)
 
 
 def databases_of(app: Reliamq) -> Databases:

@@ -9,7 +9,7 @@ from reliamq.app.extensions import Extension, Listener, Parameter, PublishedBatc
 from reliamq.schedules import Schedule
 from reliamq.schedules.runner import running_schedules
 from reliamq.stores.pauses import polling_pauses
-from reliamq.telemetry.registry import tally
+from reliamq.telemetry.registry import metrics_registry
 from reliamq.telemetry.sending import SendMetrics
 from reliamq.tenancy.context import TENANT_PARAMETERS
 
@@ -49,7 +49,7 @@ class PublishMetricsExtension(Extension):
     """Counts published messages, if metrics are being collected."""
 
     def listener(self) -> Listener | None:
-        if not tally.wanted:
+        if not metrics_registry.enabled:
             return None
 
         metrics = SendMetrics()

@@ -41,6 +41,6 @@ async def run_relays(
 
             yield await stack.enter_async_context(brokers.open_relay_publisher(instrument_and_trace, stop))
 
-    async with health.running([relays.pulse], stop):
+    async with health.running([relays.health], stop):
         with otel.quiet():  # keeps the relay's statements out of traces
             await relays.run(publishing(), stop)

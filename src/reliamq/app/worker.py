@@ -32,7 +32,7 @@ from reliamq.spi import Backend, DeadLetters, EffectGuard, Subscription, return_
 from reliamq.stores import Databases
 from reliamq.stores.rate_limits import open_rate_limit_store
 from reliamq.telemetry import otel
-from reliamq.telemetry.health import STUCK_SECONDS, Pulse
+from reliamq.telemetry.health import STALL_TIMEOUT, ComponentHealth
 
 __all__ = ["Worker"]
 
@@ -78,13 +78,13 @@ class Worker:
         """Open everything that the handlers need, run the consumers, and close the databases."""
         handlers = self._registry.handlers
         sources = {source: key for key in handlers for source in self._sources_of(key)}
-        pulses = {source: self._create_pulse(source, key) for source, key in sources.items()}
+        components = {source: self._create_health(source, key) for source, key in sources.items()}
         check_open_file_limit(self._backend, [topic for topic, _ in sources])
 
         async with AsyncExitStack() as stack:
-            health.register(list(pulses.values()))
+            health.register(list(components.values()))
             providers = await stack.enter_async_context(self._registry.open_providers())  # this may block for a while
-            await stack.enter_async_context(health.running(list(pulses.values()), self._stop))
+            await stack.enter_async_context(health.running(list(components.values()), self._stop))
 
             await stack.enter_async_context(self._databases)
             await self._databases.start_refreshing()
@@ -107,14 +107,14 @@ class Worker:
                 self._settings,
                 self._brokers,
                 self._databases,
-                pulses,
+                components,
                 groups_with_inbox=with_inbox,
                 transactions=guards.get("transaction"),
             )
             await stack.enter_async_context(monitoring)
 
             consumers = [
-                self._create_consumer(source, key, pulses[source], guards, providers, rate_limits, dead_letters)
+                self._create_consumer(source, key, components[source], guards, providers, rate_limits, dead_letters)
                 for source, key in sources.items()
             ]
             self._log_subscriptions()
@@ -129,10 +129,10 @@ class Worker:
             return [key, (return_topic(topic), group)]
         return [key]
 
-    def _create_pulse(self, source: GroupKey, key: GroupKey) -> Pulse:
+    def _create_health(self, source: GroupKey, key: GroupKey) -> ComponentHealth:
         topic, group = source
         timeout = max(handler.timeout for handler in self._registry.handlers[key])
-        return Pulse(f"topic '{topic}', group '{group}'", STUCK_SECONDS + timeout.total_seconds())
+        return ComponentHealth(f"topic '{topic}', group '{group}'", STALL_TIMEOUT + timeout.total_seconds())
 
     async def _start_extensions(self, stack: AsyncExitStack) -> None:
         context = WorkerContext(
@@ -157,7 +157,7 @@ class Worker:
         self,
         source: GroupKey,
         key: GroupKey,
-        pulse: Pulse,
+        component: ComponentHealth,
         guards: Mapping[str, EffectGuard],
         providers: Mapping[type, object],
         rate_limits: RateLimitStore | None,
@@ -169,7 +169,9 @@ class Worker:
 
         system = self._brokers.backend_for(source_topic).name
         continue_traces = self._settings.traces == "continue"
-        observer = Observer(system, source_topic, group, topic.reader.by_type, pulse, continue_traces=continue_traces)
+        observer = Observer(
+            system, source_topic, group, topic.reader.by_type, component, continue_traces=continue_traces
+        )
 
         pipeline = Pipeline(
             topic,
@@ -180,7 +182,7 @@ class Worker:
             middleware=self._registry.middleware,
             scope=self._databases.scope,
             record_error=observer.failed,
-            record_postponement=pulse.made_progress,  # neither a restart nor another worker would shorten the wait
+            record_postponement=component.made_progress,  # neither a restart nor another worker would shorten the wait
             rate_limits=rate_limits,
             unknown_timeout=self._settings.worker.unknown_patience,
             is_external=is_external(self._backend, topic),

@@ -17,7 +17,7 @@ from reliamq.parts.data_loss import DatabaseLoss, report_data_loss
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import BrokerUnavailable
-from reliamq.telemetry.health import Pulse
+from reliamq.telemetry.health import ComponentHealth
 
 if TYPE_CHECKING:  # it loads SQLAlchemy
     from reliamq.checkpoints.database import DatabaseCheckpoints
@@ -39,7 +39,7 @@ class CheckpointMonitor:
 
     Args:
         backend: The broker.
-        pulses: For each group, the health state that shows whether it has handled messages.
+        components: For each group, the health state that shows whether it has handled messages.
         database: Keeps the checkpoints across restarts; None if the application has no database.
         groups_with_inbox: The groups for which a loss of the database is reported. The workers of any other group
             need not share a database.
@@ -49,14 +49,14 @@ class CheckpointMonitor:
     def __init__(
         self,
         backend: KeepsCheckpoints,
-        pulses: Mapping[GroupKey, Pulse],
+        components: Mapping[GroupKey, ComponentHealth],
         database: DatabaseCheckpoints | None,
         groups_with_inbox: Collection[GroupKey],
         reporter: DatabaseLossReporter,
     ) -> None:
         self._backend = backend
-        self._pulses = pulses
-        self._groups = list(pulses)
+        self._components = components
+        self._groups = list(components)
         self._database = database
         self._broker: Checkpoints | None = None
         self._groups_with_inbox = groups_with_inbox
@@ -67,7 +67,7 @@ class CheckpointMonitor:
         self._state: DatabaseState | None = None
         self._lead = 0.0
         self._clock_offset = time.time() - time.monotonic()
-        self._activity = {group: pulse.active_at for group, pulse in pulses.items()}
+        self._activity = {group: component.active_at for group, component in components.items()}
         self._reported: dict[GroupKey, int] = {}
         self._has_reserved = False
         self._lacks_database = False
@@ -116,7 +116,7 @@ class CheckpointMonitor:
             await asyncio.sleep(POLL_SECONDS)
 
     def _active_groups(self) -> list[GroupKey]:
-        return [group for group, pulse in self._pulses.items() if pulse.active_at != self._activity[group]]
+        return [group for group, component in self._components.items() if component.active_at != self._activity[group]]
 
     async def _check(self, broker: Checkpoints) -> bool:
         """Compare the stored checkpoints with the expected ones, and advance them. False if the database failed."""
@@ -124,7 +124,7 @@ class CheckpointMonitor:
 
         # The expected values must be older than the read, or a concurrent write would look like a loss
         expected = dict(self._expected)
-        activity = {group: pulse.active_at for group, pulse in self._pulses.items()}
+        activity = {group: component.active_at for group, component in self._components.items()}
         due = set(self._active_groups())
         started = time.monotonic()
         reads_all = started >= self._read_all_at + IDLE_READ_SECONDS

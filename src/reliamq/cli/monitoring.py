@@ -21,7 +21,7 @@ from reliamq.cli import probe
 from reliamq.cli.terminal import fail
 from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import ConfigurationError
-from reliamq.telemetry.health import BEAT_SECONDS, Health
+from reliamq.telemetry.health import HEARTBEAT_SECONDS, Health
 from reliamq.telemetry.pages import Pages, answer, health_pages, metrics_pages
 
 __all__ = ["monitor_in_thread", "start_monitoring"]
@@ -143,7 +143,7 @@ def _start_health_file_writer(path: str, health: Callable[[], Health]) -> None:
     def write_forever() -> None:
         previous_error = None
         while True:
-            time.sleep(BEAT_SECONDS)
+            time.sleep(HEARTBEAT_SECONDS)
             error = write()
             if error is not None and previous_error is None:
                 logger.error("%s cannot be written, so probes will fail: %s", path, error)

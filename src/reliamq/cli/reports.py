@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 
-from reliamq.telemetry.health import BEAT_SECONDS, SILENT_SECONDS, Health
-from reliamq.telemetry.registry import Numbers, tally
+from reliamq.telemetry.health import HEARTBEAT_SECONDS, LIVENESS_TIMEOUT, Health
+from reliamq.telemetry.registry import Snapshot, metrics_registry
 
 __all__ = ["ReportCollector", "reporting_to"]
 
@@ -32,7 +32,7 @@ class _WorkerState:
     def current_health(self) -> Health:
         """Return the last reported health, or a failure if the reports have stopped for too long."""
         silence = time.monotonic() - self.reported_at
-        if silence <= (SILENT_SECONDS if self.health.started else STARTUP_TIMEOUT_SECONDS):
+        if silence <= (LIVENESS_TIMEOUT if self.health.started else STARTUP_TIMEOUT_SECONDS):
             return self.health
 
         reasons = (f"it has sent no heartbeat for {silence:.0f} s",)
@@ -40,7 +40,7 @@ class _WorkerState:
 
     def read_reports(self, descriptor: int) -> None:
         """Read reports until the worker closes the pipe."""
-        previous: Numbers = {}
+        previous: Snapshot = {}
         with open(descriptor, "rb") as pipe:
             for line in pipe:
                 if not line.endswith(b"\n"):  # the worker was killed in the middle of a write
@@ -51,7 +51,7 @@ class _WorkerState:
                 self.reported_at = time.monotonic()
 
                 numbers = {(metric, tuple(map(tuple, labels))): values for metric, labels, values in series}
-                tally.take_over(numbers, previous)
+                metrics_registry.merge_delta(numbers, previous)
                 previous = numbers
 
 
@@ -103,7 +103,7 @@ def reporting_to(descriptor: int, health: Callable[[], Health]) -> Iterator[None
         # A broken pipe means that the supervisor was killed, which stops this process too
         with suppress(BrokenPipeError), open(descriptor, "w", encoding="ascii", buffering=1) as pipe:
             pipe.write(_encode_report(health()))
-            while not ended.wait(BEAT_SECONDS):
+            while not ended.wait(HEARTBEAT_SECONDS):
                 pipe.write(_encode_report(health()))
             pipe.write(_encode_report(health()))
 
@@ -113,9 +113,9 @@ def reporting_to(descriptor: int, health: Callable[[], Health]) -> Iterator[None
         yield
     finally:
         ended.set()
-        thread.join(BEAT_SECONDS)
+        thread.join(HEARTBEAT_SECONDS)
 
 
 def _encode_report(health: Health) -> str:
-    series = [(*series, values) for series, values in tally.read().items()]
+    series = [(*series, values) for series, values in metrics_registry.read().items()]
     return json.dumps([(health.not_live, health.not_ready, health.started), series]) + "\n"

@@ -25,7 +25,7 @@ from reliamq.cli.terminal import EXIT_ERROR
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.spi import WORKER_NUMBER
 from reliamq.telemetry import names
-from reliamq.telemetry.registry import tally
+from reliamq.telemetry.registry import metrics_registry
 
 __all__ = ["Supervisor", "worker_command", "worker_program"]
 
@@ -101,7 +101,7 @@ class Supervisor:
         """Supervise until a signal or an invalid configuration has stopped all workers. Return the exit code."""
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, self._on_signal)
-        tally.count(names.RESTARTS, number=0)
+        metrics_registry.increment(names.RESTARTS, number=0)
 
         while True:
             for slot in self._slots:
@@ -140,7 +140,7 @@ class Supervisor:
         elif not self._signals_received:
             if was_stable:
                 slot.backoff.reset()
-            tally.count(names.RESTARTS)
+            metrics_registry.increment(names.RESTARTS)
             logger.error("worker %d %s; restarting in %.1f s", pid, _describe_exit(code), slot.schedule_restart())
 
     def _start(self, slot: _Slot) -> None:

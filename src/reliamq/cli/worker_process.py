@@ -26,8 +26,8 @@ from reliamq.cli.reports import reporting_to
 from reliamq.cli.runner import EXIT_TEMPFAIL, STABLE_SECONDS, run_async, serve
 from reliamq.cli.terminal import EXIT_ERROR
 from reliamq.runtime.tasks import background_tasks
-from reliamq.telemetry.health import BEAT_SECONDS, SILENT_SECONDS
-from reliamq.telemetry.registry import tally
+from reliamq.telemetry.health import HEARTBEAT_SECONDS, LIVENESS_TIMEOUT
+from reliamq.telemetry.registry import metrics_registry
 
 PR_SET_PDEATHSIG = 1
 THREAD_GRACE_SECONDS = 1.0
@@ -67,7 +67,7 @@ def main(
 
     app = load_shared_app(target)
     log_to_stderr(target, log_level, log_format)
-    tally.wanted |= counts
+    metrics_registry.enabled |= counts
     code = 0
     started_at = math.inf
 
@@ -103,10 +103,10 @@ async def _wait_until_not_live(app: Reliamq) -> str:
     """Wait until the application is not live although its event loop runs, and return the reasons."""
     while True:
         began = time.monotonic()
-        await anyio.sleep(BEAT_SECONDS)
+        await anyio.sleep(HEARTBEAT_SECONDS)
 
         # A blocked event loop is still reported just after it recovers, but that needs no restart
-        was_blocked = time.monotonic() - began > SILENT_SECONDS / 4
+        was_blocked = time.monotonic() - began > LIVENESS_TIMEOUT / 4
         if not was_blocked and (reasons := app.health().not_live):
             return "; ".join(reasons)
 

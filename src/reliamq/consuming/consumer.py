@@ -37,7 +37,7 @@ from reliamq.runtime.outage_log import OutageLog
 from reliamq.settings import WorkerSettings
 from reliamq.spi import DeadLetters, Subscription, TellsJoined
 from reliamq.telemetry.errors import is_sensitive
-from reliamq.telemetry.health import BEAT_SECONDS, Pulse
+from reliamq.telemetry.health import HEARTBEAT_SECONDS, ComponentHealth
 
 __all__ = ["Consumer"]
 
@@ -146,17 +146,17 @@ class Consumer:
             while True:
                 is_missing = membership is not None and not membership.joined and not self._group_pause.is_paused
                 if self._suspension.is_paused:
-                    health.trouble = "its database is unreachable"
+                    health.problem = "its database is unreachable"
                 else:
-                    health.trouble = "it is not in its group" if is_missing else None
+                    health.problem = "it is not in its group" if is_missing else None
                 health.not_live = self._threads.restart_reason(is_stalled=health.is_stalled)
                 if in_flight:
                     health.has_work()
 
-                await anyio.sleep(BEAT_SECONDS)
+                await anyio.sleep(HEARTBEAT_SECONDS)
 
                 if self._group_pause.is_paused or self._pipeline.is_paused:
-                    self._observer.paused(BEAT_SECONDS)
+                    self._observer.paused(HEARTBEAT_SECONDS)
                 self._observer.flush()
         finally:
             self._observer.flush()
@@ -167,7 +167,7 @@ class Consumer:
         beats_without_progress = 0
 
         while True:
-            await anyio.sleep(BEAT_SECONDS)
+            await anyio.sleep(HEARTBEAT_SECONDS)
             beats_without_progress = beats_without_progress + 1 if progress_at == self._observer.progress_at else 0
             progress_at = self._observer.progress_at
 
@@ -217,7 +217,7 @@ class Receiver:
         in_flight: InFlightSet,
         settler: Settler,
         dispatcher: Dispatcher,
-        health: Pulse,
+        health: ComponentHealth,
         pauses: Sequence[PauseState],
         limit: PrefetchLimit,
     ) -> None:

@@ -12,9 +12,9 @@ from reliamq.consuming.retry import DeadLettered, Disposition
 from reliamq.consuming.time_limit import TimeLimit
 from reliamq.spi import Ack, Delivery, Message, Retry
 from reliamq.telemetry import names
-from reliamq.telemetry.health import Pulse
+from reliamq.telemetry.health import ComponentHealth
 from reliamq.telemetry.otel import find_spans
-from reliamq.telemetry.registry import Labels, tally
+from reliamq.telemetry.registry import Labels, metrics_registry
 
 if TYPE_CHECKING:
     from reliamq.telemetry.spans import Traced
@@ -68,7 +68,14 @@ class Observer:
     """
 
     def __init__(
-        self, system: str, topic: str, group: str, types: Iterable[str], health: Pulse, *, continue_traces: bool
+        self,
+        system: str,
+        topic: str,
+        group: str,
+        types: Iterable[str],
+        health: ComponentHealth,
+        *,
+        continue_traces: bool,
     ) -> None:
         self._system = system
         self._continue_traces = continue_traces
@@ -77,11 +84,11 @@ class Observer:
         self._attempts = {name: _Measurements() for name in (*types, names.OTHER)}
         self._spans = find_spans()
         self._progress_at = 0.0
-        self.has_metrics = tally.wanted
+        self.has_metrics = metrics_registry.enabled
         self.has_traces = self._spans is not None
 
         if self.has_metrics:
-            tally.count(names.LEASES_LOST, self._labels, 0)
+            metrics_registry.increment(names.LEASES_LOST, self._labels, 0)
             for name in self._attempts:
                 self._count(name, _Measurements())
 
@@ -121,17 +128,17 @@ class Observer:
         _error_type.set(kind)
         if self._spans is not None:
             self._spans.note_error(kind)
-        if tally.wanted:
+        if metrics_registry.enabled:
             name = message.type if message.type in self._attempts else names.OTHER
-            tally.count(names.FAILURES, (*self._labels, (names.TYPE, name), (names.ERROR, kind)))
+            metrics_registry.increment(names.FAILURES, (*self._labels, (names.TYPE, name), (names.ERROR, kind)))
 
     def paused(self, seconds: float) -> None:
         """Record time in which the group was paused, or a circuit breaker held its messages back."""
-        tally.count(names.PAUSED, self._labels, seconds)
+        metrics_registry.increment(names.PAUSED, self._labels, seconds)
 
     def lost_leases(self, number: int) -> None:
         """Record acknowledgements that arrived after their lease had expired."""
-        tally.count(names.LEASES_LOST, self._labels, number)
+        metrics_registry.increment(names.LEASES_LOST, self._labels, number)
 
     def made_progress(self) -> None:
         """Record that the broker has accepted the acknowledgement of a message that was not dead-lettered."""
@@ -142,8 +149,8 @@ class Observer:
 
     def flush(self) -> None:
         """Add the measurements since the last call to the metrics registry."""
-        if self._progress_at and tally.wanted:
-            tally.raise_to(names.GROUP_PROGRESS, self._labels, self._progress_at)
+        if self._progress_at and metrics_registry.enabled:
+            metrics_registry.set_max(names.GROUP_PROGRESS, self._labels, self._progress_at)
         for name, attempts in self._attempts.items():
             if attempts.seconds:
                 self._count(name, attempts)
@@ -156,15 +163,17 @@ class Observer:
 
         attempts.outcomes[DONE] += len(attempts.delays)
         for outcome in OUTCOMES:
-            tally.count(names.DELIVERIES, (*labels, (names.OUTCOME, outcome)), attempts.outcomes[outcome])
-        tally.count(names.CONSUMED, otel_labels, sum(map(len, attempts.seconds.values())))
+            metrics_registry.increment(
+                names.DELIVERIES, (*labels, (names.OUTCOME, outcome)), attempts.outcomes[outcome]
+            )
+        metrics_registry.increment(names.CONSUMED, otel_labels, sum(map(len, attempts.seconds.values())))
 
         for error, seconds in attempts.seconds.items():
             with_error = otel_labels if error is None else (*otel_labels, (names.ERROR, error))
-            tally.observe(names.PROCESS_TIME, with_error, seconds)
+            metrics_registry.observe(names.PROCESS_TIME, with_error, seconds)
 
         if attempts.seconds:
-            tally.observe(names.EFFECT_DELAY, self._labels, attempts.delays)
+            metrics_registry.observe(names.EFFECT_DELAY, self._labels, attempts.delays)
 
 
 def _outcome(disposition: Disposition, limit: TimeLimit) -> str:

@@ -15,7 +15,7 @@ from reliamq.runtime.tasks import background_tasks
 from reliamq.settings import Settings
 from reliamq.spi import EffectGuard
 from reliamq.stores import Databases
-from reliamq.telemetry.health import Pulse
+from reliamq.telemetry.health import ComponentHealth
 
 __all__ = ["monitoring_checkpoints"]
 
@@ -32,7 +32,7 @@ async def monitoring_checkpoints(
     settings: Settings,
     brokers: Brokers,
     databases: Databases,
-    pulses: Mapping[GroupKey, Pulse],
+    components: Mapping[GroupKey, ComponentHealth],
     *,
     groups_with_inbox: Collection[GroupKey],
     transactions: EffectGuard | None,
@@ -43,7 +43,7 @@ async def monitoring_checkpoints(
         settings: The application's settings.
         brokers: The application's brokers. Those without checkpoints are skipped.
         databases: The application's databases.
-        pulses: The health state of each group.
+        components: The health state of each group.
         groups_with_inbox: The groups that keep processed ids or leases in the application's database.
         transactions: The guard of transactional handlers, if there are any.
     """
@@ -62,7 +62,9 @@ async def monitoring_checkpoints(
         stack.callback(flush_reports)
 
         for broker in durable_brokers:
-            groups = {group: pulse for group, pulse in pulses.items() if brokers.backend_for(group[0]) is broker}
+            groups = {
+                group: component for group, component in components.items() if brokers.backend_for(group[0]) is broker
+            }
             if not groups or not isinstance(broker, KeepsCheckpoints):
                 continue
 

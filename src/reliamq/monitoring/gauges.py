@@ -21,8 +21,8 @@ from reliamq.spi import GroupStatus, NotPermitted, OutboxStatus, TopicSpec
 from reliamq.spi._open_files import EXHAUSTED, name_exhaustion
 from reliamq.stores import Databases
 from reliamq.telemetry import names
-from reliamq.telemetry.health import Pulse
-from reliamq.telemetry.registry import Labels, tally
+from reliamq.telemetry.health import ComponentHealth
+from reliamq.telemetry.registry import Labels, metrics_registry
 
 __all__ = ["outbox_delay_factor", "poll_gauges", "poll_source"]
 
@@ -46,7 +46,7 @@ OUTBOX_METRICS = (names.OUTBOX_UP, names.WAITING, names.OUTBOX_AGE, names.PARKED
 
 
 async def poll_gauges(
-    brokers: Brokers, specs: Sequence[TopicSpec], create_databases: Callable[[], Databases], pulse: Pulse
+    brokers: Brokers, specs: Sequence[TopicSpec], create_databases: Callable[[], Databases], health: ComponentHealth
 ) -> None:
     """Keep the gauges up to date until cancelled. Errors are logged.
 
@@ -54,21 +54,21 @@ async def poll_gauges(
         brokers: The application's brokers.
         specs: Its topics and groups.
         create_databases: Returns its databases. It is called again after each error.
-        pulse: Records whether any broker responds.
+        health: Records whether any broker responds.
     """
     try:
         async with anyio.create_task_group() as tasks:
             by_broker = brokers.split(specs)
-            gauges = _BrokerGauges(by_broker, pulse)
+            gauges = _BrokerGauges(by_broker, health)
             for name, (backend, broker_specs) in by_broker.items():
                 source = "the broker" if name is None else f"broker '{name}'"
                 connect = partial(open_group_reader, backend, broker_specs)
                 tasks.start_soon(poll_source, source, connect, partial(gauges.update, name), 0)
 
-            if tally.wanted:
+            if metrics_registry.enabled:
                 tasks.start_soon(_poll_outboxes, create_databases)
     finally:
-        tally.replace((*BROKER_METRICS, *OUTBOX_METRICS), ())
+        metrics_registry.replace((*BROKER_METRICS, *OUTBOX_METRICS), ())
 
 
 def outbox_delay_factor(databases: Databases) -> float:
@@ -125,13 +125,13 @@ async def poll_source(
 
 
 class _BrokerGauges:
-    """Sets the gauges of the groups, and records in a pulse whether any broker responds.
+    """Sets the gauges of the groups, and records whether any broker responds.
 
     One broker is enough, because an unready process is taken out of service for the topics of all brokers.
     """
 
-    def __init__(self, brokers: Iterable[str | None], pulse: Pulse) -> None:
-        self._pulse = pulse
+    def __init__(self, brokers: Iterable[str | None], health: ComponentHealth) -> None:
+        self._health = health
         self._failures = dict.fromkeys(brokers, 0)
         self._gauges: dict[str | None, list[Gauge]] = {}
 
@@ -141,13 +141,13 @@ class _BrokerGauges:
         self._failures[broker] = self._failures[broker] + 1 if is_down else 0
 
         if not is_down:
-            self._pulse.trouble = None
+            self._health.problem = None
         elif min(self._failures.values()) > 1:  # one failure may be a leader change, which affects every process
-            self._pulse.trouble = EXHAUSTED if EXHAUSTED in name_exhaustion(str(result)) else "it does not answer"
+            self._health.problem = EXHAUSTED if EXHAUSTED in name_exhaustion(str(result)) else "it does not answer"
 
         if result is not None:
             self._gauges[broker] = _broker_gauges(result, () if broker is None else ((BROKER_LABEL, broker),))
-            tally.replace(BROKER_METRICS, [gauge for gauges in self._gauges.values() for gauge in gauges])
+            metrics_registry.replace(BROKER_METRICS, [gauge for gauges in self._gauges.values() for gauge in gauges])
 
 
 def _broker_gauges(result: Sequence[GroupStatus] | Exception, labels: Labels) -> list[Gauge]:
@@ -182,7 +182,7 @@ def _set_outbox_gauges(result: OutboxStatuses | Exception) -> None:
     gauges: list[Gauge] = []
     for tenant, status in outboxes.items():
         gauges += _outbox_gauges(status, () if tenant is None else ((names.TENANT, tenant),))
-    tally.replace(OUTBOX_METRICS, gauges)
+    metrics_registry.replace(OUTBOX_METRICS, gauges)
 
 
 def _outbox_gauges(status: OutboxStatus | Exception, labels: Labels) -> list[Gauge]:

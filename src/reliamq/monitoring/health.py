@@ -13,8 +13,8 @@ from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import background_tasks
 from reliamq.spi import WORKER_NUMBER
 from reliamq.telemetry import otel
-from reliamq.telemetry.health import BEAT_SECONDS, SILENT_SECONDS, Health, Pulse
-from reliamq.telemetry.registry import tally
+from reliamq.telemetry.health import HEARTBEAT_SECONDS, LIVENESS_TIMEOUT, ComponentHealth, Health
+from reliamq.telemetry.registry import metrics_registry
 
 __all__ = ["HealthMonitor"]
 
@@ -23,48 +23,48 @@ class HealthMonitor:
     """Combines the health of an application's components: its consumers, its relay and the broker.
 
     Args:
-        poll_gauges: Polls the broker until cancelled, and records in the given pulse whether it responds.
+        poll_gauges: Polls the broker until cancelled, and records in its argument whether it responds.
     """
 
-    def __init__(self, poll_gauges: Callable[[Pulse], Awaitable[None]]) -> None:
+    def __init__(self, poll_gauges: Callable[[ComponentHealth], Awaitable[None]]) -> None:
         self._poll_gauges = poll_gauges
-        self._pulses: dict[str, Pulse] = {}  # a stopped component's pulse stays until the component runs again
+        self._components: dict[str, ComponentHealth] = {}  # a stopped component stays until it runs again
         self._heartbeats: dict[object, float] = {}  # when the event loop of each running worker and relay last ran
-        self._broker: Pulse | None = None  # set only while the broker is being polled
+        self._broker: ComponentHealth | None = None  # set only while the broker is being polled
         self._was_queried = False
 
     def health(self) -> Health:
         """Return the current health. Any thread may call this."""
         self._was_queried = True
-        pulses = [pulse for pulse in (*self._pulses.copy().values(), self._broker) if pulse]
+        components = [component for component in (*self._components.copy().values(), self._broker) if component]
         heartbeats = self._heartbeats.copy()
 
         not_live = []
         blocked_seconds = time.monotonic() - min(heartbeats.values()) if heartbeats else 0.0
-        if blocked_seconds > SILENT_SECONDS:
+        if blocked_seconds > LIVENESS_TIMEOUT:
             not_live.append(f"its event loop has not run for {blocked_seconds:.0f} s; does an async handler block?")
-        not_live += dict.fromkeys(reason for pulse in pulses if (reason := pulse.not_live))
+        not_live += dict.fromkeys(reason for component in components if (reason := component.not_live))
 
-        if pulses:
-            not_ready = [reason for pulse in pulses for reason in pulse.why_not_ready()]
+        if components:
+            not_ready = [reason for component in components for reason in component.why_not_ready()]
         else:
             not_ready = ["nothing has started yet"]
 
         return Health(tuple(not_live), (*not_live, *not_ready), started=bool(heartbeats))
 
-    def register(self, pulses: Sequence[Pulse]) -> None:
-        """Include these pulses in the health from now on, even if their components take a long time to start."""
-        self._pulses |= {pulse.label: pulse for pulse in pulses}
+    def register(self, components: Sequence[ComponentHealth]) -> None:
+        """Include these components in the health from now on, even if they take a long time to start."""
+        self._components |= {component.label: component for component in components}
 
     @asynccontextmanager
-    async def running(self, pulses: Sequence[Pulse], stop: anyio.Event) -> AsyncIterator[None]:
+    async def running(self, components: Sequence[ComponentHealth], stop: anyio.Event) -> AsyncIterator[None]:
         """Monitor the event loop while some components run in the block.
 
         Args:
-            pulses: The health of the components.
+            components: The health of the components.
             stop: Set when the components begin to shut down.
         """
-        self.register(pulses)
+        self.register(components)
         has_sdk = otel.find_metrics()
         key = object()
 
@@ -74,20 +74,22 @@ class HealthMonitor:
         await record_heartbeat()  # right now, because the very first handler may block the loop
         try:
             async with background_tasks(
-                poll(record_heartbeat, BEAT_SECONDS), self._watch_on_demand(has_sdk), _mark_stopping(pulses, stop)
+                poll(record_heartbeat, HEARTBEAT_SECONDS),
+                self._watch_on_demand(has_sdk),
+                _mark_stopping(components, stop),
             ):
                 yield
         finally:
             del self._heartbeats[key]
-            for pulse in pulses:
-                pulse.ended = "it has stopped"
+            for component in components:
+                component.stop_reason = "it has stopped"
 
     async def watch(self) -> None:
         """Poll the broker and the outbox until cancelled. If another task is polling, take over when it ends."""
         while self._broker is not None:  # noqa: ASYNC110  # an event would be bound to one event loop
-            await anyio.sleep(BEAT_SECONDS)
+            await anyio.sleep(HEARTBEAT_SECONDS)
 
-        self._broker = Pulse("the broker", trouble="it has not answered yet")
+        self._broker = ComponentHealth("the broker", problem="it has not answered yet")
         try:
             with otel.quiet():
                 await self._poll_gauges(self._broker)
@@ -100,12 +102,12 @@ class HealthMonitor:
 
         # Under `reliamq run`, the supervisor polls. With an SDK, so does the first worker
         if worker_number is None or (has_sdk and worker_number == "0"):
-            while not (self._was_queried or tally.wanted):  # noqa: ASYNC110  # any thread may set these flags
-                await anyio.sleep(BEAT_SECONDS)
+            while not (self._was_queried or metrics_registry.enabled):  # noqa: ASYNC110  # any thread may set these flags
+                await anyio.sleep(HEARTBEAT_SECONDS)
             await self.watch()
 
 
-async def _mark_stopping(pulses: Sequence[Pulse], stop: anyio.Event) -> None:
+async def _mark_stopping(components: Sequence[ComponentHealth], stop: anyio.Event) -> None:
     await stop.wait()
-    for pulse in pulses:
-        pulse.ended = "it is stopping"
+    for component in components:
+        component.stop_reason = "it is stopping"

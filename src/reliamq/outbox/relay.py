@@ -43,8 +43,8 @@ from reliamq.spi import (
 )
 from reliamq.spi.arguments import check_time, check_whole_number, need
 from reliamq.telemetry import names
-from reliamq.telemetry.health import Pulse
-from reliamq.telemetry.registry import tally
+from reliamq.telemetry.health import ComponentHealth
+from reliamq.telemetry.registry import metrics_registry
 
 __all__ = ["Relay"]
 
@@ -97,7 +97,7 @@ class Relay:
         deadline: timedelta = timedelta(seconds=30),
         clean_every: timedelta = timedelta(seconds=10),
         name: str | None = None,
-        pulse: Pulse | None = None,
+        pulse: ComponentHealth | None = None,
         tables: TableSettings | None = None,
     ) -> None:
         check_whole_number("relay: batch", batch, least=1)
@@ -111,7 +111,7 @@ class Relay:
         self.name = name or f"{socket.gethostname()}-{os.getpid()}-{uuid.uuid4().hex[:8]}"
         self._store = store
         self._publisher = publisher
-        self._pulse = pulse or Pulse("the relay")
+        self._health = pulse or ComponentHealth("the relay")
         self._batch = batch
         self._batch_bytes = batch_bytes
         self._tables = tables
@@ -142,7 +142,7 @@ class Relay:
         are raised. If the call is cancelled or the shutdown times out, the messages of the current batch may be sent
         again, with the same ids.
         """
-        tally.count(names.CLAIMS_LOST, number=0)
+        metrics_registry.increment(names.CLAIMS_LOST, number=0)
         with self._open_wakeup() as wakeup:
             tasks = [
                 asyncio.ensure_future(self._run_main(stop, wakeup)),
@@ -221,12 +221,12 @@ class Relay:
         except (SQLAlchemyError, BrokerUnavailable, OSError) as error:  # asyncpg's connect raises OSError
             server = "broker" if isinstance(error, BrokerUnavailable) else "database"
             self._outage_log.warning("the relay waits for the %s: %s", server, error)
-            self._pulse.trouble = "it waits for the database or the broker"
+            self._health.problem = "it waits for the database or the broker"
             return None
 
         if self._is_full(rows):
             self._backlog.set()
-        self._pulse.trouble = None
+        self._health.problem = None
         return len(rows)
 
     async def _relay_with_deadline(self, owner: str, rows: Sequence[OutboxRow], started: float) -> None:
@@ -234,13 +234,13 @@ class Relay:
         if time.monotonic() >= started + self._batch_timeout:
             self._log.warning(SLOW_CLAIM, len(rows), self._batch_timeout)
 
-        self._pulse.has_work()
+        self._health.has_work()
         try:
             await self._relay(owner, rows, started + self._batch_timeout)
         finally:
-            self._pulse.has_work()
+            self._health.has_work()
             if time.monotonic() - started > self._lease.total_seconds():
-                tally.count(names.CLAIMS_LOST)  # another relay may have sent the rows too
+                metrics_registry.increment(names.CLAIMS_LOST)  # another relay may have sent the rows too
 
     async def _claim(self, owner: str) -> Sequence[OutboxRow]:
         """Claim rows as `owner`, excluding the topics that are backing off."""
@@ -273,7 +273,7 @@ class Relay:
             alarm.cancel()
 
     def _report_silent_database(self) -> None:
-        self._pulse.trouble = "the database does not answer"
+        self._health.problem = "the database does not answer"
         self._log.warning("the database has not answered for %g s; still waiting", SILENT_DATABASE_SECONDS)
 
     def _is_full(self, rows: Sequence[OutboxRow]) -> bool:
@@ -314,8 +314,8 @@ class Relay:
             await self._with_database_timeout(self._store.settle(owner, confirmed=confirmed, rejected=rejected))
 
         if confirmed:
-            self._pulse.made_progress()
-            tally.raise_to(names.RELAY_PROGRESS, (), time.time())
+            self._health.made_progress()
+            metrics_registry.set_max(names.RELAY_PROGRESS, (), time.time())
         if unconfirmed:
             self._unsent_log.warning(NOT_SENT, len(unconfirmed), len(rows), unconfirmed[0].detail)
 

@@ -11,7 +11,7 @@ import anyio
 
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, EffectGuard, OutboxClaims, Publisher
-from reliamq.telemetry.health import Pulse
+from reliamq.telemetry.health import ComponentHealth
 
 if TYPE_CHECKING:  # these load SQLAlchemy
     from sqlalchemy import Engine, Table
@@ -63,10 +63,10 @@ class Relays(Protocol):
     """The relays of all outboxes of an application.
 
     Attributes:
-        pulse: Their combined health.
+        health: Their combined health.
     """
 
-    pulse: Pulse
+    health: ComponentHealth
 
     async def run(self, publishing: AbstractAsyncContextManager[Publisher], stop: anyio.Event) -> None:
         """Open the outboxes, enter `publishing`, and relay messages until `stop` is set."""

@@ -21,7 +21,7 @@ from reliamq.stores.contract import (
     relay_options,
     require_database,
 )
-from reliamq.telemetry.health import Pulse
+from reliamq.telemetry.health import ComponentHealth
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
@@ -134,13 +134,13 @@ class _SingleRelay:
     def __init__(self, open_outbox: OutboxOpener, settings: Settings) -> None:
         self._open_outbox = open_outbox
         self._settings = settings
-        self.pulse = Pulse("the relay")
+        self.health = ComponentHealth("the relay")
 
     async def run(self, publishing: AbstractAsyncContextManager[Publisher], stop: anyio.Event) -> None:
         from reliamq.outbox import Relay
 
         async with self._open_outbox() as store, publishing as publisher:
-            relay = Relay(store, publisher, pulse=self.pulse, **relay_options(self._settings))
+            relay = Relay(store, publisher, pulse=self.health, **relay_options(self._settings))
             await relay.run(stop)
 
 

@@ -11,13 +11,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from math import inf
 
-__all__ = ["BEAT_SECONDS", "SILENT_SECONDS", "STUCK_SECONDS", "Health", "Pulse"]
+__all__ = ["HEARTBEAT_SECONDS", "LIVENESS_TIMEOUT", "STALL_TIMEOUT", "ComponentHealth", "Health"]
 
-BEAT_SECONDS = 1.0
+HEARTBEAT_SECONDS = 1.0
 """The interval between the heartbeats of the event loop."""
-SILENT_SECONDS = 10.0
+LIVENESS_TIMEOUT = 10.0
 """Liveness fails after this many seconds without a heartbeat."""
-STUCK_SECONDS = 30.0
+STALL_TIMEOUT = 30.0
 """A busy component is not ready after this many seconds without progress. A worker adds its longest handler timeout."""
 IDLE_SECONDS = 10.0
 """A component is idle after this many seconds without work, which resets its time without progress."""
@@ -48,24 +48,24 @@ class Health:
         return not self.not_ready
 
 
-class Pulse:
+class ComponentHealth:
     """Tracks the health and progress of one component, such as a consumer or a relay.
 
     Args:
         label: The name of the component in health messages.
         stall_timeout: How many seconds the component may have pending work without making progress.
-        trouble: The initial value of that attribute.
+        problem: The initial value of that attribute.
 
     Attributes:
-        trouble: Why the component cannot work now, or None. It must not quote errors, as probes are unauthenticated.
-        ended: A message that the component is stopping or has stopped, or None. It takes precedence over `trouble`.
+        problem: Why the component cannot work now, or None. It must not quote errors, as probes are unauthenticated.
+        stop_reason: Set once the component is stopping or has stopped. It takes precedence over `problem`.
         not_live: Why the component cannot recover without a restart of the process, or None.
     """
 
-    def __init__(self, label: str, stall_timeout: float = STUCK_SECONDS, trouble: str = "it is starting") -> None:
+    def __init__(self, label: str, stall_timeout: float = STALL_TIMEOUT, problem: str = "it is starting") -> None:
         self.label = label
-        self.trouble: str | None = trouble
-        self.ended: str | None = None
+        self.problem: str | None = problem
+        self.stop_reason: str | None = None
         self.not_live: str | None = None
         self._stall_timeout = stall_timeout
         self._active_at = -inf
@@ -96,7 +96,7 @@ class Pulse:
     def why_not_ready(self) -> Iterator[str]:
         """Yield the reason why the component is not ready, if there is one."""
         now = time.monotonic()
-        if reason := self.ended or self.trouble:
+        if reason := self.stop_reason or self.problem:
             yield f"{self.label}: {reason}"
         elif self.is_stalled:
             yield f"{self.label}: messages are pending, but none was finished for {now - self._active_at:.0f} s"

@@ -9,7 +9,7 @@ from importlib.metadata import version
 from opentelemetry.metrics import CallbackOptions, Histogram, Observation, get_meter
 
 from reliamq.telemetry.names import METRICS, Metric
-from reliamq.telemetry.registry import Labels, tally
+from reliamq.telemetry.registry import Labels, metrics_registry
 
 __all__ = ["register_instruments"]
 
@@ -33,12 +33,12 @@ def register_instruments() -> None:
         else:
             meter.create_observable_gauge(name, [partial(_observations, name)], metric.unit, metric.description)
 
-    tally.wanted = True
-    tally.on_observe = partial(_record, histograms)
+    metrics_registry.enabled = True
+    metrics_registry.on_observe = partial(_record, histograms)
 
 
 def _observations(metric_name: str, _options: CallbackOptions) -> Iterator[Observation]:
-    series = tally.read().items()
+    series = metrics_registry.read().items()
     return (Observation(values[0], dict(labels)) for (name, labels), values in series if name == metric_name)
 
 

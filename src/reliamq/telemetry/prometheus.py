@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from reliamq.spi import ConfigurationError
 from reliamq.telemetry.names import METRICS
-from reliamq.telemetry.registry import tally
+from reliamq.telemetry.registry import metrics_registry
 
 try:
     from prometheus_client import Metric as Family, generate_latest
@@ -25,12 +25,12 @@ class ReliamqCollector(Collector):
     """Exposes reliamq's metrics to a `prometheus_client` registry. Create it before opening the application."""
 
     def __init__(self) -> None:
-        tally.wanted = True
+        metrics_registry.enabled = True
 
     def collect(self) -> Iterator[Family]:
         """Yield each metric that has a value."""
         families: dict[str, Family] = {}
-        for (name, labels), values in sorted(tally.read().items()):
+        for (name, labels), values in sorted(metrics_registry.read().items()):
             metric = METRICS[name]
             sample_labels = {label.replace(".", "_"): value for label, value in labels}
             family_name = metric.in_prometheus.removesuffix("_total")

@@ -13,31 +13,31 @@ from itertools import zip_longest
 
 from reliamq.telemetry.names import METRICS, Metric
 
-__all__ = ["Labels", "Numbers", "Tally", "tally"]
+__all__ = ["Labels", "MetricsRegistry", "Snapshot", "metrics_registry"]
 
 Labels = tuple[tuple[str, str], ...]
-Numbers = Mapping[tuple[str, Labels], Sequence[float]]
+Snapshot = Mapping[tuple[str, Labels], Sequence[float]]
 """Maps each series (a metric name and its labels) to its values.
 
 A counter or gauge has one value. A histogram has the cumulative count of each bucket, then the total count and the sum.
 """
 
 
-class Tally:
+class MetricsRegistry:
     """Stores the current values of counters, gauges and histograms. All methods are thread-safe.
 
     Attributes:
-        wanted: Whether an exporter is attached. If not, workers and publishers skip their per-message metrics.
+        enabled: Whether an exporter is attached. If not, workers and publishers skip their per-message metrics.
         on_observe: An optional callback that receives the sorted values whenever values are added to a histogram.
     """
 
     def __init__(self) -> None:
-        self.wanted = False
+        self.enabled = False
         self.on_observe: Callable[[Metric, Labels, Sequence[float]], None] | None = None
-        self._numbers: dict[tuple[str, Labels], Sequence[float]] = {}
+        self._series: dict[tuple[str, Labels], Sequence[float]] = {}
         self._lock = threading.Lock()
 
-    def count(self, metric: Metric, labels: Labels = (), number: float = 1) -> None:
+    def increment(self, metric: Metric, labels: Labels = (), number: float = 1) -> None:
         """Increment a counter. Adding 0 creates the series, so that its first increase is visible."""
         self._add((metric.name, labels), (number,))
 
@@ -54,14 +54,14 @@ class Tally:
 
     def _add(self, series: tuple[str, Labels], values: Sequence[float]) -> None:
         with self._lock:
-            before = self._numbers.get(series, ())
-            self._numbers[series] = [old + new for old, new in zip_longest(before, values, fillvalue=0)]
+            before = self._series.get(series, ())
+            self._series[series] = [old + new for old, new in zip_longest(before, values, fillvalue=0)]
 
-    def raise_to(self, metric: Metric, labels: Labels, value: float) -> None:
+    def set_max(self, metric: Metric, labels: Labels, value: float) -> None:
         """Set a gauge to `value`, unless the gauge is already higher."""
         series = (metric.name, labels)
         with self._lock:
-            self._numbers[series] = (max([value, *self._numbers.get(series, ())]),)
+            self._series[series] = (max([value, *self._series.get(series, ())]),)
 
     def replace(self, metrics: Collection[Metric], gauges: Iterable[tuple[Metric, Labels, float]]) -> None:
         """Replace all series of `metrics` with `gauges`, so that no stale series remains."""
@@ -69,26 +69,26 @@ class Tally:
         new = {(metric.name, labels): (value,) for metric, labels, value in gauges}
 
         with self._lock:
-            kept = {series: values for series, values in self._numbers.items() if series[0] not in names}
-            self._numbers = kept | new
+            kept = {series: values for series, values in self._series.items() if series[0] not in names}
+            self._series = kept | new
 
-    def read(self) -> Numbers:
+    def read(self) -> Snapshot:
         """Return a snapshot of all series."""
         with self._lock:
-            return dict(self._numbers)
+            return dict(self._series)
 
-    def take_over(self, current: Numbers, previous: Numbers) -> None:
+    def merge_delta(self, current: Snapshot, previous: Snapshot) -> None:
         """Add the difference between two snapshots of another process. The totals here outlive that process."""
         for (name, labels), values in current.items():
             if name not in METRICS:  # the other process runs a newer version, which has more metrics
                 continue
 
             if METRICS[name].kind == "gauge":
-                self.raise_to(METRICS[name], labels, values[0])
+                self.set_max(METRICS[name], labels, values[0])
             else:
                 pairs = zip_longest(values, previous.get((name, labels), ()), fillvalue=0)
                 self._add((name, labels), [new - old for new, old in pairs])
 
 
-tally = Tally()
+metrics_registry = MetricsRegistry()
 """The registry of this process. All applications in the process share it, as they share OpenTelemetry and logging."""

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from reliamq.spi import Confirmation, InDoubt, Message, Outcome, Publisher, Rejection
 from reliamq.telemetry import names
 from reliamq.telemetry.otel import find_spans
-from reliamq.telemetry.registry import Labels, tally
+from reliamq.telemetry.registry import Labels, metrics_registry
 
 if TYPE_CHECKING:
     from reliamq.telemetry.spans import Spans
@@ -44,12 +44,14 @@ class SendMetrics:
     def _count(self, system: str, topic: str, counts: dict[type, int], seconds: float) -> None:
         labels: Labels = ((names.SYSTEM, system), (names.OPERATION, "send"), (names.TOPIC, topic))
         failure = next((ERRORS[kind] for kind in (InDoubt, Rejection) if counts[kind]), None)
-        tally.observe(names.SEND_TIME, labels if failure is None else (*labels, (names.ERROR, failure)), [seconds])
+        metrics_registry.observe(
+            names.SEND_TIME, labels if failure is None else (*labels, (names.ERROR, failure)), [seconds]
+        )
 
         for kind, number in counts.items():
             if number or topic not in self._topics:  # a topic's first batch creates the series of all outcomes
                 error = ((names.ERROR, ERRORS[kind]),) if kind in ERRORS else ()
-                tally.count(names.SENT, (*labels, (names.OUTCOME, OUTCOMES[kind]), *error), number)
+                metrics_registry.increment(names.SENT, (*labels, (names.OUTCOME, OUTCOMES[kind]), *error), number)
         self._topics.add(topic)
 
 

@@ -23,7 +23,7 @@ from reliamq.settings import Settings
 from reliamq.spi import Publisher
 from reliamq.stores import relay_options
 from reliamq.stores.database import Database
-from reliamq.telemetry.health import Pulse
+from reliamq.telemetry.health import ComponentHealth
 from reliamq.tenancy.database import TenantDatabase
 from reliamq.tenancy.directory import TenantDirectory
 
@@ -39,7 +39,7 @@ RETRY_DELAYS = {"first": 0.5, "ceiling": 10.0}
 class _RelayState:
     """The state of one tenant's relay. `relay` is None until the tenant's tables exist."""
 
-    pulse: Pulse
+    health: ComponentHealth
     stop: anyio.Event = field(default_factory=anyio.Event)
     relay: TenantRelay | None = None
 
@@ -53,7 +53,7 @@ class TenantRelays:
         create_store: Returns the outbox store for a tenant's engine.
 
     Attributes:
-        pulse: The combined health, which is ready unless the relays of all tenants fail.
+        health: The combined health, which is ready unless the relays of all tenants fail.
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class TenantRelays:
         self._send_lock = asyncio.Lock()
         self._states: dict[TenantDatabase, _RelayState] = {}
         self._schema_watchers: dict[Database, asyncio.Task[None]] = {}
-        self.pulse: Pulse = _CombinedPulse(self._states)
+        self.health: ComponentHealth = _CombinedHealth(self._states)
 
     async def run(self, publishing: AbstractAsyncContextManager[Publisher], stop: anyio.Event) -> None:
         """See `reliamq.stores.Relays.run`."""
@@ -98,11 +98,11 @@ class TenantRelays:
             self._schema_watchers.pop(unused).cancel()
 
         for tenant_db in listed - self._states.keys():
-            state = _RelayState(Pulse(f"tenant '{tenant_db.tenant.name}'"))
+            state = _RelayState(ComponentHealth(f"tenant '{tenant_db.tenant.name}'"))
             self._states[tenant_db] = state
             tasks.start_soon(self._supervise, tenant_db, state, publisher)
 
-        self.pulse.trouble = "it cannot list the tenants" if self._directory.refresh_error and not listed else None
+        self.health.problem = "it cannot list the tenants" if self._directory.refresh_error and not listed else None
 
     async def _supervise(self, tenant_db: TenantDatabase, state: _RelayState, publisher: Publisher) -> None:
         delay = RetryDelay(**RETRY_DELAYS)
@@ -113,7 +113,7 @@ class TenantRelays:
                     await self._relay(tenant_db, state, publisher)
             except Exception as error:  # one tenant's failure, such as a corrupt row, must not affect the others
                 logger.warning("tenant '%s': relay failed; retrying: %s", tenant_db.tenant.name, summarize_error(error))
-                state.pulse.trouble = "it is waiting for the database or the broker"
+                state.health.problem = "it is waiting for the database or the broker"
                 with anyio.move_on_after(delay.longer()):
                     await state.stop.wait()
 
@@ -124,7 +124,7 @@ class TenantRelays:
         shared = Shared(self._send_lock, database.background_slots, lambda: database.tenant_count)
         store = self._create_store(await tenant_db.engine())
         options = relay_options(settings)
-        state.relay = TenantRelay(store, publisher, tenant_db.tenant.name, shared, pulse=state.pulse, **options)
+        state.relay = TenantRelay(store, publisher, tenant_db.tenant.name, shared, pulse=state.health, **options)
 
         if tenant_db.tenant.schema is not None and database not in self._schema_watchers:
             wake = partial(self._wake, database)
@@ -159,7 +159,7 @@ async def _prepare_unless_stopped(tenant_db: TenantDatabase, stop: anyio.Event) 
     return not stop.is_set()
 
 
-class _CombinedPulse(Pulse):
+class _CombinedHealth(ComponentHealth):
     """Ready as long as one tenant is, because an unready process is taken out of service for all tenants."""
 
     def __init__(self, states: dict[TenantDatabase, _RelayState]) -> None:
@@ -168,7 +168,7 @@ class _CombinedPulse(Pulse):
 
     def why_not_ready(self) -> Iterator[str]:
         own_reasons = list(super().why_not_ready())
-        tenant_reasons = [next(state.pulse.why_not_ready(), None) for state in self._states.copy().values()]
+        tenant_reasons = [next(state.health.why_not_ready(), None) for state in self._states.copy().values()]
 
         yield from own_reasons
         if not own_reasons and tenant_reasons and all(tenant_reasons):

@@ -12,7 +12,7 @@ from reliamq.backends import open_backend
 from reliamq.settings import Settings, load_settings
 from reliamq.spi import Durability
 from reliamq.telemetry import names
-from reliamq.telemetry.registry import tally
+from reliamq.telemetry.registry import metrics_registry
 from tests.core.brokers.conftest import Far, Shop, order, serving
 from tests.support.broker_app import Order, eventually
 
@@ -49,11 +49,15 @@ async def test_the_metrics_of_worker_and_relay_name_the_backend_of_each_topic(
     tmp_path: Path, far: Far, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def systems(metric: names.Metric) -> set[tuple[str, str]]:
-        counted = [dict(labels) for (name, labels), values in tally.read().items() if name == metric.name and values[0]]
+        counted = [
+            dict(labels)
+            for (name, labels), values in metrics_registry.read().items()
+            if name == metric.name and values[0]
+        ]
         return {(one[names.TOPIC], one[names.SYSTEM]) for one in counted}
 
-    monkeypatch.setattr(tally, "wanted", True)
-    monkeypatch.setattr(tally, "_numbers", {})
+    monkeypatch.setattr(metrics_registry, "enabled", True)
+    monkeypatch.setattr(metrics_registry, "_series", {})
     shop = Shop(tmp_path, far.url)
     async with serving(shop.app):
         await shop.add(range(1), "near", "far")

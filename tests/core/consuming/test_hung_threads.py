@@ -31,7 +31,7 @@ import reliamq.app.worker
 import reliamq.consuming.hung_threads
 from reliamq import Reliamq
 
-reliamq.app.worker.STUCK_SECONDS = 0.5
+reliamq.app.worker.STALL_TIMEOUT = 0.5
 reliamq.consuming.hung_threads.GRACE_SECONDS = 0.5
 
 class Order(BaseModel):
@@ -62,7 +62,7 @@ def release(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
 @pytest.mark.parametrize(
     ("effects", "limit", "value"),
     [
-        ("transaction", "reliamq.app.worker.STUCK_SECONDS", 0.5),
+        ("transaction", "reliamq.app.worker.STALL_TIMEOUT", 0.5),
         ("transaction", "reliamq.consuming.hung_threads.MAX_TRANSACTION_SECONDS", 0.5),
         ("repeatable", "reliamq.consuming.hung_threads.MAX_THREADS", 2),
     ],
@@ -92,7 +92,7 @@ async def test_a_worker_is_not_live_while_hung_threads_block_it(
 async def test_a_hung_thread_without_a_transaction_does_not_fail_liveness(
     app: Reliamq, release: threading.Event, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("reliamq.app.worker.STUCK_SECONDS", 1.5)
+    monkeypatch.setattr("reliamq.app.worker.STALL_TIMEOUT", 1.5)
     orders = app.topic("orders", Order)
 
     @app.handler(orders, group="g", effects="repeatable", timeout=timedelta(seconds=0.2))

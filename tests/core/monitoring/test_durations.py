@@ -11,7 +11,7 @@ from pydantic import BaseModel
 
 from reliamq import Backoff, Rejected, Reliamq, Settings
 from reliamq.telemetry import names
-from reliamq.telemetry.registry import tally
+from reliamq.telemetry.registry import metrics_registry
 from tests.support.broker_app import eventually, working
 
 pytestmark = pytest.mark.anyio
@@ -23,13 +23,13 @@ class Job(BaseModel):
 
 @pytest.fixture(autouse=True)
 def metrics_are_read(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tally, "wanted", True)
+    monkeypatch.setattr(metrics_registry, "enabled", True)
 
 
 def counts_by_error(metric: names.Metric, topic: str) -> dict[str | None, float]:
     return {
         dict(labels).get(names.ERROR): values[-2]
-        for (name, labels), values in tally.read().items()
+        for (name, labels), values in metrics_registry.read().items()
         if name == metric.name and (names.TOPIC, topic) in labels
     }
 

@@ -20,7 +20,7 @@ import pytest
 from reliamq import Backoff, DeadLetter, Reliamq, Settings
 from reliamq.asgi import Monitor
 from reliamq.spi import ConfigurationError
-from reliamq.telemetry.health import SILENT_SECONDS
+from reliamq.telemetry.health import LIVENESS_TIMEOUT
 from tests.core.monitoring.conftest import TARGET, Running, Service
 from tests.core.monitoring.service import Job
 from tests.support.broker_app import Broker, wait_until
@@ -36,7 +36,7 @@ def test_a_start_that_blocks_is_live_and_the_very_first_handler_that_blocks_is_n
     service.publish(Job(number=1, does="block"))
     with service.running("run", "--health", "0") as run:
         wait_until(lambda: "it is loading" in run.log.read_text())
-        time.sleep(SILENT_SECONDS + 2)
+        time.sleep(LIVENESS_TIMEOUT + 2)
         assert (run.says("/livez"), run.says("/readyz")) == (True, False)
         (service.folder / "loading").unlink()
         wait_until(lambda: not run.says("/livez"))
@@ -163,7 +163,7 @@ def test_a_handler_of_ten_minutes_is_live_and_ready_all_the_time(service: Servic
 async def test_a_worker_whose_messages_all_fail_is_not_ready_until_one_succeeds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: type[Exception]
 ) -> None:
-    monkeypatch.setattr("reliamq.app.worker.STUCK_SECONDS", 0.0)
+    monkeypatch.setattr("reliamq.app.worker.STALL_TIMEOUT", 0.0)
     app, failing = Reliamq(Settings(broker=f"embedded:///{tmp_path}/broker.db")), [True]
     jobs, pause = app.topic("jobs", Job), timedelta(milliseconds=50)
     again = Backoff(attempts=10_000, first=pause, ceiling=pause)

@@ -130,8 +130,8 @@ async def main():
         await orders.publish(Order())
         await app.run_worker(stop)
 anyio.run(main)
-from reliamq.telemetry.registry import tally
-print(tally.read(), "opentelemetry" in sys.modules, "prometheus_client" in sys.modules)
+from reliamq.telemetry.registry import metrics_registry
+print(metrics_registry.read(), "opentelemetry" in sys.modules, "prometheus_client" in sys.modules)
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=60)
 

@@ -21,7 +21,7 @@ from reliamq import Backoff, ConfigurationError, Delivery, InvalidMessage, Relia
 from reliamq.database import open_engine
 from reliamq.settings import OutboxSettings, RelaySettings
 from reliamq.spi import DeadLetterRecord, OutboxStatus, StoreUnavailable
-from reliamq.telemetry.registry import tally
+from reliamq.telemetry.registry import metrics_registry
 from reliamq.tenancy.listing import list_tenants
 from reliamq.topics.tenant import of_tenant
 from tests.support.databases import MARIADB, database_url
@@ -205,12 +205,16 @@ async def test_an_outbox_that_belongs_to_no_tenant_is_refused(tmp_path: Path) ->
 async def test_a_tenant_whose_database_is_away_stops_no_other_and_loses_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tally, "wanted", True)
+    monkeypatch.setattr(metrics_registry, "enabled", True)
     acme, away = await in_file(tmp_path, "acme"), Tenant("bolt", database=f"sqlite:///{tmp_path}/later/bolt.db")
     hotel = Hotel(f"sqlite:///{tmp_path}/main.db", away, acme)
 
     def gauges() -> set[object]:
-        return {(labels, value) for (name, labels), (value, *_) in tally.read().items() if name.endswith("outbox.up")}
+        return {
+            (labels, value)
+            for (name, labels), (value, *_) in metrics_registry.read().items()
+            if name.endswith("outbox.up")
+        }
 
     async with hotel.app, hotel.serving():
         for number in range(40):  # more than there are lanes
