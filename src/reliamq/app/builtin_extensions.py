@@ -9,8 +9,8 @@ from reliamq.app.extensions import Extension, Listener, Parameter, PublishedBatc
 from reliamq.schedules import Schedule
 from reliamq.schedules.runner import running_schedules
 from reliamq.stores.pauses import polling_pauses
+from reliamq.telemetry.publishing import SendMetrics
 from reliamq.telemetry.registry import metrics_registry
-from reliamq.telemetry.sending import SendMetrics
 from reliamq.tenancy.context import TENANT_PARAMETERS
 
 __all__ = ["PauseExtension", "PublishMetricsExtension", "ScheduleExtension", "TenantExtension"]

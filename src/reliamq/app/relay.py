@@ -13,7 +13,7 @@ from reliamq.settings import Settings
 from reliamq.spi import Publisher
 from reliamq.stores import Relays, require_database
 from reliamq.telemetry import otel
-from reliamq.telemetry.sending import traced
+from reliamq.telemetry.publishing import traced
 
 __all__ = ["run_relays"]
 

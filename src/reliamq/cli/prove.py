@@ -19,11 +19,11 @@ from reliamq.cli.errors import describe_error
 from reliamq.cli.terminal import fail
 from reliamq.proving.bodies import copy_bodies
 from reliamq.proving.brokers import BrokerKiller
+from reliamq.proving.output import print_introduction, print_result, progress_reporter, result_json
 from reliamq.proving.plan import Plan, Rule
 from reliamq.proving.processes import ProcessPool
 from reliamq.proving.proof import Result, prepare, run
 from reliamq.proving.report import write_report
-from reliamq.proving.showing import print_introduction, print_result, progress_reporter, result_json
 
 __all__ = ["exit_code", "prove"]
 

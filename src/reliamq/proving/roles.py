@@ -23,7 +23,6 @@ from reliamq import outbox
 from reliamq.app import Reliamq
 from reliamq.backends import open_backend
 from reliamq.database import READING, open_engine, open_sync_engine
-from reliamq.proving.breaks import EarlyDeleteOutbox, RecordingBackend
 from reliamq.proving.ledger import Ledger
 from reliamq.proving.plan import Plan, Rule
 from reliamq.proving.scenario import (
@@ -37,6 +36,7 @@ from reliamq.proving.scenario import (
     place,
     record_effect,
 )
+from reliamq.proving.wrappers import EarlyDeleteOutbox, RecordingBackend
 from reliamq.spi import Delivery, Unconfirmed
 from reliamq.topics import Topic, new_message_id
 

@@ -35,7 +35,7 @@ from reliamq.parts.settings import refuse_boolean_as_number
 from reliamq.runtime.masking import masked
 from reliamq.settings.brokers import DEFAULT_BROKER, BrokerUrl, check_broker_names
 from reliamq.settings.durations import Duration
-from reliamq.settings.faults import ENV_FILE, ENVIRONMENT, PYPROJECT, SETTINGS_FILE, translate_errors
+from reliamq.settings.errors import ENV_FILE, ENVIRONMENT, PYPROJECT, SETTINGS_FILE, translate_errors
 from reliamq.settings.sources import DELIMITER, PREFIX, PyprojectFile, SettingsFile, VariableSource
 from reliamq.settings.tables import DEFAULT_PREFIX, PREFIX_FORM, SCHEMA_FORM, is_prefix, is_schema
 from reliamq.spi import CLAIM_BYTES, ConfigurationError, Durability

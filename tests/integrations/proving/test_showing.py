@@ -10,8 +10,8 @@ from rich.console import Console
 
 from reliamq.cli.prove import exit_code
 from reliamq.proving.checker import Entry, Facts, check
+from reliamq.proving.output import print_result, result_json
 from reliamq.proving.proof import Result
-from reliamq.proving.showing import print_result, result_json
 
 WHOLE = check(Facts([Entry("a", "ada", 1)], [Entry("a", "ada", 1)], confirmed=["a"], delivered=["a"]))
 RESULT = Result(WHOLE, 2, 1, kills=(), crashes=(), seconds=1.0, finished=True, interrupted=False, latencies=())
