@@ -151,7 +151,9 @@ async def test_in_a_chain_nothing_is_stored_behind_a_rejected_message_of_its_key
     # With `chained=True`, the outbox can resend rejected messages in their original order (O3).
     outcomes = await stage.send(first, large, other, behind, free, last, chained=True)
 
-    assert [one.message_id for one in outcomes] == [one.id for one in (first, large, other, behind, free, last)]
+    assert [outcome.message_id for outcome in outcomes] == [
+        message.id for message in (first, large, other, behind, free, last)
+    ]
     assert reasons(outcomes) == [None, RejectionReason.TOO_LARGE, None, BEHIND, None, BEHIND]
     async with stage.member() as member:
         assert {delivery.message.id for delivery in await member.handle(3)} == {first.id, other.id, free.id}
@@ -161,7 +163,7 @@ async def test_in_a_chain_nothing_is_stored_behind_a_rejected_message_of_its_key
 @promise("P5")
 async def test_a_chain_stops_at_what_no_group_would_receive_and_goes_on_when_it_is_sent_again(stage: Stage) -> None:
     await stage.declare()
-    unroutable = for_group(stage.message(key=b"k"), "nobody")
+    unroutable = for_group(stage.message(key=b"k"), "undeclared")
     chain = [stage.message(b"0", key=b"k"), unroutable, stage.message(b"1", key=b"k"), stage.message(b"2", key=b"k")]
 
     assert reasons(await stage.send(*chain, chained=True)) == [None, RejectionReason.UNROUTABLE, BEHIND, BEHIND]

@@ -75,7 +75,7 @@ async def test_the_status_counts_what_a_group_has_not_finished_and_takes_nothing
 
 @promise("S4")
 async def test_the_status_counts_retries_and_dead_letters_and_names_members(stage: Stage) -> None:
-    messages = [stage.message(key=key) for key in (b"waits", b"runs", b"dies", b"gives way")]
+    messages = [stage.message(key=key) for key in (b"waits", b"runs", b"dies", b"delayed")]
     async with _open_poller(stage) as poller, stage.member_for(*messages) as member:
         taken = {delivery.message.key: delivery for delivery in await member.take(4)}
         dead = DeadLetterRecord(messages[2], "g", "handler", "no", "", 1, datetime.now(UTC), "")
@@ -90,6 +90,6 @@ async def test_the_status_counts_retries_and_dead_letters_and_names_members(stag
         assert only.shares == tuple(range(len(only.shares)))
         assert not isinstance(member.subscription, TellsJoined) or member.subscription.joined
 
-        await member.settle(Retry(taken[b"gives way"], LONG, keep_order=False))
+        await member.settle(Retry(taken[b"delayed"], LONG, keep_order=False))
         if "retrying" not in (await poller.now()).estimates:
             await poller.until(unfinished=3, retrying=2)
