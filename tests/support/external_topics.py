@@ -58,7 +58,7 @@ class Owner(Protocol):
 def booking() -> Reliamq:
     app = Reliamq()
     plain = Plain(id=InBody("number"), body_field=os.environ.get("SERVICE_BODY_FIELD") or None)
-    invoices = app.topic(os.environ["SERVICE_TOPIC"], Invoice, key=lambda one: one.account, foreign=plain)
+    invoices = app.topic(os.environ["SERVICE_TOPIC"], Invoice, key=lambda one: one.account, external=plain)
 
     @app.handler(invoices, group="g", effects="transaction")
     async def book(invoice: Invoice, session: AsyncSession) -> None:

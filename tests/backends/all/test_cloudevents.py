@@ -68,7 +68,7 @@ def record_deliveries(app: Reliamq, pings: Topic[Ping]) -> list[tuple[str, int]]
 
 @on_external_topics
 async def test_the_content_type_selects_structured_mode(app: Reliamq, owner: Owner) -> None:
-    received = record_deliveries(app, app.topic(owner.topic, Ping, key=lambda _: "k", foreign=CloudEvents()))
+    received = record_deliveries(app, app.topic(owner.topic, Ping, key=lambda _: "k", external=CloudEvents()))
     records = [
         Record(envelope(1), headers=binary_headers(owner, id="1") | {"content-type": STRUCTURED}),
         Record(envelope(2), headers=binary_headers(owner, id="other") | {"Content-Type": STRUCTURED.upper()}),
@@ -88,7 +88,7 @@ async def test_the_content_type_selects_structured_mode(app: Reliamq, owner: Own
 
 @on_external_topics
 async def test_a_structured_event_can_be_replayed_and_forwarded_with_its_headers(app: Reliamq, owner: Owner) -> None:
-    pings = app.topic(owner.topic, Ping, key=lambda _: "k", foreign=CloudEvents())
+    pings = app.topic(owner.topic, Ping, key=lambda _: "k", external=CloudEvents())
     received = []
 
     @app.handler(pings, group="g", effects="repeatable")
@@ -109,7 +109,7 @@ async def test_a_structured_event_can_be_replayed_and_forwarded_with_its_headers
 
 @on_external_topics
 async def test_a_binary_event_needs_neither_data_nor_a_numeric_sequence(app: Reliamq, owner: Owner) -> None:
-    received = record_deliveries(app, app.topic(owner.topic, Ping, key=lambda _: "k", foreign=CloudEvents()))
+    received = record_deliveries(app, app.topic(owner.topic, Ping, key=lambda _: "k", external=CloudEvents()))
     with_sequence = binary_headers(
         owner, id="2", sequence="b-7", time="2026-01-02T03:04:05+00:00", datacontenttype="application/json"
     )
@@ -128,7 +128,7 @@ async def test_a_binary_event_needs_neither_data_nor_a_numeric_sequence(app: Rel
 
 @on_external_topics
 async def test_sequences_sort_as_text(app: Reliamq, owner: Owner) -> None:
-    pings = app.topic(owner.topic, Ping, key=lambda _: "k", foreign=CloudEvents())
+    pings = app.topic(owner.topic, Ping, key=lambda _: "k", external=CloudEvents())
 
     async with app:
         for sequence in (9, 10, 2**63 - 1):

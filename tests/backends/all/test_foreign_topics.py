@@ -63,7 +63,7 @@ def invoice(number: int, account: str = "ada", **headers: str) -> Record:
 
 def join(app: Reliamq, owner: Owner, *models: type[BaseModel], **plain: Any) -> Topic[Any]:
     foreign = Plain(**{"id": InBody("number"), **owner.plain_options, **plain})
-    return app.topic(owner.topic, *(models or [Invoice]), key=lambda one: one.account, foreign=foreign)
+    return app.topic(owner.topic, *(models or [Invoice]), key=lambda one: one.account, external=foreign)
 
 
 async def check_untouched(owner: Owner, settings: object, written: Sequence[Record]) -> None:
@@ -162,7 +162,7 @@ async def test_what_is_published_plainly_has_no_attributes_and_is_read_by_both_p
 
 async def test_cloudevents_are_read_in_both_modes_and_published_in_binary_mode(app: Reliamq, owner: Owner) -> None:
     """P4"""
-    invoices, seen = app.topic(owner.topic, Invoice, key=lambda one: one.account, foreign=CloudEvents()), list[str]()
+    invoices, seen = app.topic(owner.topic, Invoice, key=lambda one: one.account, external=CloudEvents()), list[str]()
     attributes = {"specversion": "1.0", "type": "Invoice", "source": "/shop"}
 
     @app.handler(invoices, group="g", effects="repeatable")
@@ -207,7 +207,7 @@ async def book_through_kills(
     variables |= {"RELIAMQ_WORKER__LEASE": "5s", "PYTHONPATH": str(ROOT)}
     command, workers = [sys.executable, "-m", "reliamq.cli.worker_process", "tests.support.external_topics:app"], []
     declaring = make_app(broker, folder, shares=2)
-    declaring.topic(owner.topic, Invoice, groups=["g"], foreign=Plain(id=InBody("number"), **owner.plain_options))
+    declaring.topic(owner.topic, Invoice, groups=["g"], external=Plain(id=InBody("number"), **owner.plain_options))
 
     def booked() -> list[int]:
         return [number for (number,) in database.execute("SELECT number FROM booked ORDER BY rowid")]

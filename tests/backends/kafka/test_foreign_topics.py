@@ -63,7 +63,7 @@ def app(broker: Broker, tmp_path: Path) -> Reliamq:
 
 def collecting(app: Reliamq, topic: str, foreign: Plain | None = None, **options: Any) -> list[Message]:
     """The messages that a handler on a plain topic got.  options: of the topic."""
-    invoices, seen = app.topic(topic, Invoice, foreign=foreign or Plain(), **options), list[Message]()
+    invoices, seen = app.topic(topic, Invoice, external=foreign or Plain(), **options), list[Message]()
 
     @app.handler(invoices, group="g", effects="repeatable")
     async def book(invoice: Invoice, delivery: Delivery) -> None:
@@ -144,7 +144,7 @@ async def test_new_groups_begin_with_the_earliest_record_or_after_the_latest(
     app: Reliamq, kafka: KafkaCluster, settings: KafkaSettings, topic: str
 ) -> None:
     """C9"""
-    foreign = app.topic(topic, Invoice, foreign=Plain()).reader.for_backend()
+    foreign = app.topic(topic, Invoice, external=Plain()).reader.for_backend()
     groups = GroupSpec("early"), GroupSpec("late", start="latest")
 
     async with open_owner(kafka, topic, partitions=1) as owner, app.backend.storage() as storage:
@@ -223,7 +223,7 @@ async def test_the_key_in_the_body_decides_what_waits_for_a_retry(
     app: Reliamq, kafka: KafkaCluster, topic: str
 ) -> None:
     """C3: all records have the same key."""
-    invoices, seen = app.topic(topic, Invoice, foreign=Plain(key=InBody("account"))), list[int]()
+    invoices, seen = app.topic(topic, Invoice, external=Plain(key=InBody("account"))), list[int]()
 
     @app.handler(invoices, group="g", effects="repeatable")
     async def book(invoice: Invoice) -> None:
@@ -243,7 +243,7 @@ async def test_a_long_retry_of_a_record_that_is_too_large_to_come_again_gives_wa
     app: Reliamq, kafka: KafkaCluster, topic: str
 ) -> None:
     """C6"""
-    invoices, seen = app.topic(topic, Invoice, foreign=Plain()), list[tuple[int, int]]()
+    invoices, seen = app.topic(topic, Invoice, external=Plain()), list[tuple[int, int]]()
 
     @app.handler(invoices, group="g", effects="repeatable")
     async def book(invoice: Invoice, delivery: Delivery) -> None:
@@ -326,7 +326,7 @@ async def test_a_worker_starts_after_unread_records_were_removed_and_says_which(
 async def test_a_running_worker_that_retention_overtakes_says_which_records_it_missed_and_goes_on(
     app: Reliamq, kafka: KafkaCluster, settings: KafkaSettings, topic: str, caplog: Any
 ) -> None:
-    invoices, seen, removed = app.topic(topic, Invoice, foreign=Plain()), list[int](), anyio.Event()
+    invoices, seen, removed = app.topic(topic, Invoice, external=Plain()), list[int](), anyio.Event()
     last = 6 * MAX_BUFFERED_RECORDS  # more than a worker and its client fetch ahead
 
     @app.handler(invoices, group="g", effects="repeatable")
@@ -377,7 +377,7 @@ async def test_a_topic_without_groups_of_reliamq_takes_messages_up_to_its_own_li
     app: Reliamq, kafka: KafkaCluster, topic: str
 ) -> None:
     """P3 P6"""
-    invoices = app.topic(topic, Invoice, key=lambda one: one.account, foreign=Plain())
+    invoices = app.topic(topic, Invoice, key=lambda one: one.account, external=Plain())
 
     async with open_owner(kafka, topic, {"max.message.bytes": "2000"}) as owner, app:
         await invoices.publish(Invoice(number=1, account="ada"), headers={"content-type": "application/json"})

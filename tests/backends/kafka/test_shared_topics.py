@@ -135,7 +135,7 @@ def test_a_topic_that_is_declared_as_foreign_cannot_be_adopted(
 ) -> None:
     """C13"""
     app, _ = application(kafka, "own")
-    app.topic("theirs", *app.topics["own"].models, foreign=CloudEvents())
+    app.topic("theirs", *app.topics["own"].models, external=CloudEvents())
     monkeypatch.setattr("reliamq.cli.adopt.load_shared_app", lambda target: app)
     command = Typer()
     command.command()(adopt)

@@ -94,7 +94,7 @@ async def test_an_own_topic_reads_quoted_values_and_the_content_type(
 
 async def test_an_external_topic_reads_quoted_values(cluster: NatsCluster, tmp_path: Path, topic: str) -> None:
     app = make_app(on_nats(cluster), tmp_path, shares=1)
-    received = record_deliveries(app, app.topic(topic, Ping, foreign=CloudEvents()))
+    received = record_deliveries(app, app.topic(topic, Ping, external=CloudEvents()))
 
     async with open_owner(cluster, topic) as owner, app, working(app):
         await owner.write([Record(b'{"number": 1}', headers=QUOTED)])

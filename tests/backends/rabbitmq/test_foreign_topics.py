@@ -359,7 +359,7 @@ async def test_an_application_works_on_the_queue_of_another_program_and_its_star
 ) -> None:
     async with open_owner(rabbitmq, name, arguments=arguments) as owner:
         before, seen = await owner.settings(), list[int]()
-        invoices = app.topic(f"{name}-in", Invoice, foreign=Plain(id=InBody("number"), queue=owner.queue.name))
+        invoices = app.topic(f"{name}-in", Invoice, external=Plain(id=InBody("number"), queue=owner.queue.name))
 
         @app.handler(invoices, group="g", effects="repeatable")
         async def book(invoice: Invoice) -> None:
@@ -392,7 +392,7 @@ async def test_a_long_retry_leaves_the_queue_of_another_program_and_comes_again(
     app: Reliamq, owner: RabbitmqOwner
 ) -> None:
     """C6"""
-    invoices, seen = app.topic(owner.topic, Invoice, foreign=Plain(id=InBody("number"), queue=owner.queue.name)), []
+    invoices, seen = app.topic(owner.topic, Invoice, external=Plain(id=InBody("number"), queue=owner.queue.name)), []
 
     @app.handler(invoices, group="g", effects="repeatable")
     async def book(invoice: Invoice, delivery: Delivery) -> None:
@@ -490,7 +490,7 @@ async def test_the_plain_client_of_the_manual_and_an_application_with_its_rights
         url = f"rabbitmq://{user}:{quote(PASSWORD, safe='')}@{','.join(rabbitmq.addresses)}"
         app = make_app(on_rabbitmq(rabbitmq), tmp_path, shares=1, url=url)
         plain = Plain(id=InHeader("message-id"), type=InHeader("type"))
-        invoices = app.topic(owner.topic, Invoice, key=lambda one: one.account, foreign=plain)
+        invoices = app.topic(owner.topic, Invoice, key=lambda one: one.account, external=plain)
 
         @app.handler(invoices, group="g", effects="repeatable")
         async def book(invoice: Invoice, delivery: Delivery) -> None:

@@ -47,7 +47,7 @@ def stream() -> str:
 def noting(app: Reliamq, stream: str) -> list[tuple[str, Any]]:
     seen: list[tuple[str, Any]] = []
 
-    @app.handler(app.topic(stream, Invoice, foreign=Plain(), key=lambda _: "all"), group="g", effects="repeatable")
+    @app.handler(app.topic(stream, Invoice, external=Plain(), key=lambda _: "all"), group="g", effects="repeatable")
     async def note(invoice: Invoice, delivery: Delivery) -> None:
         seen.append((delivery.message.id, invoice))
 
@@ -82,7 +82,7 @@ async def test_a_model_with_a_list_or_none_is_rejected_with_the_advice_to_name_a
         lines: list[int] | None
 
     app = make_app(on_redis(servers), tmp_path)
-    nested = app.topic(stream, Nested, foreign=Plain())
+    nested = app.topic(stream, Nested, external=Plain())
 
     async with app:
         for lines in ([1], None):
@@ -152,7 +152,7 @@ async def test_on_a_cluster_a_long_retry_comes_again_without_a_new_entry(
     monkeypatch.setattr("reliamq.parts.shares.LONG", timedelta(seconds=0.1))
     monkeypatch.setattr("reliamq_redis.consuming.share.MAX_POLL_SECONDS", 0.1)
     app, seen = make_app(on_redis(servers), tmp_path, url=servers.cluster_url), list[tuple[int, int]]()
-    invoices = app.topic(name.format(stream), Invoice, foreign=Plain(), key=lambda _: "all")
+    invoices = app.topic(name.format(stream), Invoice, external=Plain(), key=lambda _: "all")
 
     @app.handler(invoices, group="g", effects="repeatable")
     async def note(invoice: Invoice, delivery: Delivery) -> None:

@@ -139,7 +139,7 @@ async def test_a_foreign_topic_and_its_return_topic_are_on_their_broker(tmp_path
     shop, seen = Shop(tmp_path, far.url), list[int]()
     far.server("XADD", "theirs", "*", "data", order(7).model_dump_json())
     plain = Plain(body_field="data")
-    theirs = shop.app.topic("theirs", Order, foreign=plain, broker="legacy", durability="development")
+    theirs = shop.app.topic("theirs", Order, external=plain, broker="legacy", durability="development")
 
     @shop.app.handler(theirs, group="g", effects="repeatable")
     async def handle(one: Order) -> None:

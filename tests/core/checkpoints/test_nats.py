@@ -78,7 +78,7 @@ async def jetstream_of(server):
 
 async def test_an_external_stream_that_was_restored_is_read_from_its_surviving_end(server, caplog):
     app = Reliamq(Settings(broker=server.url, durability="development"))
-    payments = app.topic("payments", Payment, foreign=Plain())
+    payments = app.topic("payments", Payment, external=Plain())
     handled = []
 
     @app.handler(payments, group="ledger", effects="repeatable")

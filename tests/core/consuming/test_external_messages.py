@@ -49,7 +49,7 @@ def as_backend_reads(topic: Topic[Any], message: Message) -> tuple[str, str, byt
 
 async def test_a_foreign_topic_runs_on_the_embedded_broker_like_any_other(app: Reliamq) -> None:
     """C13 I1 C11: with messages as the other program would write them."""
-    orders, seen = app.topic("orders", Order, foreign=Plain(id=InBody("number")), key=lambda _: "ada"), []
+    orders, seen = app.topic("orders", Order, external=Plain(id=InBody("number")), key=lambda _: "ada"), []
 
     @app.handler(orders, group="g", effects="transaction")
     async def take(order: Order, session: AsyncSession, delivery: Delivery) -> None:
@@ -87,7 +87,7 @@ async def test_a_structured_event_is_handled_once_on_any_topic(app: Reliamq) -> 
 def test_a_backend_that_cannot_join_foreign_topics_says_so_before_it_declares_any() -> None:
     """C13"""
     app = Reliamq(backend=Fault(frozenset()).wrap(open_backend("kafka://localhost")))
-    app.topic("orders", Order, foreign=CloudEvents())
+    app.topic("orders", Order, external=CloudEvents())
 
     with pytest.raises(NotSupported, match="topic 'orders' is external, and backend 'kafka' does not"):
         app.specs()
@@ -106,12 +106,12 @@ def test_type_id_and_key_of_a_plain_message_are_where_the_topic_says(plain: Plai
     body = {"number": 1, "account": "ada", "meta": {"kind": "Order", "id": 7}, "a.b": "dotted"}
     message = raw(body, key=b"record", kind="Cancelled", uuid="u-1")
 
-    assert as_backend_reads(Topic("orders", Order, Cancelled, foreign=plain), message) == found
+    assert as_backend_reads(Topic("orders", Order, Cancelled, external=plain), message) == found
 
 
 def test_the_key_function_of_a_topic_wins_over_the_key_of_the_record() -> None:
     """C3: a routing key such as order.placed says nothing about order."""
-    orders = Topic("orders", Order, key=lambda order: order.account, foreign=Plain())
+    orders = Topic("orders", Order, key=lambda order: order.account, external=Plain())
 
     assert as_backend_reads(orders, raw({"number": 1, "account": "bob"}, key=b"order.placed"))[2] == b"bob"
     assert as_backend_reads(orders, raw({}, key=b"order.placed"))[2] == b"order.placed"
@@ -123,12 +123,12 @@ def test_json_is_read_in_every_encoding_that_programs_write(encoding: str) -> No
     for foreign, document in ((Plain(id=InBody("number")), body), (CloudEvents(), EVENT | {"data": body})):
         message = raw(json.dumps(document, ensure_ascii=False).encode(encoding))
 
-        assert Topic("orders", Order, foreign=foreign).decode(message) == Order(number=1, account="Zoë")
+        assert Topic("orders", Order, external=foreign).decode(message) == Order(number=1, account="Zoë")
 
 
 def test_an_id_that_no_table_holds_becomes_its_hash() -> None:
     """I1"""
-    orders = Topic("orders", Order, foreign=Plain(id=InHeader("id")))
+    orders = Topic("orders", Order, external=Plain(id=InHeader("id")))
     ids = [as_backend_reads(orders, raw({}, id=text))[1] for text in ("a" * 300, "a" * 301, "a\n", "a" * 300)]
 
     assert [len(one) for one in ids] == [32] * 4
@@ -155,7 +155,7 @@ def test_an_id_that_no_table_holds_becomes_its_hash() -> None:
 )
 def test_what_cannot_be_read_says_why_and_never_raises_in_a_backend(foreign: Any, body: object, says: str) -> None:
     """C11"""
-    orders = Topic("orders", Order, foreign=foreign, key=lambda order: order.account)
+    orders = Topic("orders", Order, external=foreign, key=lambda order: order.account)
 
     assert as_backend_reads(orders, raw(body))[1] == "orders/0/1"
     with pytest.raises(Undecodable, match=says):
@@ -165,7 +165,7 @@ def test_what_cannot_be_read_says_why_and_never_raises_in_a_backend(foreign: Any
 def test_a_structured_event_may_have_its_data_in_base64_a_time_and_a_key() -> None:
     more = {"data_base64": b64encode(b'{"number": 2}').decode(), "time": "2026-01-02T03:04:05+00:00"}
     event = raw({**EVENT, **more, "data": None, "partitionkey": "ada", "datacontenttype": "application/json"})
-    orders = Topic("orders", Order, foreign=CloudEvents())
+    orders = Topic("orders", Order, external=CloudEvents())
 
     assert as_backend_reads(orders, event) == ("Order", "/shop 17", b"ada")
     assert orders.decode(event) == Order(number=2)
@@ -173,7 +173,7 @@ def test_a_structured_event_may_have_its_data_in_base64_a_time_and_a_key() -> No
 
 def test_a_plain_message_is_published_with_what_its_readers_look_for() -> None:
     plain = Plain(type=InHeader("kind"), id=InHeader("uuid"), key=InHeader("who"))
-    orders = Topic("orders", Order, Cancelled, key=lambda _: "ada", foreign=plain)
+    orders = Topic("orders", Order, Cancelled, key=lambda _: "ada", external=plain)
 
     assert orders.message(Order(number=1), id="u-1").headers == {"kind": "Order", "uuid": "u-1", "who": "ada"}
 
@@ -183,14 +183,14 @@ def test_a_plain_message_that_readers_would_misread_is_refused() -> None:
         kind: str = "tagged"
 
     with pytest.raises(InvalidMessage, match="consumers would read it as type 'tagged', but its model is 'Tagged'"):
-        Topic("orders", Tagged, foreign=Plain(type=InBody("kind"))).message(Tagged())
+        Topic("orders", Tagged, external=Plain(type=InBody("kind"))).message(Tagged())
 
 
 @pytest.mark.parametrize(
     ("declare", "says"),
     [
-        (lambda: Topic("t", Order, foreign=True), r"topic 't': external must be CloudEvents\(\) or Plain"),
-        (lambda: Topic("t", Order, Cancelled, foreign=Plain()), "must say which of .* a message is"),
+        (lambda: Topic("t", Order, external=True), r"topic 't': external must be CloudEvents\(\) or Plain"),
+        (lambda: Topic("t", Order, Cancelled, external=Plain()), "must say which of .* a message is"),
         (lambda: Plain(id="number"), r"Plain: id must be InHeader\(…\), InBody\(…\) or a plain function"),
         (lambda: Plain(routes="a.*"), "Plain: routes must be a list of patterns"),
         (lambda: CloudEvents(routes=["a"], queue="q"), "CloudEvents: routes must be omitted with queue="),
@@ -200,6 +200,17 @@ def test_a_plain_message_that_readers_would_misread_is_refused() -> None:
 def test_a_wrong_declaration_names_the_argument(declare: Any, says: str) -> None:
     with pytest.raises(ConfigurationError, match=says):
         declare()
+
+
+def test_foreign_is_an_alias_of_external_and_giving_both_is_refused() -> None:
+    plain = Plain(id=InBody("number"))
+
+    for declare in (Topic, Reliamq().topic):
+        assert declare("old", Order, foreign=plain).foreign is plain
+        assert declare("new", Order, external=plain).foreign is plain
+
+        with pytest.raises(ConfigurationError, match="topic 'both': foreign= is an alias of external="):
+            declare("both", Order, external=plain, foreign=plain)
 
 
 async def test_renaming_the_only_model_of_a_plain_topic_repeats_no_effect(broker: str, tmp_path: Path) -> None:
@@ -213,7 +224,7 @@ async def test_renaming_the_only_model_of_a_plain_topic_repeats_no_effect(broker
             seen.append(one.number)
 
         take.__annotations__ |= {"one": model}
-        orders = app.topic("orders", model, foreign=Plain(id=InBody("number")))
+        orders = app.topic("orders", model, external=Plain(id=InBody("number")))
         app.handler(orders, group="g", effects="transaction")(take)
         async with working(app):
             for number in range(1, last + 1):
@@ -229,14 +240,14 @@ def test_a_validator_that_crashes_does_not_reach_the_backend() -> None:
     class Careless(BaseModel):
         account: Annotated[str, BeforeValidator(lambda value: value.strip())]
 
-    orders = Topic("orders", Careless, key=lambda one: one.account, foreign=Plain())
+    orders = Topic("orders", Careless, key=lambda one: one.account, external=Plain())
 
     assert as_backend_reads(orders, raw({"account": None})) == ("Careless", "orders/0/1", None)
 
 
 def test_a_number_is_a_key_and_a_key_function_that_fails_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     """C3"""
-    orders = Topic("orders", Order, key=lambda order: 10 // order.number, foreign=Plain())
+    orders = Topic("orders", Order, key=lambda order: 10 // order.number, external=Plain())
 
     assert [as_backend_reads(orders, raw({"number": number}))[2] for number in (5, 0, 0)] == [b"2", None, None]
     assert caplog.text.count("its key function failed") == 1
@@ -247,11 +258,11 @@ def test_an_event_of_another_time_zone_is_never_taken_for_one_of_reliamqs_own() 
     attributes = {"id": "1", "type": "Order", "source": "/a", "time": "2026-01-02T03:04:05+02:00"}
     event = message_from_attributes("orders", b"{}", None, attributes | {"datacontenttype": "application/json"}, {})
 
-    assert as_backend_reads(Topic("orders", Order, foreign=CloudEvents()), event)[1] == "/a 1"
+    assert as_backend_reads(Topic("orders", Order, external=CloudEvents()), event)[1] == "/a 1"
 
 
 def test_the_header_with_the_id_may_be_given_by_the_caller() -> None:
     """P4"""
-    message = Topic("orders", Order, foreign=Plain(id=InHeader("id"))).message(Order(number=1), headers={"id": "mine"})
+    message = Topic("orders", Order, external=Plain(id=InHeader("id"))).message(Order(number=1), headers={"id": "mine"})
 
     assert (message.id, message.headers) == ("mine", {"id": "mine"})

@@ -257,7 +257,7 @@ def test_input_files_stay_json_and_asyncapi_names_the_content_type(app: Reliamq)
 @pytest.mark.parametrize("external", [CloudEvents(), Plain()])
 def test_external_topics_are_refused(attach: Callable[[Topic[Any]], None], external: CloudEvents | Plain) -> None:
     with pytest.raises(ConfigurationError, match="'orders' is external"):
-        attach(Topic("orders", Order, foreign=external))
+        attach(Topic("orders", Order, external=external))
 
 
 @pytest.mark.parametrize("attach", [add_serializer, add_transform])

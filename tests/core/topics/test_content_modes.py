@@ -48,7 +48,7 @@ def test_an_upcast_receives_an_empty_object_for_an_event_without_data() -> None:
 
 
 def test_an_empty_plain_message_is_not_read_as_default_values() -> None:
-    pings = Topic("pings", Ping, foreign=Plain())
+    pings = Topic("pings", Ping, external=Plain())
 
     with pytest.raises(Undecodable):
         pings.decode(replace(pings.message(Ping()), body=b""))

@@ -71,7 +71,7 @@ def raw_message(body: str, message_type: str = "") -> Message:
 
 
 def decode(model: type[BaseModel], body: str) -> Any:
-    return Topic("transfers", model, foreign=Plain()).decode(raw_message(body))
+    return Topic("transfers", model, external=Plain()).decode(raw_message(body))
 
 
 @pytest.mark.parametrize(
@@ -184,7 +184,7 @@ def test_a_number_that_cannot_be_read_exactly_is_refused() -> None:
 
 
 def test_a_structured_event_keeps_its_digits() -> None:
-    topic = Topic("transfers", Transfer, foreign=CloudEvents())
+    topic = Topic("transfers", Transfer, external=CloudEvents())
     attributes = json.dumps({"specversion": "1.0", "id": "1", "source": "/bank", "type": "Transfer"})
     event = raw_message(f'{attributes[:-1]}, "data": {{"amount": {AMOUNT}}}}}')
 
@@ -211,7 +211,7 @@ def test_an_upcast_gets_floats_that_keep_their_digits() -> None:
 @pytest.mark.anyio
 async def test_a_handler_receives_all_digits() -> None:
     app = Reliamq()
-    transfers = app.topic("transfers", Transfer, foreign=Plain())
+    transfers = app.topic("transfers", Transfer, external=Plain())
     received = []
 
     @app.handler(transfers, group="ledger", effects="repeatable")

@@ -68,7 +68,7 @@ def shop(*, reverse: bool = False) -> Reliamq:
     app = Reliamq(Settings())
     declared = [
         lambda: app.topic("orders", *[Everything, Aliased][:: -1 if reverse else 1]),
-        lambda: app.topic("{tenant}:invoices#1", Card, foreign=Plain(id=InBody("number"))),
+        lambda: app.topic("{tenant}:invoices#1", Card, external=Plain(id=InBody("number"))),
     ]
     for declare in declared[:: -1 if reverse else 1]:
         declare()
