@@ -462,7 +462,7 @@ class Reliamq(Declarations):
         if isinstance(self._publisher, DeferredPublisher) and not await self._publisher.wait_until_connected(stop):
             return
 
-        registry = self._environment.changed(self._registry)
+        registry = self._environment.registry_for_worker(self._registry)
         databases = databases_of(self)
         worker = Worker(
             settings=self.settings,

@@ -35,7 +35,7 @@ class PauseExtension(Extension):
         monitor = worker.database_monitor
 
         async with AsyncExitStack() as stack:
-            if url is not None and worker.environment.hears_pauses:
+            if url is not None and worker.environment.polls_pauses:
                 polling = polling_pauses(worker.settings, worker.pause_states, monitor.record_response)
                 await stack.enter_async_context(polling)
 

@@ -30,11 +30,11 @@ class Environment:
         clock: By default, the system's clock.
 
     Attributes:
-        hears_pauses: Whether workers poll the database for paused groups.
+        polls_pauses: Whether workers poll the database for paused groups.
         tenants: If set, it is called in place of the application's tenant function.
     """
 
-    hears_pauses = True
+    polls_pauses = True
     tenants: Tenants | None = None
 
     def __init__(
@@ -72,7 +72,7 @@ class Environment:
         if not self._has_explicit_backend:
             check_broker_names(topics.values(), settings)
 
-    def changed(self, registry: Registry) -> Registry:
+    def registry_for_worker(self, registry: Registry) -> Registry:
         """Return the registry for a worker. The test harness replaces provided values and adds middleware."""
         return registry
 

@@ -26,7 +26,7 @@ class StagedSurroundings(Environment):
         registry: The declarations that the most recent worker runs.
     """
 
-    hears_pauses = False  # polling the database for paused groups would slow down the start of each test
+    polls_pauses = False  # polling the database for paused groups would slow down the start of each test
 
     def __init__(self, settings: Settings, backend: Backend, clock: StageClock) -> None:
         super().__init__(settings, backend, clock)
@@ -35,7 +35,7 @@ class StagedSurroundings(Environment):
         self.delivers_twice = False
         self.registry = Registry()
 
-    def changed(self, registry: Registry) -> Registry:
+    def registry_for_worker(self, registry: Registry) -> Registry:
         staged = _RegistryWithOverrides(registry, dict(self.replaced))
         staged.handlers = {
             key: [self.wrap(_limit_batching(handler)) for handler in handlers]
