@@ -15,7 +15,7 @@ from typing import Any, Literal, TypeVar
 
 import anyio
 
-from reliamq.app import Reliamq, broker_optional
+from reliamq.app import Reliamq, broker_optional, databases_of
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import ConfigurationError
@@ -87,7 +87,7 @@ class LifespanRunner:
         enable_loggers()  # the web application's lifespan may have configured logging
         app = self._app
         async with AsyncExitStack() as stack:
-            if self._owns_app and self._relay == "here" and (app.settings.database or app.tenants):
+            if self._owns_app and self._relay == "here" and databases_of(app).has_outbox:
                 await stack.enter_async_context(_run_in_background("relay", app.run_relay))
             if self._owns_app and self._worker == "here":
                 await stack.enter_async_context(_run_in_background("worker", app.run_worker))
