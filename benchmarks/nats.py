@@ -22,7 +22,7 @@ from benchmarks.contest import main, measure_on
 from benchmarks.measuring import Send
 from reliamq.logkit import Record
 from reliamq.spi import Message, cloudevent_attributes
-from reliamq_nats.records import headers_of
+from reliamq_nats.records import encode_headers
 
 
 class Nats(Broker):
@@ -59,7 +59,7 @@ class Nats(Broker):
 
     @asynccontextmanager
     async def bare_publishing(self, topic: str, ready: Sequence[Message]) -> AsyncIterator[Send]:
-        headers = [headers_of(Record(0, one.key, cloudevent_attributes(one), one.body)) for one in ready]
+        headers = [encode_headers(Record(0, one.key, cloudevent_attributes(one), one.body)) for one in ready]
         async with self._jetstream() as streams:
             yield lambda number: streams.publish(topic, ready[number].body, headers=headers[number])
 

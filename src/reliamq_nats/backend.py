@@ -1,4 +1,4 @@
-"""The backend for NATS, which knows the server's size limit without I/O."""
+"""The NATS backend, which can check a message against the server's size limit without I/O."""
 
 import sys
 from collections.abc import AsyncIterator

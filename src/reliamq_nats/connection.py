@@ -1,4 +1,4 @@
-"""Sends requests over one connection.  The client must not reconnect by itself: it would send old requests late."""
+"""Sends requests over one connection. The client's own reconnect is off, because it would send stale requests."""
 
 import asyncio
 import itertools
@@ -17,27 +17,33 @@ from nats.errors import Error
 
 from reliamq.parts.closing import close_in_time, start_whole
 from reliamq.spi import BrokerUnavailable, ConfigurationError, NotPermitted
-from reliamq_nats.private import OwnClient
+from reliamq_nats.private import PatchedClient
 from reliamq_nats.settings import NatsSettings
 
-ANSWER_SECONDS = 5.0
-LEAVE_AFTER_SECONDS = 2.0
-"""A failed request ends the connection if JetStream has served no other request through it for this long."""
+REQUEST_TIMEOUT_SECONDS = 5.0
+ISOLATION_SECONDS = 2.0
+"""A failed request closes the connection if JetStream has served no other request on it for this long."""
 ELECTION_SECONDS = 4.0
 """The shortest time after a leader's last heartbeat at which NATS elects another."""
 LEADER_CHECKS = 5
-NOTES = "reliamq-notes"
-NO_STREAM, NO_MESSAGE = 10059, 10037
+NOTES_STREAM = "reliamq-notes"
+
+# JetStream error codes
+NO_STREAM = 10059
+NO_MESSAGE = 10037
+REPLICAS_NOT_SUPPORTED = 10074
 NO_CLUSTER = b'"err_code":10008'
+
 NO_JETSTREAM = (
-    "JetStream does not answer; is it switched on (nats-server -js)? A server whose disk is full switches it off "
+    "JetStream does not respond; is it enabled (nats-server -js)? A server whose disk is full disables it "
     "until it is restarted. Behind a leaf node, check the setting 'domain'"
 )
-Request = tuple[str, bytes, dict[str, str] | None]  # a subject, a payload and headers
+
+Request = tuple[str, bytes, dict[str, str] | None]  # subject, payload and headers
 
 
 class Connection:
-    """Connects to any server of the URL when it is needed.
+    """Connects on demand to any server of the URL.
 
     Attributes:
         client: The latest client, which may be closed.
@@ -47,7 +53,7 @@ class Connection:
 
     def __init__(self, settings: NatsSettings) -> None:
         self.url = settings.url
-        self.client = OwnClient()
+        self.client = PatchedClient()
         self.api = f"$JS.{settings.domain}.API" if settings.domain else "$JS.API"
         self.interruptions = 0
         self._settings = settings
@@ -55,13 +61,14 @@ class Connection:
         self._connecting = asyncio.Lock()
         self._connect_failure: BrokerUnavailable | None = None
         self._served_at = 0.0
-        self._inbox, self._numbers = self.client.new_inbox(), itertools.count()
-        # By the subject of the answer
-        self._waiting: dict[str, tuple[str, asyncio.Future[Msg | Exception], Client]] = {}
+        self._inbox = self.client.new_inbox()
+        self._request_ids = itertools.count()
+        # The subject, future and client of each request, by its reply subject
+        self._pending_requests: dict[str, tuple[str, asyncio.Future[Msg | Exception], Client]] = {}
 
     @contextmanager
-    def reaching(self) -> Iterator[None]:
-        """Turn the client's exceptions into reliamq's."""
+    def translate_errors(self) -> Iterator[None]:
+        """Translate the client's exceptions into reliamq's."""
         try:
             yield
         except (Error, OSError) as error:
@@ -70,7 +77,12 @@ class Connection:
             raise BrokerUnavailable(self.url, str(error) or "no answer in time") from error
 
     async def connected(self) -> Client:
-        """Return a connected client.  Raises BrokerUnavailable, and ConfigurationError for wrong credentials."""
+        """Return a connected client.
+
+        Raises:
+            BrokerUnavailable: No server can be reached.
+            ConfigurationError: The credentials or certificates were rejected.
+        """
         earlier_failure = self._connect_failure
         async with self._connecting:
             if self.client.is_connected:
@@ -95,18 +107,18 @@ class Connection:
             self._served_at = time.monotonic()
             return self.client
 
-    async def _open(self, server: str) -> OwnClient:
-        """Connect to a server, unless it is cut off from its cluster.
+    async def _open(self, server: str) -> PatchedClient:
+        """Connect to a server, unless it is partitioned from its cluster.
 
-        For some seconds such a server may still answer as the leader, without the writes that were confirmed to this
-        process through another server.
+        For a few seconds such a server may still respond as the leader, although it lacks writes that another server
+        has confirmed to this process.
         """
-        client = OwnClient()
-        with self.reaching():
+        client = PatchedClient()
+        with self.translate_errors():
             await start_whole(self._connect(client, server), client.close, self.url)
 
         try:
-            await self._leader_info(client, NOTES, (NO_STREAM,))
+            await self._leader_info(client, NOTES_STREAM, (NO_STREAM,))
         except BaseException:
             await close_in_time(client.close(), self.url)
             raise
@@ -114,88 +126,109 @@ class Connection:
         return client
 
     async def _connect(self, client: Client, server: str) -> None:
-        own = self._settings
-        password, token = (secret and secret.get_secret_value() for secret in (own.password, own.token))
-        options: dict[str, Any] = {"allow_reconnect": False, "ping_interval": 2, "pending_size": 0, "token": token}
-        options |= {"user": own.username, "password": password, "user_credentials": own.creds_file}
-        options |= {"nkeys_seed": own.nkey_file, "tls": own.ssl_context()}
-        # These apply to the first connection too, whatever allow_reconnect says. 0 attempts would mean no limit.
-        options |= {"max_reconnect_attempts": 1, "reconnect_time_wait": 0}
-        options |= {"closed_cb": partial(self._hear_end, client)}
+        settings = self._settings
+        options: dict[str, Any] = {
+            "allow_reconnect": False,
+            "ping_interval": 2,
+            "pending_size": 0,
+            "token": settings.token and settings.token.get_secret_value(),
+            "user": settings.username,
+            "password": settings.password and settings.password.get_secret_value(),
+            "user_credentials": settings.creds_file,
+            "nkeys_seed": settings.nkey_file,
+            "tls": settings.ssl_context(),
+            # These two also apply to the first connection, despite allow_reconnect. 0 attempts would mean no limit.
+            "max_reconnect_attempts": 1,
+            "reconnect_time_wait": 0,
+            "closed_cb": partial(self._on_closed, client),
+        }
+
         async with AsyncExitStack() as on_failure:
             await on_failure.enter_async_context(client)
-            await client.connect(f"nats://{server}", self._hear_error, **options)
-            await client.subscribe(f"{self._inbox}.*", cb=self._hear_answer)
+            await client.connect(f"nats://{server}", self._on_error, **options)
+            await client.subscribe(f"{self._inbox}.*", cb=self._on_reply)
             on_failure.pop_all()
 
-    async def _hear_answer(self, answer: Msg) -> None:
-        if (waiting := self._waiting.pop(answer.subject, None)) is not None:
-            waiting[1].set_result(answer)
+    async def _on_reply(self, response: Msg) -> None:
+        if (pending := self._pending_requests.pop(response.subject, None)) is not None:
+            pending[1].set_result(response)
 
-    async def _hear_error(self, error: Exception) -> None:
-        """End the requests that the server forbids.  Other errors end the connection or let a request time out."""
-        for inbox in [one for one, (to, *_) in self._waiting.items() if f'to "{to.lower()}"' in str(error).lower()]:
-            self._waiting.pop(inbox)[1].set_result(NotPermitted(self.url, str(error), "see the page on NATS"))
+    async def _on_error(self, error: Exception) -> None:
+        """Fail the requests that violate a permission. Other errors close the connection or end in a timeout."""
+        text = str(error).lower()
+        for inbox, (subject, future, _) in list(self._pending_requests.items()):
+            if f'to "{subject.lower()}"' in text:
+                del self._pending_requests[inbox]
+                future.set_result(NotPermitted(self.url, str(error), "see the page on NATS"))
 
-    async def _hear_end(self, client: Client) -> None:
-        for inbox in [inbox for inbox, (*_, sender) in self._waiting.items() if sender is client]:
-            self._waiting.pop(inbox)[1].set_result(BrokerUnavailable(self.url, "the connection has ended"))
+    async def _on_closed(self, client: Client) -> None:
+        for inbox, (_, future, sender) in list(self._pending_requests.items()):
+            if sender is client:
+                del self._pending_requests[inbox]
+                future.set_result(BrokerUnavailable(self.url, "the connection was closed"))
 
-    async def ask_all(self, requests: Sequence[Request]) -> list[Msg | Exception]:
-        """Send requests in order, and return the answer or the error of each.  Raises only if nothing was sent."""
+    async def request_all(self, requests: Sequence[Request]) -> list[Msg | Exception]:
+        """Send requests in order, and return the reply or the error of each. Raise only if nothing was sent."""
         client = await self.connected()
-        answers = await self._ask(client, requests)
+        responses = await self._request(client, requests)
 
-        if any(map(_is_served, answers)):
+        if any(map(_is_served, responses)):
             self._served_at = time.monotonic()
-        elif answers:
-            await self._leave_if_cut_off(client)
+        elif responses:
+            await self._close_if_isolated(client)
 
-        return answers
+        return responses
 
-    async def _leave_if_cut_off(self, client: Client) -> None:
+    async def _close_if_isolated(self, client: Client) -> None:
         """Close the connection after a failed request, unless other requests show that the server works.
 
         A server that is partitioned from its cluster still answers pings, so the client would stay with it.
         """
-        if client.is_connected and time.monotonic() - self._served_at > LEAVE_AFTER_SECONDS:
+        if client.is_connected and time.monotonic() - self._served_at > ISOLATION_SECONDS:
             await close_in_time(client.close(), self.url)
 
-    async def _ask(self, client: Client, requests: Sequence[Request]) -> list[Msg | Exception]:
+    async def _request(self, client: Client, requests: Sequence[Request]) -> list[Msg | Exception]:
         loop = asyncio.get_running_loop()
-        answers = {f"{self._inbox}.{next(self._numbers)}": loop.create_future() for _ in requests}
+        responses = {f"{self._inbox}.{next(self._request_ids)}": loop.create_future() for _ in requests}
         try:
-            with self.reaching():
-                for (subject, payload, headers), inbox in zip(requests, answers, strict=True):
-                    self._waiting[inbox] = subject, answers[inbox], client
+            with self.translate_errors():
+                for (subject, payload, headers), inbox in zip(requests, responses, strict=True):
+                    self._pending_requests[inbox] = subject, responses[inbox], client
                     await client.publish(subject, payload, inbox, headers)
-                for answer in answers.values():
-                    if not answer.done() and not (await asyncio.wait([answer], timeout=ANSWER_SECONDS))[0]:
-                        raise TimeoutError
-                return [answer.result() for answer in answers.values()]
-        except BrokerUnavailable as error:
-            return [answer.result() if answer.done() else error for answer in answers.values()]
-        finally:
-            for inbox in answers:
-                self._waiting.pop(inbox, None)
 
-    def reply_in(self, answer: Msg | Exception, *expected: int) -> dict[str, Any]:
-        """Return what JetStream has answered, or nothing for an error with an expected code.  Raise any other error."""
-        if isinstance(answer, Exception):
-            raise answer
-        if not answer.data:
+                for response in responses.values():
+                    if not response.done() and not (await asyncio.wait([response], timeout=REQUEST_TIMEOUT_SECONDS))[0]:
+                        raise TimeoutError
+
+                return [response.result() for response in responses.values()]
+        except BrokerUnavailable as error:
+            return [response.result() if response.done() else error for response in responses.values()]
+        finally:
+            for inbox in responses:
+                self._pending_requests.pop(inbox, None)
+
+    def parse_reply(self, response: Msg | Exception, *expected: int) -> dict[str, Any]:
+        """Parse a reply of the JetStream API. An `expected` error code gives an empty result; other errors raise."""
+        if isinstance(response, Exception):
+            raise response
+        if not response.data:
             raise BrokerUnavailable(self.url, NO_JETSTREAM)
-        reply: dict[str, Any] = json.loads(answer.data)
-        if (error := reply.get("error")) is None or error.get("err_code") in expected:
-            return {} if error else reply
-        if error.get("err_code") == 10074:
-            raise ConfigurationError(f"{self.url}: this server is in no cluster; add ?replicas=1 to the URL")
-        raise BrokerUnavailable(self.url, f"JetStream says: {error.get('description')}")
+
+        reply: dict[str, Any] = json.loads(response.data)
+        error = reply.get("error")
+        if error is None:
+            return reply
+
+        if error.get("err_code") in expected:
+            return {}
+        if error.get("err_code") == REPLICAS_NOT_SUPPORTED:
+            raise ConfigurationError(f"{self.url}: this server is not in a cluster; add ?replicas=1 to the URL")
+        raise BrokerUnavailable(self.url, f"JetStream reports: {error.get('description')}")
 
     async def call(self, api: str, *expected: int, **request: object) -> dict[str, Any]:
-        """Call JetStream's API; see `reply_in`."""
-        (answer,) = await self.ask_all([(f"{self.api}.{api}", json.dumps(request).encode(), None)])
-        return self.reply_in(answer, *expected)
+        """Call JetStream's API; see `parse_reply`."""
+        (response,) = await self.request_all([(f"{self.api}.{api}", json.dumps(request).encode(), None)])
+        return self.parse_reply(response, *expected)
 
     async def stream_info(self, stream: str, *expected: int) -> dict[str, Any]:
         """Return the state of a stream, including every confirmed write.
@@ -205,34 +238,34 @@ class Connection:
             expected: The codes of errors for which the result is empty.
 
         Raises:
-            BrokerUnavailable: Only a replica that may be stale has answered, or none.
+            BrokerUnavailable: There was no reply, or only one from a replica that may be stale.
         """
         client = await self.connected()
         try:
             return await self._leader_info(client, stream, expected)
         except BrokerUnavailable:
-            await self._leave_if_cut_off(client)
+            await self._close_if_isolated(client)
             raise
 
     async def _leader_info(self, client: Client, stream: str, expected: Sequence[int]) -> dict[str, Any]:
         subject = f"{self.api}.STREAM.INFO.{stream}"
         for attempt in range(LEADER_CHECKS):
             await asyncio.sleep(0.05 * attempt)  # a new leader hears from its followers a moment after the election
-            (answer,) = await self._ask(client, [(subject, b"{}", None)])
-            info = self.reply_in(answer, *expected)
+            (response,) = await self._request(client, [(subject, b"{}", None)])
+            info = self.parse_reply(response, *expected)
             if _is_from_leader(info):
                 return info
 
         raise BrokerUnavailable(self.url, f"stream {stream} has no leader that reaches a majority of its replicas")
 
 
-def _is_served(answer: Msg | Exception) -> bool:
+def _is_served(response: Msg | Exception) -> bool:
     """Return whether an answer shows that the server is in contact with JetStream."""
-    if isinstance(answer, Exception):
-        return isinstance(answer, NotPermitted)
-    if not answer.data:
-        return (answer.headers or {}).get("Status") != "503"  # no responders
-    return NO_CLUSTER not in answer.data[:200]
+    if isinstance(response, Exception):
+        return isinstance(response, NotPermitted)
+    if not response.data:
+        return (response.headers or {}).get("Status") != "503"  # no responders
+    return NO_CLUSTER not in response.data[:200]
 
 
 def _is_from_leader(info: Mapping[str, Any]) -> bool:

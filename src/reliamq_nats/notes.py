@@ -1,4 +1,4 @@
-"""Reads many notes at once.  Only the stream's leader answers these requests, so they see every confirmed write."""
+"""Reads notes in bulk. Only the stream leader serves these requests, so they reflect every confirmed write."""
 
 import json
 from base64 import b64decode
@@ -6,64 +6,75 @@ from collections.abc import AsyncGenerator, Mapping, Sequence
 from typing import Any
 
 from reliamq.logkit import Note
-from reliamq_nats.connection import NO_MESSAGE, NO_STREAM, NOTES, Connection
+from reliamq_nats.connection import NO_MESSAGE, NO_STREAM, NOTES_STREAM, Connection
 
-NOTE = "reliamq.note."
-AT_ONCE = 32
-"""How many notes are asked for together.  A server drops a client for which 64 MiB wait, and a note may have 1 MiB."""
-PAGE = 250
-ROUNDS = 4
-"""A replaced note moves to the end.  So a scan also reads what was written meanwhile, but not for ever."""
+NOTE_PREFIX = "reliamq.note."
+MAX_CONCURRENT_GETS = 32
+"""A server disconnects a slow consumer that has 64 MiB pending, and a note may have 1 MiB."""
+PAGE_SIZE = 250
+MAX_SCAN_PASSES = 4
+"""A replaced note moves to the end of the stream, so a scan makes further passes over concurrent writes."""
 
 
-def note_in(reply: Mapping[str, Any]) -> Note:
-    """Return the note in an answer to `STREAM.MSG.GET`."""
+def parse_note(reply: Mapping[str, Any]) -> Note:
+    """Return the note in a reply to `STREAM.MSG.GET`."""
     message = reply["message"]
-    return Note(message["subject"].removeprefix(NOTE), b64decode(message["data"]), message["seq"])
+    return Note(message["subject"].removeprefix(NOTE_PREFIX), b64decode(message["data"]), message["seq"])
 
 
 async def get_all(nats: Connection, requests: Sequence[Mapping[str, object]]) -> Sequence[Note | None]:
-    """Return the note that answers each request, or None if there is none."""
+    """Return the note for each `STREAM.MSG.GET` request, or None if there is none."""
+    subject = f"{nats.api}.STREAM.MSG.GET.{NOTES_STREAM}"
     replies = []
-    for start in range(0, len(requests), AT_ONCE):
-        payloads = [json.dumps(one).encode() for one in requests[start : start + AT_ONCE]]
-        answers = await nats.ask_all([(f"{nats.api}.STREAM.MSG.GET.{NOTES}", one, None) for one in payloads])
-        replies += [nats.reply_in(answer, NO_STREAM, NO_MESSAGE) for answer in answers]
-    return [note_in(reply) if reply else None for reply in replies]
+    for start in range(0, len(requests), MAX_CONCURRENT_GETS):
+        chunk = requests[start : start + MAX_CONCURRENT_GETS]
+        responses = await nats.request_all([(subject, json.dumps(request).encode(), None) for request in chunk])
+        replies += [nats.parse_reply(response, NO_STREAM, NO_MESSAGE) for response in responses]
+
+    return [parse_note(reply) if reply else None for reply in replies]
 
 
 async def scan(nats: Connection, pattern: str) -> AsyncGenerator[Sequence[Note], None]:
-    """Yield the notes that match.  A request finds only the next note, so several stretches are read side by side."""
-    start, page = 0, list[Note]()
-    for _ in range(ROUNDS):
-        (first,) = await get_all(nats, [_next(pattern, start + 1)])
+    """Yield the matching notes. A request finds only the next note, so several ranges are read concurrently."""
+    scanned_to = 0
+    page: list[Note] = []
+    for _ in range(MAX_SCAN_PASSES):
+        (first,) = await get_all(nats, [_next_note_request(pattern, scanned_to + 1)])
         if first is None:
             break
-        start = (await nats.stream_info(NOTES))["state"]["last_seq"]
-        stretches = [range(first.revision or 0, start + 1)]
-        while stretches:
-            found, stretches = await _step(nats, pattern, _divided(stretches))
+
+        scanned_to = (await nats.stream_info(NOTES_STREAM))["state"]["last_seq"]
+        ranges = [range(first.revision or 0, scanned_to + 1)]
+        while ranges:
+            found, ranges = await _read_first_notes(nats, pattern, _split_ranges(ranges))
             page += found
-            if len(page) >= PAGE:
+            if len(page) >= PAGE_SIZE:
                 yield page
                 page = []
+
     yield page
 
 
-async def _step(nats: Connection, pattern: str, stretches: Sequence[range]) -> tuple[list[Note], list[range]]:
-    """Return the first note of each stretch of revisions, and what is left of the stretches."""
-    notes = await get_all(nats, [_next(pattern, one.start) for one in stretches])
-    found = [(note, one) for note, one in zip(notes, stretches, strict=True) if note and note.revision in one]
-    rests = [range((note.revision or 0) + 1, one.stop) for note, one in found]
-    return [note for note, _ in found], [rest for rest in rests if rest]
+async def _read_first_notes(nats: Connection, pattern: str, ranges: Sequence[range]) -> tuple[list[Note], list[range]]:
+    """Return the first note in each range of revisions, and the remainders of the ranges."""
+    notes = await get_all(nats, [_next_note_request(pattern, span.start) for span in ranges])
+    found = [(note, span) for note, span in zip(notes, ranges, strict=True) if note and note.revision in span]
+    remainders = [range((note.revision or 0) + 1, span.stop) for note, span in found]
+    return [note for note, _ in found], [remainder for remainder in remainders if remainder]
 
 
-def _divided(stretches: Sequence[range]) -> Sequence[range]:
-    """Halve the longest stretches, as far as there is room for more requests."""
-    longest, room = sorted(stretches, key=len, reverse=True), AT_ONCE - len(stretches)
-    halves = [half for one in longest[:room] for half in (one[: len(one) // 2], one[len(one) // 2 :]) if half]
-    return halves + longest[room:]
+def _split_ranges(ranges: Sequence[range]) -> Sequence[range]:
+    """Halve the longest ranges, as far as `MAX_CONCURRENT_GETS` allows."""
+    longest_first = sorted(ranges, key=len, reverse=True)
+    spare_requests = MAX_CONCURRENT_GETS - len(ranges)
+
+    halves: list[range] = []
+    for span in longest_first[:spare_requests]:
+        middle = len(span) // 2
+        halves += [half for half in (span[:middle], span[middle:]) if half]
+
+    return halves + longest_first[spare_requests:]
 
 
-def _next(pattern: str, revision: int) -> Mapping[str, object]:
-    return {"seq": revision, "next_by_subj": NOTE + pattern}
+def _next_note_request(pattern: str, revision: int) -> Mapping[str, object]:
+    return {"seq": revision, "next_by_subj": NOTE_PREFIX + pattern}

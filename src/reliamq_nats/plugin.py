@@ -1,4 +1,4 @@
-"""The hooks of the NATS backend."""
+"""Registers the NATS backend."""
 
 from collections.abc import Mapping
 from dataclasses import replace
@@ -9,17 +9,21 @@ from reliamq_nats.backend import NatsBackend
 from reliamq_nats.log import NatsLog
 from reliamq_nats.settings import read_settings
 
-CLUSTER = Capabilities(Durability.REPLICATED, networked=True, drains_when_full=True)
-ONE_COPY = replace(CLUSTER, durability=Durability.FSYNCED, default_durability=Durability.FSYNCED)
+REPLICATED_CAPABILITIES = Capabilities(Durability.REPLICATED, networked=True, drains_when_full=True)
+SINGLE_REPLICA_CAPABILITIES = replace(
+    REPLICATED_CAPABILITIES, durability=Durability.FSYNCED, default_durability=Durability.FSYNCED
+)
 
 
 @hookimpl
 def reliamq_schemes() -> Mapping[str, Capabilities]:
-    return {"nats": CLUSTER, "tls": CLUSTER}
+    return {"nats": REPLICATED_CAPABILITIES, "tls": REPLICATED_CAPABILITIES}
 
 
 @hookimpl
 def reliamq_backend(url: str, settings: Mapping[str, object]) -> Backend:
-    own = read_settings(url, settings)
-    can = ONE_COPY if own.replicas == 1 else CLUSTER
-    return NatsBackend("nats", own.url, can, lambda: NatsLog(own), RULES, own, open_foreign=NatsLog.foreign)
+    config = read_settings(url, settings)
+    capabilities = SINGLE_REPLICA_CAPABILITIES if config.replicas == 1 else REPLICATED_CAPABILITIES
+    return NatsBackend(
+        "nats", config.url, capabilities, lambda: NatsLog(config), RULES, config, open_foreign=NatsLog.foreign
+    )

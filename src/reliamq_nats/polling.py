@@ -37,14 +37,14 @@ async def _stored_after(nats: Connection, stream: str, subject: str, after: int)
         body = b64decode(stored.get("data", ""))
         headers = await nats.client.parse_headers(b64decode(stored.get("hdrs", "")))
         # A consumer's delivery has its sequence number and timestamp in the reply subject
-        metadata = f"$JS.ACK.{stream}.none.1.{after}.0.{nanoseconds_of(stored['time'])}.0"
+        metadata = f"$JS.ACK.{stream}.none.1.{after}.0.{parse_nanoseconds(stored['time'])}.0"
         messages[after] = Msg(nats.client, stored["subject"], metadata, body, headers)
         size += len(body)
 
     return messages
 
 
-def nanoseconds_of(timestamp: str) -> int:
+def parse_nanoseconds(timestamp: str) -> int:
     """Convert an RFC 3339 timestamp in UTC without losing the digits that `datetime` cannot hold."""
     seconds, _, fraction = timestamp.removesuffix("Z").partition(".")
     return int(datetime.fromisoformat(f"{seconds}Z").timestamp()) * 10**9 + int(fraction.ljust(9, "0"))

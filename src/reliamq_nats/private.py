@@ -1,4 +1,4 @@
-"""Everything that uses private parts of nats-py, so that an upgrade of the client is checked in one place."""
+"""Contains every use of the private API of nats-py, so that an upgrade of the client is checked in one place."""
 
 import re
 from typing import Any
@@ -6,11 +6,11 @@ from typing import Any
 from nats.aio.client import Client
 
 _are_clean = re.compile(r"(?:[A-Za-z0-9%_.~-]+: [!-~]*\r\n)+").fullmatch
-"""Tells lines of headers in which the client would change nothing, as reliamq's own are."""
+"""Matches header lines that the client would not modify, such as reliamq's own."""
 
 
-class OwnClient(Client):
-    """The client, made to read every subject, and to read and write the usual headers faster."""
+class PatchedClient(Client):
+    """The nats-py client, with fixes for payload limits, closing and subjects, and a fast path for headers."""
 
     async def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> None:
         # The limit of an account or a user arrives in a second INFO, after authentication, which the client ignores
@@ -19,8 +19,8 @@ class OwnClient(Client):
         await super()._process_info(info, initial_connection)
 
     async def _close(self, status: int, do_cbs: bool = True) -> None:
-        # The client would first send its buffer. On a broken connection that raises or hangs, and then its tasks and
-        # its socket are never closed, and no waiting request learns of the end. Unanswered requests are in doubt.
+        # The client would first flush its buffer. On a broken connection that raises or hangs, which leaks its tasks
+        # and its socket, and never fails the pending requests. Requests without a reply are in doubt.
         self._pending = []
         self._pending_data_size = 0
         await super()._close(status, do_cbs)
@@ -30,26 +30,28 @@ class OwnClient(Client):
         return await self._process_headers(block)
 
     def _build_message(self, sid: int, subject: bytes, *rest: Any) -> Any:
-        # Other programs may write subjects that are no UTF-8, and the client would stop reading for good
+        # External publishers may use subjects that are not valid UTF-8, which would stop the client's read loop
         return super()._build_message(sid, subject.decode(errors="backslashreplace").encode(), *rest)
 
     @staticmethod
     def _parse_header_lines(raw: bytes) -> dict[str, str]:
-        # The client looks at each character of each name, which takes a fifth of the time of consuming
+        # The client validates every character of every name, which takes a fifth of the time of consuming
         lines = raw.decode("latin-1").removesuffix("\r\n")
         if not _are_clean(lines):
             return Client._parse_header_lines(raw)
+
         parts = lines.replace(": ", "\r\n").split("\r\n")
         return dict(zip(parts[:-1:2], parts[1::2], strict=True))
 
     async def _send_publish(
         self, subject: str, reply: str, payload: bytes, payload_size: int, headers: dict[str, Any] | None
     ) -> None:
-        # The client checks and cleans one header after another, which takes a fifth of the time of publishing
+        # The client validates and strips each header separately, which takes a fifth of the time of publishing
         lines = "\r\n".join(map(": ".join, headers.items())) + "\r\n" if headers else ""
         if not headers or not subject or not _are_clean(lines) or lines.count("\n") != len(headers):
             await super()._send_publish(subject, reply, payload, payload_size, headers)
             return
+
         block = f"NATS/1.0\r\n{lines}\r\n"
         head = f"HPUB {subject} {reply} {len(block)} {len(block) + payload_size}\r\n{block}"
         await self._send_command(b"".join((head.encode(), payload, b"\r\n")))

@@ -1,4 +1,4 @@
-"""Reads a NATS URL and the settings that go with it."""
+"""Parses a NATS URL and the backend's settings."""
 
 import re
 from collections.abc import Mapping
@@ -15,11 +15,16 @@ NEXT_URL = re.compile(r",\s*(?=(?:nats|tls)://)")
 
 
 class NatsSettings(NetworkSettings, LogSettings):
-    """The settings of NATS, besides those of every networked broker and of every broker that keeps logs.
+    """The NATS settings, in addition to those of all networked and all log-based brokers.
 
-    token, creds_file, nkey_file: other ways to sign in.  replicas: how many servers keep each new stream.
-    max_bytes: the size at which a new topic rejects messages.  monitoring_port: where the audit reads `/varz`.
-    domain: the JetStream domain, if it differs from that of the servers in the URL, as behind a leaf node.
+    Attributes:
+        token: An authentication token.
+        creds_file: A credentials file with a user JWT and its NKey seed.
+        nkey_file: A file with an NKey seed.
+        replicas: The number of replicas of each new stream.
+        max_bytes: The size at which a new topic's stream rejects messages.
+        monitoring_port: The HTTP port on which the audit reads `/varz`.
+        domain: The JetStream domain, if it differs from that of the servers in the URL, as behind a leaf node.
     """
 
     token: SecretStr | None = None
@@ -36,11 +41,16 @@ class NatsSettings(NetworkSettings, LogSettings):
 
 
 def read_settings(url: str, section: Mapping[str, object]) -> NatsSettings:
-    """Return the settings of a URL and of the configuration's section.  Raises ConfigurationError."""
+    """Return the settings from a URL and from the backend's section of the configuration.
+
+    Raises:
+        ConfigurationError: The URL or a setting is invalid.
+    """
     parts = _read_server_list(url)
     values = values_of(parts, section, {"tls": "write tls:// for an encrypted connection"})
-    if parts.username and "password" not in values:  # NATS writes a token in the place of the user
+    if parts.username and "password" not in values:  # in a NATS URL, a user without a password is a token
         values["token"] = values.pop("username")
+
     values["tls"] = parts.scheme == "tls" or bool(values.keys() & {"ca_file", "cert_file", "key_file"})
     return NatsSettings.checked("NATS", parts.plain, values)
 

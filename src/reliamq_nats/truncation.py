@@ -1,7 +1,7 @@
 """Detects that a stream has lost its end, after which JetStream uses the same sequence numbers again (S5).
 
-A record at a reused sequence number is younger than every record that was read before the loss. So a stream was
-truncated if it ends before the position that was read, or if a record up to that position is too young.
+A record at a reused sequence number is newer than every record that was read before the loss. So a stream was
+truncated if it ends before the position that was read, or if a record up to that position is too new.
 """
 
 from collections.abc import Sequence
@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 
 from reliamq.logkit.history import Truncation
 from reliamq_nats.connection import NO_MESSAGE, Connection
-from reliamq_nats.polling import nanoseconds_of
+from reliamq_nats.polling import parse_nanoseconds
 
 
 async def find_truncation(
@@ -48,8 +48,8 @@ async def _last_until(nats: Connection, stream: str, subject: str, time_ns: int,
     seconds, nanoseconds = divmod(time_ns + 1, 10**9)
     start_time = f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{nanoseconds:09}Z"
 
-    younger = await nats.call(f"STREAM.MSG.GET.{stream}", NO_MESSAGE, next_by_subj=subject, start_time=start_time)
-    # A server before 2.11 ignores start_time, and its first record must not be taken for a new one
-    if not younger or nanoseconds_of(younger["message"]["time"]) <= time_ns:
+    newer = await nats.call(f"STREAM.MSG.GET.{stream}", NO_MESSAGE, next_by_subj=subject, start_time=start_time)
+    # A server before 2.11 ignores start_time, and its first record must not be mistaken for a new one
+    if not newer or parse_nanoseconds(newer["message"]["time"]) <= time_ns:
         return end
-    return int(younger["message"]["seq"]) - 1
+    return int(newer["message"]["seq"]) - 1

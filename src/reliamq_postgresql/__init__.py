@@ -1,1 +1,1 @@
-"""The backend for PostgreSQL as the broker.  `reliamq_postgresql.tables` has its tables."""
+"""The backend that uses PostgreSQL as the broker. Its tables are in `reliamq_postgresql.tables`."""

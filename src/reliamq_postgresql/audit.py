@@ -1,11 +1,11 @@
-"""The rules that a PostgreSQL server must keep, and the statement that reads their values."""
+"""The audit rules for a PostgreSQL server, and the statement that reads their values."""
 
 from collections.abc import Mapping
 
 from reliamq.parts.rules import Rule
 from reliamq.spi import Durability, Severity
 
-SET, RISKS, REPLICATED = "ALTER SYSTEM SET {} = on; SELECT pg_reload_conf()", Severity.RISKS, Durability.REPLICATED
+TURN_ON = "ALTER SYSTEM SET {} = on; SELECT pg_reload_conf()"
 NO_STANDBY = "A commit is confirmed before a standby has it, so a failover can lose it."
 STANDBY_NAMES = "synchronous_standby_names"
 STANDBYS = "synchronous standbys"
@@ -26,35 +26,52 @@ def _neon_rule(setting: str) -> Rule:
 
 RULES = (
     _neon_rule("fsync"),
-    Rule("fsync", "on", "A power cut loses commits.", SET.format("fsync")),
+    Rule("fsync", "on", "A power cut loses commits.", TURN_ON.format("fsync")),
     _neon_rule("full_page_writes"),
-    Rule("full_page_writes", "on", "A power cut can damage the tables.", SET.format("full_page_writes"), RISKS),
+    Rule(
+        "full_page_writes",
+        "on",
+        "A power cut can damage the tables.",
+        TURN_ON.format("full_page_writes"),
+        Severity.RISKS,
+    ),
     Rule("unlogged tables", "none", "A crash empties them.", "ALTER TABLE … SET LOGGED for {found}"),
-    Rule("autovacuum", "on", "Removed messages keep their room.", SET.format("autovacuum"), Severity.NOTE),
-    Rule(STANDBY_NAMES, "set", NO_STANDBY, "Name a standby there.", needed_for=REPLICATED),
+    Rule(
+        "autovacuum",
+        "on",
+        "The space of deleted messages is not reclaimed.",
+        TURN_ON.format("autovacuum"),
+        Severity.NOTE,
+    ),
+    Rule(STANDBY_NAMES, "set", NO_STANDBY, "Add a standby to this setting.", needed_for=Durability.REPLICATED),
     Rule(
         STANDBYS,
         1,
         "No message is confirmed until one is connected. Asynchronous standbys do not count.",
         f"Start a standby whose application_name is in {STANDBY_NAMES}.",
-        RISKS,
-        REPLICATED,
+        Severity.RISKS,
+        Durability.REPLICATED,
     ),
 )
 
 VALUES = """
-SELECT current_setting('fsync') AS fsync, current_setting('full_page_writes') AS full_page_writes,
+SELECT
+  current_setting('fsync') AS fsync,
+  current_setting('full_page_writes') AS full_page_writes,
   current_setting('autovacuum') AS autovacuum,
   CASE current_setting('synchronous_standby_names') WHEN '' THEN 'empty' ELSE 'set' END AS synchronous_standby_names,
   (SELECT count(*) FROM pg_stat_replication WHERE sync_state IN ('sync', 'quorum')) AS "synchronous standbys",
   EXISTS (SELECT FROM pg_stat_replication WHERE sync_state IS NULL) AS has_hidden_standbys,
   coalesce(current_setting('neon.tenant_id', true), '') <> '' AS is_neon,
-  (SELECT coalesce(string_agg(relname, ', '), 'none') FROM pg_class WHERE relpersistence = 'u'
-    AND relname ~ '^reliamq_(share|record|note)$' AND pg_table_is_visible(oid)) AS "unlogged tables"
+  (
+    SELECT coalesce(string_agg(relname, ', '), 'none')
+    FROM pg_class
+    WHERE relpersistence = 'u' AND relname ~ '^reliamq_(share|record|note)$' AND pg_table_is_visible(oid)
+  ) AS "unlogged tables"
 """
 
 
-def values_of(row: Mapping[str, object]) -> Mapping[str, object]:
+def server_values(row: Mapping[str, object]) -> Mapping[str, object]:
     """Return the values that the rules check, from the result of `VALUES`."""
     values = dict(row)
 

@@ -1,4 +1,4 @@
-"""The hooks of the PostgreSQL backend."""
+"""Registers the PostgreSQL backend."""
 
 from collections.abc import Mapping
 from functools import partial
@@ -24,7 +24,7 @@ def reliamq_schemes() -> Mapping[str, Capabilities]:
 
 @hookimpl
 def reliamq_backend(url: str, settings: Mapping[str, object]) -> Backend:
-    shown, dsns, own = read_settings(url, settings)
+    safe_url, dsns, config = read_settings(url, settings)
     replication = Replication()
-    make_log = partial(PostgresqlLog, shown, dsns, own.connections, replication)
-    return PostgresqlBackend("postgresql", shown, CAPABILITIES, make_log, RULES, own, replication=replication)
+    make_log = partial(PostgresqlLog, safe_url, dsns, config.connections, replication)
+    return PostgresqlBackend("postgresql", safe_url, CAPABILITIES, make_log, RULES, config, replication=replication)

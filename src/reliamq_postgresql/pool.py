@@ -1,4 +1,4 @@
-"""Runs statements on a few shared connections, and says whether a statement that failed may have been committed."""
+"""A connection pool that distinguishes statements that were rolled back from those that may have committed."""
 
 import asyncio
 import logging
@@ -7,7 +7,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime
-from functools import partial
 from math import inf
 from typing import Any
 
@@ -17,22 +16,41 @@ from reliamq.parts.closing import start_whole
 from reliamq.spi import BrokerUnavailable, ConfigurationError, NotPermitted
 
 logger = logging.getLogger("reliamq.postgresql")
+
 WARNING_INTERVAL_SECONDS = 60.0
-CONNECT_SECONDS, ANSWER_SECONDS, CLOSE_SECONDS = 5.0, 10.0, 2.0
-FAILURES = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError)
-WRONG_NAME = (asyncpg.InvalidCatalogNameError, asyncpg.UndefinedObjectError, FileNotFoundError)
-WRONG_URL = (*WRONG_NAME, asyncpg.InvalidAuthorizationSpecificationError, ValueError)  # also an untrusted certificate
-# A plan that was made for an empty table is kept, and must not read a whole backlog later
-BY_INDEX = "SET enable_seqscan=off; SET enable_bitmapscan=off; SET jit=off; SET plan_cache_mode=force_generic_plan"
+CONNECT_SECONDS = 5.0
+STATEMENT_SECONDS = 10.0
+CLOSE_SECONDS = 2.0
+
+CLIENT_ERRORS = (asyncpg.PostgresError, asyncpg.InterfaceError, asyncpg.InternalClientError, OSError)
+URL_ERRORS = (
+    asyncpg.InvalidCatalogNameError,
+    asyncpg.UndefinedObjectError,
+    FileNotFoundError,
+    asyncpg.InvalidAuthorizationSpecificationError,
+    ValueError,  # includes an untrusted certificate
+)
+
+# A plan that was prepared for an empty table stays cached, and must not scan a whole backlog later
+FORCE_INDEX_SCANS = (
+    "SET enable_seqscan=off; SET enable_bitmapscan=off; SET jit=off; SET plan_cache_mode=force_generic_plan"
+)
 # The statements rely on row locks. At a stricter level, concurrent writers would roll each other back.
 READ_COMMITTED = "SET default_transaction_isolation = 'read committed'"
 # A client that freezes or vanishes before its COMMIT would keep its row locks, and block all other publishers
 BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL idle_in_transaction_session_timeout = '5s'"
 # By default, the sessions of a client that has vanished count against max_connections for more than two hours
-KEEPALIVES = """SELECT set_config(name, most::text, false)
-FROM (VALUES ('tcp_keepalives_idle', 10), ('tcp_keepalives_interval', 5), ('tcp_keepalives_count', 4),
-    ('tcp_user_timeout', 30000)) AS limits (name, most)
-WHERE current_setting(name, true)::integer NOT BETWEEN 1 AND most"""
+KEEPALIVES = """
+SELECT set_config(name, most::text, false)
+FROM (
+  VALUES
+    ('tcp_keepalives_idle', 10),
+    ('tcp_keepalives_interval', 5),
+    ('tcp_keepalives_count', 4),
+    ('tcp_user_timeout', 30000)
+) AS limits (name, most)
+WHERE current_setting(name, true)::integer NOT BETWEEN 1 AND most
+"""
 SESSION = "SELECT pg_backend_pid(), current_setting('default_transaction_isolation')"
 REPLICATION = "SELECT current_setting('synchronous_standby_names') <> '', pg_conf_load_time(), clock_timestamp()"
 NOT_REPLICATED = (
@@ -41,8 +59,8 @@ NOT_REPLICATED = (
 )
 
 
-class Unanswered(BrokerUnavailable):
-    """A statement was sent, and nobody knows whether it is committed."""
+class CommitInDoubt(BrokerUnavailable):
+    """A statement was sent, and it is unknown whether it has committed."""
 
 
 @dataclass
@@ -67,48 +85,57 @@ class ReplicationState:
     read_at: datetime
 
 
-class Line:
-    """Wraps one connection.  direct: no pool such as PgBouncer is in between, so it can prepare and listen."""
+class Session:
+    """One connection to the server.
+
+    Attributes:
+        connection: The asyncpg connection, once it is open.
+        direct: Whether there is no pooler such as PgBouncer in between, so that prepared statements and `LISTEN` work.
+    """
 
     def __init__(self, log_warning: Callable[[str], None]) -> None:
         self.connection: Any = None
+        self.direct = False
         self._log_warning = log_warning
         self._needs_transaction = False
-        self.direct, self._warned, self._prepared = False, False, dict[str, Any]()
+        self._replication_cancelled = False
+        self._prepared: dict[str, Any] = {}
 
-    async def open(self, dsn: str, hear: Callable[..., None] | None) -> None:
+    async def open(self, dsn: str, on_notification: Callable[..., None] | None) -> None:
         async with asyncio.timeout(CONNECT_SECONDS):
             self.connection = await asyncpg.connect(dsn, statement_cache_size=0, target_session_attrs="primary")
-            self.connection.add_log_listener(self._hear)
+            self.connection.add_log_listener(self._on_notice)
+
             process_id, isolation = await self.connection.fetchrow(SESSION)
             self.direct = process_id == self.connection.get_server_pid()
             # Behind a pooler a session setting would leak to other clients, so each transaction names its level
             self._needs_transaction = not self.direct and isolation != "read committed"
+
             if self.direct:
-                await self.connection.execute(f"{BY_INDEX}; {READ_COMMITTED}; {KEEPALIVES}")
-            if self.direct and hear is not None:
-                await self.connection.add_listener("reliamq_broker", hear)
+                await self.connection.execute(f"{FORCE_INDEX_SCANS}; {READ_COMMITTED}; {KEEPALIVES}")
+            if self.direct and on_notification is not None:
+                await self.connection.add_listener("reliamq_broker", on_notification)
 
     async def close(self) -> None:
-        """Close the connection.  The server is asked to cancel a statement that still runs, to free its locks."""
+        """Close the connection, and ask the server to cancel any running statement, so that it releases its locks."""
         if self.connection is not None:
-            with suppress(*FAILURES):  # then the client has aborted the connection
+            with suppress(*CLIENT_ERRORS):  # then the client has aborted the connection
                 async with asyncio.timeout(CLOSE_SECONDS):
                     await self.connection.close()
 
-    def _hear(self, _: object, notice: Any) -> None:
+    def _on_notice(self, _: object, notice: Any) -> None:
         if notice.severity_en != "WARNING":
             return
 
         # If a commit is cancelled while it waits for a standby, PostgreSQL reports success, with a warning.
         # That warning has no SQLSTATE of its own and its text may be translated, so the source file identifies it.
         if notice.server_source_filename == "syncrep.c" or "synchronous replication" in notice.message:
-            self._warned = True
+            self._replication_cancelled = True
         else:
             self._log_warning(notice.message)
 
     async def run(self, statement: str, *values: object) -> list[Any]:
-        self._warned = False
+        self._replication_cancelled = False
         if self._needs_transaction:
             await self.connection.execute(BEGIN)
             rows = await self._fetch(statement, *values)  # after an error the pool closes the connection
@@ -116,15 +143,17 @@ class Line:
         else:
             rows = await self._fetch(statement, *values)
 
-        if self._warned:
+        if self._replication_cancelled:
             raise ConnectionError("the wait for replication was cancelled; a synchronous standby may lack it")
         return rows
 
     async def _fetch(self, statement: str, *values: object) -> list[Any]:
-        if self.direct and statement not in self._prepared:
+        if not self.direct:
+            return list(await self.connection.fetch(statement, *values))
+
+        if statement not in self._prepared:
             self._prepared[statement] = await self.connection.prepare(statement, name=f"reliamq_{len(self._prepared)}")
-        fetch = self._prepared[statement].fetch if self.direct else partial(self.connection.fetch, statement)
-        return list(await fetch(*values))
+        return list(await self._prepared[statement].fetch(*values))
 
     async def replication_state(self) -> ReplicationState:
         (row,) = await self._fetch(REPLICATION)
@@ -149,13 +178,23 @@ class Line:
 
 
 class Pool:
-    """Opens up to `size` connections as they are needed.  url: for errors.  dsns: for the client, with secrets."""
+    """Opens connections on demand.
+
+    Args:
+        url: The URL without secrets, for errors.
+        dsns: The connection strings for asyncpg, with secrets. They differ only in the order of the hosts.
+        size: The maximum number of connections that run statements.
+        replication: Whether durable writes must wait for a synchronous standby.
+    """
 
     def __init__(self, url: str, dsns: Sequence[str], size: int, replication: Replication) -> None:
-        self.url, self._dsns, self._turns = url, list(dsns), asyncio.Semaphore(size)
-        self._idle, self._closing = list[Line](), set[asyncio.Task[None]]()
+        self.url = url
+        self._dsns = list(dsns)
+        self._slots = asyncio.Semaphore(size)
+        self._idle: list[Session] = []
+        self._closing: set[asyncio.Task[None]] = set()
         self._replication = replication
-        self._listener: Line | None = None
+        self._listener: Session | None = None
         self._warned_at = -inf
         self.connects = 0
 
@@ -167,74 +206,92 @@ class Pool:
             logger.warning("%s: the server warns: %s", self.url, message)
 
     @contextmanager
-    def _reaching(self, unknown: type[BrokerUnavailable], wrong: tuple[type[Exception], ...] = ()) -> Iterator[None]:
-        """Turn the client's errors into reliamq's.  unknown: is raised unless the server has rolled back."""
+    def _translate_errors(
+        self, in_doubt: type[BrokerUnavailable], url_errors: tuple[type[Exception], ...] = ()
+    ) -> Iterator[None]:
+        """Translate the client's errors into reliamq's.
+
+        Args:
+            in_doubt: The error to raise unless the server has certainly rolled back.
+            url_errors: The errors that mean that the URL is wrong.
+        """
         try:
             yield
-        except wrong as error:
+        except url_errors as error:
             raise ConfigurationError(f"{self.url}: {error}; correct the URL") from error
         except asyncpg.InsufficientPrivilegeError as error:
             raise NotPermitted(self.url, str(error), "the page on PostgreSQL says what to grant") from error
-        except FAILURES as error:
+        except CLIENT_ERRORS as error:
             rolled_back = getattr(error, "severity_en", "") == "ERROR" and getattr(error, "sqlstate", "")[:2] != "08"
-            kind = BrokerUnavailable if rolled_back else unknown
+            kind = BrokerUnavailable if rolled_back else in_doubt
             raise kind(self.url, str(error) or "no answer in time") from error
 
-    async def connect(self, hear: Callable[..., None] | None = None) -> Line:
-        """Open a connection to the primary.  hear: is called with each notification.  Raises as `run` does."""
+    async def connect(self, on_notification: Callable[..., None] | None = None) -> Session:
+        """Open a connection to the primary. With `on_notification`, it listens. It raises the same errors as `run`."""
         dsns = list(self._dsns)
         while True:
-            line, dsn = Line(self._log_warning), dsns.pop(0)
+            session = Session(self._log_warning)
+            dsn = dsns.pop(0)
             try:
-                with self._reaching(BrokerUnavailable, WRONG_URL):
-                    await start_whole(line.open(dsn, hear), line.close, self.url)
-                if hear is not None:
-                    self._listener = line
+                with self._translate_errors(BrokerUnavailable, URL_ERRORS):
+                    await start_whole(session.open(dsn, on_notification), session.close, self.url)
+                if on_notification is not None:
+                    self._listener = session
                 self.connects += 1
-                return line
+                return session
             except Exception as error:
-                self.discard(line)
-                self._dsns.sort(key=dsn.__eq__)  # a silent first host takes all the time, so it is tried last now
-                # asyncpg gives up at a host that is silent, or that answers with an error such as "too many clients"
+                self.discard(session)
+                self._dsns.sort(key=dsn.__eq__)  # an unresponsive first host uses up the timeout, so try it last
+
+                # asyncpg gives up at a host that is unresponsive, or that returns an error such as "too many clients"
                 host_failed = isinstance(error.__cause__, TimeoutError | asyncpg.PostgresError)
                 if not dsns or not host_failed or not isinstance(error, BrokerUnavailable):
                     raise
 
     async def run(self, statement: str, *values: object, durable: bool = False) -> list[Any]:
-        """Run a statement, and return its rows.  durable: it is a write that must be replicated, if that is required.
+        """Run a statement in its own transaction, and return its rows. If the call is cancelled, it may have committed.
 
-        Raises Unanswered.  After any other BrokerUnavailable, or a ConfigurationError, the statement had no effect.
-        Cancelled: it may be committed.
+        Args:
+            statement: The SQL.
+            *values: Its parameters.
+            durable: Whether it is a write that must be replicated, if replication is required.
+
+        Raises:
+            CommitInDoubt: The statement may have committed.
+            BrokerUnavailable: In all other cases, the statement had no effect.
+            ConfigurationError: The statement had no effect.
         """
-        async with self._turns:
-            self._idle = [line for line in self._idle if not line.connection.is_closed()]
-            line = self._idle.pop() if self._idle else await self.connect()
+        async with self._slots:
+            self._idle = [session for session in self._idle if not session.connection.is_closed()]
+            session = self._idle.pop() if self._idle else await self.connect()
+
             try:
-                with self._reaching(Unanswered):
-                    async with asyncio.timeout(ANSWER_SECONDS):
+                with self._translate_errors(CommitInDoubt):
+                    async with asyncio.timeout(STATEMENT_SECONDS):
                         if durable and self._replication.required:
-                            rows = await self._run_replicated(line, statement, *values)
+                            rows = await self._run_replicated(session, statement, *values)
                         else:
-                            rows = await line.run(statement, *values)
+                            rows = await session.run(statement, *values)
             except BaseException as error:
-                self.discard(line)
+                self.discard(session)
                 if isinstance(error.__cause__, TimeoutError):
                     self._discard_unused()
                 raise
-            self._idle.append(line)
+
+            self._idle.append(session)
             return rows
 
-    async def _run_replicated(self, line: Line, statement: str, *values: object) -> list[Any]:
-        before = await line.replication_state()
+    async def _run_replicated(self, session: Session, statement: str, *values: object) -> list[Any]:
+        before = await session.replication_state()
         if not before.is_synchronous:
             raise BrokerUnavailable(self.url, NOT_REPLICATED)
 
-        rows = await line.run(statement, *values)
-        await line.verify_synchronous_since(before)
+        rows = await session.run(statement, *values)
+        await session.verify_synchronous_since(before)
         return rows
 
     def _discard_unused(self) -> None:
-        """Close the idle and listening connections, which cannot notice that their host has gone silent."""
+        """Close the idle and listening connections, which cannot notice that their host has stopped responding."""
         while self._idle:
             self.discard(self._idle.pop())
 
@@ -242,9 +299,9 @@ class Pool:
             self.discard(self._listener)
             self._listener = None
 
-    def discard(self, line: Line) -> None:
+    def discard(self, session: Session) -> None:
         """Close a connection in the background."""
-        closing = asyncio.create_task(line.close())
+        closing = asyncio.create_task(session.close())
         self._closing.add(closing)
         closing.add_done_callback(self._closing.discard)
 

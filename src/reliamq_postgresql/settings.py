@@ -1,4 +1,4 @@
-"""Separates reliamq's settings from the rest of a PostgreSQL URL, which the client reads as libpq does."""
+"""Separates reliamq's settings from the libpq connection parameters in a PostgreSQL URL."""
 
 import re
 from collections.abc import Mapping
@@ -12,39 +12,66 @@ from reliamq.parts.connecting import read_url
 from reliamq.parts.settings import ShareCount
 from reliamq_postgresql.security import UNSUPPORTED, check_security
 
-# The client does not know these, or knows them as sslmode. check_security has refused the values that matter.
-NEEDLESS = re.compile("|".join(["connect_timeout", "keepalives.*", "ssl", *UNSUPPORTED]))
+# asyncpg does not support these, or only as sslmode. check_security has already rejected the values that matter.
+DROPPED_PARAMETERS = re.compile("|".join(["connect_timeout", "keepalives.*", "ssl", *UNSUPPORTED]))
 
 
 class PostgresqlSettings(LogSettings):
-    """connections: how many one process opens at most for statements.  A worker has one more, on which it listens."""
+    """The PostgreSQL settings, in addition to those of all log-based brokers.
 
-    shares: ShareCount = 16  # publishers wait for each other's commits only within a share
+    Attributes:
+        connections: The size of each process's connection pool. A worker opens one more connection for `LISTEN`.
+    """
+
+    shares: ShareCount = 16  # publishers wait for each other's commits only within a partition
     connections: int = Field(default=4, ge=1)
 
 
 def read_settings(url: str, section: Mapping[str, object]) -> tuple[str, list[str], PostgresqlSettings]:
-    """Return the URL without secrets, URLs for the client, and reliamq's settings.  Raises ConfigurationError.
+    """Parse a URL and the backend's section of the configuration.
 
-    The client's URLs differ only in the host that they begin with.
+    Returns:
+        The URL without secrets, the connection strings for asyncpg, and reliamq's settings. The connection strings
+            differ only in the host that comes first.
+
+    Raises:
+        ConfigurationError: The URL or a setting is invalid.
     """
     with_host = re.sub(r"^([^/]*//(?:[^/?]*@)?)(?=/|\?|$)", r"\1localhost", url)  # a local socket needs no host
     parts = read_url(with_host, default_port=5432)
-    shown = f"{parts.plain}/{parts.path or ''}"
-    check_security(shown, parts.query)
+    safe_url = f"{parts.plain}/{parts.path or ''}"
+    check_security(safe_url, parts.query)
 
-    own_names = {PARTITIONS, *PostgresqlSettings.model_fields}
-    own = {name: value for name, value in parts.query.items() if name in own_names}
-    rest = {"user": parts.username, "password": parts.password, "dbname": parts.path, "sslmode": parts.query.get("ssl")}
-    rest |= {name: value for name, value in parts.query.items() if name not in own and not NEEDLESS.fullmatch(name)}
-    repeated = parse_qs(url.partition("?")[2])
-    named = ",".join(repeated.get("host", ()))
-    hosts = (named or (parts.plain.partition("://")[2] if with_host == url else "")).split(",")
-    ports = ",".join(repeated.get("port", ())).split(",")
-    orders = [{**rest, "host": _rotated(hosts, first), "port": _rotated(ports, first)} for first in range(len(hosts))]
-    dsns = [f"postgresql://?{urlencode({name: value for name, value in one.items() if value})}" for one in orders]
-    values = {**without_overridden_spelling(section, own), **own}
-    return shown, dsns, PostgresqlSettings.checked("PostgreSQL", shown, values)
+    setting_names = {PARTITIONS, *PostgresqlSettings.model_fields}
+    url_settings = {name: value for name, value in parts.query.items() if name in setting_names}
+    parameters = {
+        "user": parts.username,
+        "password": parts.password,
+        "dbname": parts.path,
+        "sslmode": parts.query.get("ssl"),
+    }
+    parameters |= {
+        name: value
+        for name, value in parts.query.items()
+        if name not in url_settings and not DROPPED_PARAMETERS.fullmatch(name)
+    }
+
+    query_lists = parse_qs(url.partition("?")[2])  # host and port may be repeated
+    query_hosts = ",".join(query_lists.get("host", ()))
+    authority_hosts = parts.plain.partition("://")[2] if with_host == url else ""
+    hosts = (query_hosts or authority_hosts).split(",")
+    ports = ",".join(query_lists.get("port", ())).split(",")
+    dsns = [
+        _build_dsn({**parameters, "host": _rotated(hosts, first), "port": _rotated(ports, first)})
+        for first in range(len(hosts))
+    ]
+
+    values = {**without_overridden_spelling(section, url_settings), **url_settings}
+    return safe_url, dsns, PostgresqlSettings.checked("PostgreSQL", safe_url, values)
+
+
+def _build_dsn(parameters: Mapping[str, str | None]) -> str:
+    return "postgresql://?" + urlencode({name: value for name, value in parameters.items() if value})
 
 
 def _rotated(items: list[str], first: int) -> str:

@@ -1,51 +1,88 @@
-"""The statements of the broker.  Each is a transaction of its own, so that it also works through PgBouncer."""
+"""The broker's SQL. Each statement is its own transaction, so that it also works through PgBouncer."""
 
 NOW = "(extract(epoch FROM statement_timestamp()) * 1e6)::bigint"
-DURABLY = """set_config('synchronous_commit', CASE current_setting('synchronous_commit')
-  WHEN 'remote_apply' THEN 'remote_apply' ELSE 'on' END, true), set_config('client_min_messages', 'warning', true)"""
+
+DURABLE_COMMIT = """
+  set_config(
+    'synchronous_commit',
+    CASE current_setting('synchronous_commit') WHEN 'remote_apply' THEN 'remote_apply' ELSE 'on' END,
+    true
+  ),
+  set_config('client_min_messages', 'warning', true)
+"""
 """Makes the commit wait for the disk and for synchronous standbys, and warn if it did not, whatever the defaults."""
 
-MISSING = "SELECT num_nulls(to_regclass('reliamq_share'), to_regclass('reliamq_record'), to_regclass('reliamq_note'))"
+COUNT_MISSING_TABLES = """
+SELECT num_nulls(to_regclass('reliamq_share'), to_regclass('reliamq_record'), to_regclass('reliamq_note'))
+"""
 
-# The shares come in ascending order, so that two batches cannot wait for each other
+# The partitions are passed in ascending order, so that two batches cannot deadlock
 APPEND = f"""
 WITH ends AS (
   INSERT INTO reliamq_share AS old
-  SELECT $1, share, {NOW} + added, added FROM unnest($2::smallint[], $3::bigint[]) AS shares (share, added)
-  ON CONFLICT (topic, share) DO UPDATE SET last_number = old.last_number + excluded.last_number,
+  SELECT $1, share, {NOW} + added, added
+  FROM unnest($2::smallint[], $3::bigint[]) AS shares (share, added)
+  ON CONFLICT (topic, share) DO UPDATE SET
+    last_number = old.last_number + excluded.last_number,
     last_position = greatest(old.last_position + excluded.last_number, excluded.last_position)
   RETURNING share, last_position, last_number
-), stored AS (
+),
+stored AS (
   INSERT INTO reliamq_record
-  SELECT $1, share, last_position - later, last_number - later, key, attributes, body FROM ends
+  SELECT $1, share, last_position - later, last_number - later, key, attributes, body
+  FROM ends
   JOIN unnest($4::smallint[], $5::bigint[], $6::bytea[], $7::text[], $8::bytea[])
     AS records (share, later, key, attributes, body) USING (share)
 )
-SELECT share, last_position, {DURABLY} FROM ends"""
+SELECT share, last_position, {DURABLE_COMMIT}
+FROM ends
+"""
 
-ENDS = "SELECT topic, share, last_position FROM reliamq_share WHERE topic = ANY ($1::text[])"
+END_POSITIONS = "SELECT topic, share, last_position FROM reliamq_share WHERE topic = ANY ($1::text[])"
 NOTIFY = "SELECT pg_notify('reliamq_broker', topic) FROM unnest($1::text[]) AS topic"
-AFTER = "FROM reliamq_record WHERE topic = $1 AND share = $2 AND position > $3 ORDER BY position"
+RECORDS_AFTER = "FROM reliamq_record WHERE topic = $1 AND share = $2 AND position > $3 ORDER BY position"
 
+# Up to 500 records, ending with the one that reaches 2 MiB
 READ = f"""
-SELECT position, key, attributes, body FROM (
+SELECT position, key, attributes, body
+FROM (
   SELECT *, sum(size) OVER (ORDER BY position) - size AS before
-  FROM (SELECT *, length(body) + octet_length(attributes) AS size {AFTER} LIMIT 500) AS next
-) AS sized WHERE before < 2097152 ORDER BY position"""
+  FROM (
+    SELECT *, length(body) + octet_length(attributes) AS size
+    {RECORDS_AFTER}
+    LIMIT 500
+  ) AS next
+) AS sized
+WHERE before < 2097152
+ORDER BY position
+"""
 
 MEASURE = f"""
-SELECT coalesce(last_number - number + 1, 0), position::float8 / 1e6, coalesce(last_position, 0), now::float8 / 1e6
+SELECT
+  coalesce(last_number - number + 1, 0),
+  position::float8 / 1e6,
+  coalesce(last_position, 0),
+  now::float8 / 1e6
 FROM (SELECT {NOW} AS now) AS clock
 LEFT JOIN reliamq_share ON topic = $1 AND share = $2
-LEFT JOIN (SELECT position, number {AFTER} LIMIT 1) AS first ON true"""
+LEFT JOIN (SELECT position, number {RECORDS_AFTER} LIMIT 1) AS first ON true
+"""
 
 TRIM = """
 WITH removed AS (
-  DELETE FROM reliamq_record WHERE ctid = ANY (ARRAY(
-    SELECT ctid FROM reliamq_record WHERE topic = $1 AND share = $2 AND position <= $3
-    ORDER BY position LIMIT $4 FOR UPDATE SKIP LOCKED
-  )) RETURNING 1
-) SELECT count(*) FROM removed"""
+  DELETE FROM reliamq_record
+  WHERE ctid = ANY (ARRAY(
+    SELECT ctid
+    FROM reliamq_record
+    WHERE topic = $1 AND share = $2 AND position <= $3
+    ORDER BY position
+    LIMIT $4
+    FOR UPDATE SKIP LOCKED
+  ))
+  RETURNING 1
+)
+SELECT count(*) FROM removed
+"""
 
 MATCHING = "FROM reliamq_note WHERE place BETWEEN $1 AND $2 AND place LIKE $3"
 NOTES = f"SELECT place, content, revision {MATCHING} ORDER BY revision LIMIT $4"
@@ -53,24 +90,39 @@ NOTES_AFTER = f"SELECT place, content, revision {MATCHING} AND place > $4 ORDER 
 NOTES_AT = "SELECT place, content, revision FROM reliamq_note WHERE place = ANY ($1::text[])"
 COUNT = f"SELECT count(*) {MATCHING}"
 
-# Like positions, revisions are microseconds.  So they give the order of writing, and never come twice
+# Like positions, revisions are timestamps in microseconds, so they reflect the order of writes and are never reused
 WRITE = f"""
 WITH given AS (
   SELECT *, {NOW} + number AS fresh
   FROM unnest($1::text[], $2::bytea[], $3::bigint[]) WITH ORDINALITY AS given (place, content, wanted, number)
-), changed AS (
-  UPDATE reliamq_note AS old SET content = given.content, revision = greatest(revision + 1, fresh) FROM given
-  WHERE old.place = given.place AND revision = wanted AND given.content <> '' RETURNING old.place, revision
-), removed AS (
-  DELETE FROM reliamq_note AS old USING given
-  WHERE old.place = given.place AND revision = wanted AND given.content = '' RETURNING old.place, revision
-), added AS (
-  INSERT INTO reliamq_note SELECT place, fresh, content FROM given WHERE wanted = 0 ORDER BY place
-  ON CONFLICT DO NOTHING RETURNING place, revision
-), replaced AS (
-  INSERT INTO reliamq_note AS old SELECT place, fresh, content FROM given WHERE wanted IS NULL ORDER BY place
-  ON CONFLICT (place) DO UPDATE SET content = excluded.content, revision = greatest(old.revision + 1, excluded.revision)
+),
+changed AS (
+  UPDATE reliamq_note AS old
+  SET content = given.content, revision = greatest(revision + 1, fresh)
+  FROM given
+  WHERE old.place = given.place AND revision = wanted AND given.content <> ''
+  RETURNING old.place, revision
+),
+removed AS (
+  DELETE FROM reliamq_note AS old
+  USING given
+  WHERE old.place = given.place AND revision = wanted AND given.content = ''
+  RETURNING old.place, revision
+),
+added AS (
+  INSERT INTO reliamq_note
+  SELECT place, fresh, content FROM given WHERE wanted = 0 ORDER BY place
+  ON CONFLICT DO NOTHING
+  RETURNING place, revision
+),
+replaced AS (
+  INSERT INTO reliamq_note AS old
+  SELECT place, fresh, content FROM given WHERE wanted IS NULL ORDER BY place
+  ON CONFLICT (place) DO UPDATE SET
+    content = excluded.content,
+    revision = greatest(old.revision + 1, excluded.revision)
   RETURNING place, revision
 )
-SELECT *, {DURABLY}
-FROM (TABLE changed UNION ALL TABLE removed UNION ALL TABLE added UNION ALL TABLE replaced) AS done"""
+SELECT *, {DURABLE_COMMIT}
+FROM (TABLE changed UNION ALL TABLE removed UNION ALL TABLE added UNION ALL TABLE replaced) AS done
+"""

@@ -1,4 +1,4 @@
-"""The tables of the broker.  An application creates them when it starts.  For Alembic, use `metadata`."""
+"""The broker's tables. An application creates them at startup. For Alembic, use `metadata`."""
 
 from sqlalchemy import BigInteger, Column, Engine, LargeBinary, MetaData, SmallInteger, Table, Text, make_url
 from sqlalchemy.schema import CreateTable
@@ -8,8 +8,8 @@ __all__ = ["create_tables", "metadata"]
 metadata = MetaData()
 NAME = Text(collation="C")
 
-# One row for each share: its last position, and how many records it ever had.  A publisher locks the row until its
-# commit, so records become visible in the order of their positions.
+# One row per partition: its last position, and the number of records ever appended. A publisher locks the row until
+# it commits, so records become visible in the order of their positions.
 Table(
     "reliamq_share",
     metadata,
@@ -18,8 +18,9 @@ Table(
     Column("last_position", BigInteger, nullable=False),
     Column("last_number", BigInteger, nullable=False),
 )
-# A position is the microsecond in which the record was stored, or a little more.  So it is not used again after a
-# failover that lost records.  The numbers have no gaps, so that records can be counted by a subtraction.
+
+# A position is the microsecond in which the record was stored, or slightly more, so it is not reused after a failover
+# that lost records. The column `number` has no gaps, so that records can be counted by subtraction.
 Table(
     "reliamq_record",
     metadata,
@@ -31,6 +32,7 @@ Table(
     Column("attributes", Text, nullable=False),
     Column("body", LargeBinary, nullable=False),
 )
+
 Table(
     "reliamq_note",
     metadata,
@@ -41,15 +43,17 @@ Table(
 
 
 def create_tables(engine: Engine) -> None:
-    """Create the tables that are missing, for applications whose own user may not create any."""
+    """Create the missing tables. Use this if the application's own role lacks the CREATE privilege."""
     with engine.begin() as connection:
         connection.exec_driver_sql(script())
 
 
 def script() -> str:
-    """Return one statement that creates the missing tables, also while other processes do the same."""
-    creating = (CreateTable(table, if_not_exists=True) for table in metadata.sorted_tables)
+    """Return one statement that creates the missing tables, and that processes may run concurrently."""
     dialect = make_url("postgresql+asyncpg://").get_dialect()()
-    statements = ";".join(str(one.compile(dialect=dialect)) for one in creating)
-    # The lock is the one under which reliamq.database creates its tables
+    statements = ";".join(
+        str(CreateTable(table, if_not_exists=True).compile(dialect=dialect)) for table in metadata.sorted_tables
+    )
+
+    # reliamq.database takes the same advisory lock to create its tables
     return f"DO $$ BEGIN PERFORM pg_advisory_xact_lock(7236832001); {statements}; END $$"

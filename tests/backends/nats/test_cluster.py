@@ -20,7 +20,7 @@ from reliamq.backends import open_backend
 from reliamq.parts.pause import until_reached
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Confirmation, Severity
 from reliamq.testing.conformance.dead_letters import bury, record_of
-from reliamq_nats.private import OwnClient
+from reliamq_nats.private import PatchedClient
 from reliamq_nats.settings import read_settings
 from tests.backends.nats.test_nats import check_works, stage_on
 from tests.support.servers.cluster import free_ports
@@ -198,7 +198,7 @@ async def test_a_deposed_leader_is_not_believed(cluster: SplittableCluster) -> N
 async def test_closing_a_broken_connection_with_unsent_requests_leaves_no_task_behind(tmp_path: Path) -> None:
     with run_nats(tmp_path) as server, Proxy(free_ports(1, PORTS)[0], server.port) as proxy:
         tasks_before = asyncio.all_tasks()
-        client = OwnClient()
+        client = PatchedClient()
         await client.connect(f"nats://127.0.0.1:{proxy.listen}", allow_reconnect=False)
 
         async def ignore(message: object) -> None:

@@ -33,9 +33,9 @@ from reliamq.spi import (
     RejectionReason,
     Severity,
 )
-from reliamq_nats.audit import limits_of
+from reliamq_nats.audit import audit_external_stream
 from reliamq_nats.connection import Connection
-from reliamq_nats.foreign import NatsStream
+from reliamq_nats.foreign import ExternalStream
 from reliamq_nats.settings import read_settings
 from tests.backends.nats.owner import open_owner
 from tests.support.broker_app import eventually, working
@@ -124,7 +124,7 @@ def test_a_log_that_knows_no_foreign_topics_does_not_pass_for_one_that_does() ->
 @pytest.mark.parametrize("ending", ["", ".created"])
 async def test_a_missing_stream_is_named_and_nothing_is_made(stream: Stream, ending: str) -> None:
     stream.name += ending
-    with pytest.raises(ConfigurationError, match=f"there is no stream {stream.name}.*let its owner make it"):
+    with pytest.raises(ConfigurationError, match=f"there is no stream {stream.name}.*ask its owner to create it"):
         await stream.app().declare()
 
     assert ("existence", "C13") in {(one.setting, one.promise) for one in await stream.app().audit()}
@@ -146,7 +146,7 @@ async def test_a_stream_that_removes_what_was_read_takes_no_group_but_messages(s
 @pytest.mark.parametrize("routes", [["a.*", "a.b"], ["a..b"], ["a", ""]])
 async def test_routes_that_the_server_does_not_take_are_named(stream: Stream, routes: list[str]) -> None:
     await stream.make()
-    with pytest.raises(ConfigurationError, match="does not take the routes"):
+    with pytest.raises(ConfigurationError, match="does not accept the routes"):
         await stream.app(Plain(routes=routes)).declare()
 
 
@@ -257,7 +257,7 @@ async def test_a_stream_that_was_made_again_is_read_from_its_start_with_new_ids(
     await stream.write(3, 4, 5)
 
     await stream.work_until(1, 2, 3, 4, 5)
-    assert losses_in(caplog) == ["was made again"]
+    assert losses_in(caplog) == ["was recreated"]
 
 
 @pytest.mark.slow
@@ -272,7 +272,7 @@ async def test_a_running_worker_follows_a_stream_that_is_made_again(
         await stream.make()
         await stream.write(3, 4, 5)
         await stream.has_handled(1, 2, 3, 4, 5)
-    assert losses_in(caplog) == ["was made again"]
+    assert losses_in(caplog) == ["was recreated"]
 
 
 @pytest.mark.parametrize(
@@ -306,10 +306,10 @@ async def test_what_was_removed_before_a_group_began_or_after_it_read_is_no_loss
 
 
 async def with_stream(url: str, name: str, call: Any) -> Any:
-    """What a call on a new ``NatsStream`` returns."""
+    """What a call on a new ``ExternalStream`` returns."""
     connection = Connection(settings := read_settings(url, {}))
     try:
-        return await call(NatsStream(connection, settings, name, Foreign(lambda message: message)))
+        return await call(ExternalStream(connection, settings, name, Foreign(lambda message: message)))
     finally:
         await connection.client.close()
 
@@ -375,7 +375,7 @@ async def test_a_message_goes_to_the_subject_that_it_names_or_that_its_key_compl
 @pytest.mark.parametrize(
     ("subjects", "key", "headers", "words"),
     [
-        (["a", "b"], b"a", {}, "its subject is not decided"),
+        (["a", "b"], b"a", {}, "its subject is ambiguous"),
         (["*.b"], b"a", {}, "header 'subject'"),
         *[(["*"], key, {}, "header 'subject'") for key in (None, b"a.b", b"a b", b"a\n", b">", b"\xff", b"a" * 5000)],
         (["*"], b"a", {"subject": "elsewhere"}, "its subject would be 'elsewhere'"),
@@ -421,7 +421,7 @@ async def test_what_a_stream_cannot_take_is_rejected(
 async def test_the_answer_of_another_subscriber_confirms_nothing(
     stream: Stream, answer: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("reliamq_nats.foreign.FRESH_SECONDS", 1000)
+    monkeypatch.setattr("reliamq_nats.foreign.CONFIG_CACHE_SECONDS", 1000)
 
     async def respond(message: Msg) -> None:
         await message.respond(answer)
@@ -466,7 +466,7 @@ async def test_the_plain_client_and_the_rights_on_the_page_work_with_an_applicat
 
 def test_a_server_that_may_change_the_time_of_a_streams_creation_is_a_risk() -> None:
     def risks(version: tuple[int, int]) -> list[str]:
-        found = limits_of("invoices", {"config": {}}, 2**20, version)
+        found = audit_external_stream("invoices", {"config": {}}, 2**20, version)
         return [f"{one.setting} {one.found}" for one in found if one.severity is Severity.RISKS]
 
     assert (risks((2, 14)), risks((2, 15))) == (["server version 2.14"], [])

@@ -9,7 +9,7 @@ from hypothesis import example, given, strategies as st
 from nats.aio.client import Client
 from nats.errors import BadHeaderError
 
-from reliamq_nats.private import OwnClient
+from reliamq_nats.private import PatchedClient
 
 PIECES = ["a", "ce-id", ":", ": ", " ", "\t", "\r", "\n", "\r\n", "%", "é", "\x85"]
 TRICKY = st.lists(st.sampled_from(PIECES)).map("".join)
@@ -30,11 +30,11 @@ def written(kind: type[Client], headers: dict[str, str] | None) -> list[bytes] |
 @example({"priority": Priority.HIGH})
 @given(st.none() | HEADERS)
 def test_headers_are_written_as_the_client_writes_them(headers: dict[str, str] | None) -> None:
-    assert written(OwnClient, headers) == written(Client, headers)
+    assert written(PatchedClient, headers) == written(Client, headers)
 
 
 @given(HEADERS, st.sampled_from(["\r\n", "", "\r\n\r\n"]))
 def test_headers_are_read_as_the_client_reads_them(headers: dict[str, str], end: str) -> None:
     raw = ("".join(f"{name}: {text}\r\n" for name, text in headers.items()) + end).encode()
 
-    assert OwnClient._parse_header_lines(raw) == Client._parse_header_lines(raw)
+    assert PatchedClient._parse_header_lines(raw) == Client._parse_header_lines(raw)

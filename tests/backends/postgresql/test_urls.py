@@ -100,7 +100,7 @@ async def test_all_connections_leave_a_host_that_went_silent(monkeypatch: pytest
             began = await admin.fetchval("SELECT now()")
             # Only now, because a busy machine may need longer to create the tables
             monkeypatch.setattr("reliamq_postgresql.pool.CONNECT_SECONDS", 2)
-            monkeypatch.setattr("reliamq_postgresql.pool.ANSWER_SECONDS", 2)
+            monkeypatch.setattr("reliamq_postgresql.pool.STATEMENT_SECONDS", 2)
             proxy.blackhole()
 
             # The listening connection sends nothing, so it cannot notice by itself that the host is gone

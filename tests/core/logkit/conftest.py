@@ -48,4 +48,4 @@ def short_periods(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (share, ownership):
         monkeypatch.setattr(module, "PERIOD_SECONDS", 0.2)
     monkeypatch.setattr(ownership, "RETURN_EARLY_SECONDS", 0.1)
-    monkeypatch.setattr("reliamq_postgresql.news.WAIT_SECONDS", 0.1)
+    monkeypatch.setattr("reliamq_postgresql.notifications.MAX_WAIT_SECONDS", 0.1)
