@@ -6,13 +6,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import timedelta
-from enum import IntEnum, StrEnum
+from enum import IntEnum
 from typing import Literal
 
+from reliamq.spi._external import Foreign
+from reliamq.spi._findings import Finding, Severity
 from reliamq.spi.arguments import check_name, need
-from reliamq.spi.foreign import Foreign
 
 __all__ = ["Durability", "Finding", "GroupSpec", "Severity", "TopicSpec"]
 
@@ -85,47 +86,3 @@ class TopicSpec:
     max_message_bytes: int = 1_048_576
     keyed: bool = True
     foreign: Foreign | None = None
-
-
-class Severity(StrEnum):
-    """The severity of an audit finding."""
-
-    LOSES = "loses-messages"
-    """Messages can be lost now. The audit fails, and an application does not start (S3)."""
-    RISKS = "risks-messages"
-    """Messages are safe now, and can be lost after one more fault."""
-    UNSEEN = "could-not-be-seen"
-    """The setting could not be read, so it is unknown whether messages are safe."""
-    NOTE = "note"
-    """Informational. No messages can be lost."""
-
-
-@dataclass(frozen=True, slots=True)
-class Finding:
-    """A result of an audit: a broker setting that differs from the required value (S2).
-
-    Attributes:
-        severity: How serious the finding is.
-        subject: The audited resource, such as `topic orders` or `/var/lib/orders.db`.
-        setting: The name of the setting.
-        found: The live value.
-        required: The minimum safe value.
-        why: How messages can be lost.
-        fix: What to do.
-        promise: The label of the affected promise.
-        passing: Whether the finding is usually transient, for example until a restarted server has caught up. At
-            startup, an application waits for such findings to clear.
-    """
-
-    severity: Severity
-    subject: str
-    setting: str
-    found: str
-    required: str
-    why: str
-    fix: str
-    promise: str = field(default="S2")
-    passing: bool = field(default=False)
-
-    def __str__(self) -> str:
-        return f"{self.subject}: {self.setting} is {self.found}, required {self.required}. {self.why} {self.fix}"

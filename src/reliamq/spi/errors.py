@@ -23,13 +23,10 @@ this hierarchy, so that `except ReliamqError` does not catch them.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
+from reliamq.spi._findings import Finding
 from reliamq.spi._open_files import name_exhaustion
 from reliamq.spi.outcomes import InDoubt, Rejection, RejectionReason
-
-if TYPE_CHECKING:  # durability checks its values, and so imports the errors
-    from reliamq.spi.durability import Finding
 
 
 class ReliamqError(Exception):

@@ -7,44 +7,16 @@ through a separate return topic, which reliamq owns.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Container, Mapping, Sequence
+from dataclasses import replace
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Protocol, runtime_checkable
+from typing import Protocol, runtime_checkable
 
+from reliamq.spi._external import Foreign
+from reliamq.spi.contracts import Backend
 from reliamq.spi.messages import Message
 
-if TYPE_CHECKING:
-    from reliamq.spi.contracts import Backend
-
 __all__ = ["NO_FOREIGN", "Foreign", "JoinsForeign", "redirected", "return_topic"]
-
-
-@dataclass(frozen=True, slots=True)
-class Foreign:
-    """Describes to a backend how to read and write an external topic.
-
-    Attributes:
-        read: Takes a message as it is stored on the broker, and returns it with its id, type and key. It never raises:
-            a malformed message keeps an empty type (C11). Pass a message that is not a CloudEvent with an empty type,
-            all its headers as text, and an id that is the same in every delivery. That id is its position, if the
-            broker has positions. No other message of the topic may ever have the same position.
-        plain: Whether messages have no CloudEvents attributes, so that none are read or written.
-        by_place: Whether the position of a plain message remains its id. A broker without positions rejects such a
-            topic.
-        body_field: If messages consist of fields, the field that holds the body. If None, the fields form a JSON
-            object.
-        routes: The routing keys or subjects to receive, in the broker's pattern syntax. If empty, all are received.
-        queue: The name of an externally declared queue from which the topic's only group consumes.
-    """
-
-    read: Callable[[Message], Message]
-    plain: bool = False
-    by_place: bool = False
-    body_field: str | None = None
-    routes: tuple[str, ...] = ()
-    queue: str | None = None
-
 
 NO_FOREIGN: Mapping[str, Foreign] = MappingProxyType({})
 
