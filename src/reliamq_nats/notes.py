@@ -13,7 +13,7 @@ MAX_CONCURRENT_GETS = 32
 """A server disconnects a slow consumer that has 64 MiB pending, and a note may have 1 MiB."""
 PAGE_SIZE = 250
 MAX_SCAN_PASSES = 4
-"""A replaced note moves to the end of the stream, so a scan makes further passes over concurrent writes."""
+"""A replaced note moves to the end of the stream, so a scan makes further passes to find it."""
 
 
 def parse_note(reply: Mapping[str, Any]) -> Note:
