@@ -44,7 +44,8 @@ def partitions_alias(field: str) -> Any:
             ]
             raise _validation_error(model, details) from error
 
-    return model_validator(mode="wrap")(classmethod(validate))
+    method: Any = classmethod(validate)  # pydantic's annotations do not accept a classmethod object
+    return model_validator(mode="wrap")(method)
 
 
 def without_overridden_spelling(values: Mapping[str, object], overrides: Mapping[str, object]) -> dict[str, object]:
