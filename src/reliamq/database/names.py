@@ -34,10 +34,11 @@ class name_of(ColumnClause[str]):  # noqa: N801  # reads as an SQL function in s
     """A table's name as a SQL string literal. Like the table itself, it honors `schema_translate_map`."""
 
     inherit_cache = True
+    type = String()
 
     def __init__(self, table: Table) -> None:
         # The column's name is not rendered. It makes the table part of the key in the statement cache
-        super().__init__(table.fullname, String(), is_literal=True)
+        super().__init__(table.fullname, self.type, is_literal=True)
         self.named_table = table
 
 

@@ -101,6 +101,14 @@ def _own_names(module: ModuleType) -> Iterator[str]:
     """
     is_kit = module.__name__.startswith("reliamq.testing")
     for name, value in vars(module).items():
+        # Importing a submodule binds its name in the package. That does not make it public: see docs/compatibility.md.
+        if (
+            isinstance(value, ModuleType)
+            and not value.__name__.startswith(WITH_THEIR_MODULES)
+            and value.__name__ not in MODULES
+        ):
+            continue
+
         home = getattr(value, "__name__" if isinstance(value, ModuleType) else "__module__", "constant")
         home = home if get_origin(value) is None else "constant"  # such as a union
         if not name.startswith(("_", "test_")) and home.startswith("reliamq" if is_kit else ("reliamq", "constant")):
