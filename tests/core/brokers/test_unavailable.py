@@ -11,7 +11,7 @@ import pytest
 from reliamq import DeadLetter, Plain, Rejected, Unconfirmed
 from reliamq.parts.closing import running_beside
 from reliamq.spi import Severity
-from reliamq.telemetry.registry import tally
+from reliamq.telemetry.registry import metrics_registry
 from tests.core.brokers.conftest import Far, Shop, order, serving
 from tests.support.broker_app import Order, eventually
 from tests.support.docs import reliamq
@@ -117,7 +117,7 @@ async def test_status_audit_and_gauges_tell_of_the_others_and_name_the_one_that_
     tmp_path: Path, far: Far
 ) -> None:
     def up() -> dict[str, float]:
-        series = tally.read().items()
+        series = metrics_registry.read().items()
         return {labels[0][1]: values[0] for (name, labels), values in series if name == "reliamq.broker.up"}
 
     shop = Shop(tmp_path, far.url)
