@@ -75,5 +75,5 @@ async def check_external_topic(
         if await count_shares(connection, settings, spec.name, group.name) > 1:
             raise ConfigurationError(
                 f"group '{group.name}' has several queues from when reliamq owned topic '{spec.name}', and they cannot "
-                "keep external messages in order; do not mark the topic as external, or rename the group"
+                "keep external messages in order; remove external=, or rename the group"
             )

@@ -138,9 +138,8 @@ class Channel(ClientChannel):
         self._unconfirmed: dict[int, tuple[_PendingBatch, int, int]] = {}
         self._unconfirmed_bytes = 0
         self._last_confirm_at = 0.0
-        self._returned: dict[
-            int, PublishResult
-        ] = {}  # by sequence number: the result that overrides the following confirm
+        # By publish sequence number: the result that overrides the following confirm
+        self._returned: dict[int, PublishResult] = {}
         self._external = PublishIndex()
         self._write_lock = asyncio.Lock()
         self._on_delivery: Callable[[Received], None] | None = None
@@ -403,9 +402,8 @@ class Channel(ClientChannel):
         """Acknowledge the deliveries with these tags, and all up to `up_to`."""
         frames = [_encode_ack(self.number, ACK, up_to, MULTIPLE)] if up_to is not None else []
         frames += [_encode_ack(self.number, ACK, tag, 0) for tag in tags]
-        await self._send_frames(
-            b"".join(frames)
-        )  # there is no reply; `flush` waits until the broker has read the frames
+        # There is no reply; `flush` waits until the broker has read the frames
+        await self._send_frames(b"".join(frames))
 
     async def requeue(self, tag: int) -> None:
         """Nack a delivery, so that the broker redelivers its message immediately."""

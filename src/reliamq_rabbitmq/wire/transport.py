@@ -26,7 +26,7 @@ logger = logging.getLogger("reliamq.rabbitmq")
 UNREADABLE = "unreadable-properties"
 """The header that holds the raw bytes of properties that cannot be decoded."""
 
-# The class and method ids of `basic.on_delivery` and `connection.close`
+# The class and method ids of `basic.deliver` and `connection.close`
 DELIVER = struct.pack(">HH", 60, 60)
 CLOSE = struct.pack(">HH", 10, 50)
 
@@ -123,7 +123,7 @@ class _FrameFilter:
 
 
 def _sanitize_delivery(payload: bytes) -> bytes:
-    """Return the payload of a `basic.on_delivery` frame, rewritten if aiormq could not decode it."""
+    """Return the payload of a `basic.deliver` frame, rewritten if aiormq could not decode it."""
     names = CONSUMER_TAG_OFFSET + 1 + payload[CONSUMER_TAG_OFFSET] + DELIVERY_TAG_AND_FLAGS_BYTES
     if payload[names:].isascii():
         return payload
