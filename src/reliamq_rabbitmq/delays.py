@@ -76,7 +76,7 @@ class DelayQueues:
             return [False] * len(retries)
 
         if not self.is_declared:
-            async with open_topology(self._writer.connection, self._settings) as topology:
+            async with open_topology(self._writer.owner, self._settings) as topology:
                 await topology.declare_delay_queues()
             self.is_declared = True
 

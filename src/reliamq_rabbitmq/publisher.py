@@ -12,8 +12,6 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import lru_cache
 
-from aiormq.connection import Connection
-
 from reliamq.parts.chains import send_in_waves, too_large, unroutable
 from reliamq.spi import (
     NO_FOREIGN,
@@ -34,6 +32,7 @@ from reliamq_rabbitmq.catalog.size_limits import SizeLimitCache
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel, PublishResult
 from reliamq_rabbitmq.wire.channel_pool import ChannelPool, open_channel_pool
+from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import CLIENT_ERRORS, permission_error, temporary_channel
 from reliamq_rabbitmq.wire.external import encode_external
 from reliamq_rabbitmq.wire.frames import Outgoing, media_type
@@ -119,7 +118,7 @@ class RabbitmqPublisher:
         # The broker does not say which message made it close the channel. Resending each on its own channel finds out.
         if channel.close_code in REJECTION_BY_REPLY_CODE:
             in_doubt = {index: message for index, message in messages.items() if isinstance(outcomes[index], InDoubt)}
-            outcomes |= await self._send_individually(channel.connection, in_doubt, deadline)
+            outcomes |= await self._send_individually(channel.owner, in_doubt, deadline)
         return outcomes
 
     async def _send_individually(
@@ -155,7 +154,7 @@ class RabbitmqPublisher:
             The outcomes by index in the batch, and the channel's results for the messages that could be encoded.
         """
         topics = dict.fromkeys(message.topic for message in messages.values())
-        limits = {topic: await self._size_limits.limit(channel.connection, topic, deadline) for topic in topics}
+        limits = {topic: await self._size_limits.limit(channel.owner, topic, deadline) for topic in topics}
 
         outcomes: dict[int, Outcome] = {}
         outgoing: list[tuple[int, Outgoing]] = []

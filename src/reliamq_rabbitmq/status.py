@@ -16,7 +16,6 @@ from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 
-from aiormq.connection import Connection
 from aiormq.exceptions import ChannelNotFoundEntity
 
 from reliamq.spi import GroupStatus, MemberStatus, TopicSpec
@@ -28,6 +27,7 @@ from reliamq_rabbitmq.consuming.roster import JSON, NO_HEADERS
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Received
 from reliamq_rabbitmq.wire.channel_pool import ChannelPool, open_channel_pool
+from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import await_reply, open_connection, temporary_channel, translate_errors
 from reliamq_rabbitmq.wire.frames import Outgoing
 

@@ -9,7 +9,6 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 
-from aiormq.connection import Connection
 from aiormq.exceptions import AMQPError, ChannelAccessRefused, ChannelLockedResource, ChannelPreconditionFailed
 
 from reliamq.spi import Finding, Foreign, GroupSpec, Severity, TopicSpec
@@ -21,6 +20,7 @@ from reliamq_rabbitmq.catalog.names import check_specs, others_exchange, share_q
 from reliamq_rabbitmq.catalog.size_limits import lock_topic, read_limit, write_limit
 from reliamq_rabbitmq.catalog.topology import count_shares, exchange_exists, open_topology
 from reliamq_rabbitmq.settings import RabbitmqSettings
+from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import (
     await_reply,
     open_connection,

@@ -14,8 +14,6 @@ from itertools import chain
 from shlex import quote
 from typing import TypeVar
 
-from aiormq.connection import Connection
-
 from reliamq.parts.rules import Audit
 from reliamq.spi import Durability, Finding, Foreign, Severity, TopicSpec
 from reliamq_rabbitmq.audit import rules
@@ -28,6 +26,7 @@ from reliamq_rabbitmq.catalog import names
 from reliamq_rabbitmq.catalog.external import source_exists
 from reliamq_rabbitmq.catalog.topology import count_shares, exchange_exists
 from reliamq_rabbitmq.settings import RabbitmqSettings
+from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import version_of
 
 __all__ = ["audit"]

@@ -10,7 +10,6 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from aiormq.connection import Connection
 from aiormq.exceptions import (
     ChannelAccessRefused,
     ChannelLockedResource,
@@ -22,6 +21,7 @@ from reliamq_rabbitmq.audit.rules import AS_DECLARED
 from reliamq_rabbitmq.catalog.names import GROUP_SIZE
 from reliamq_rabbitmq.catalog.topology import NO_QUEUE
 from reliamq_rabbitmq.settings import RabbitmqSettings
+from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import await_reply, temporary_channel
 
 __all__ = ["MISSING", "probe"]

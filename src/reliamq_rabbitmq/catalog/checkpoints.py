@@ -85,7 +85,7 @@ class RabbitmqCheckpoints:
 
     async def _read_and_compact(self, writer: Channel, queue: str) -> int:
         records: list[Received] = []
-        async with open_journal(writer.connection, self._settings, queue, records.append, writer) as journal:
+        async with open_journal(writer.owner, self._settings, queue, records.append, writer) as journal:
             await await_reply(journal.read_all(), self._settings.request_timeout_seconds)
 
             ordered = sorted(records, key=_value_of)
@@ -105,7 +105,7 @@ class RabbitmqCheckpoints:
             raise ConnectionLost(f"queue '{queue}' did not confirm a checkpoint: {writer.lost or result.value}")
 
     async def _declare(self, writer: Channel, queue: str) -> None:
-        async with open_topology(writer.connection, self._settings) as topology:
+        async with open_topology(writer.owner, self._settings) as topology:
             await topology.declare_queue(queue)
 
     def _deadline(self) -> float:

@@ -14,8 +14,6 @@ from contextlib import aclosing, asynccontextmanager
 from datetime import datetime
 from typing import NamedTuple
 
-from aiormq.connection import Connection
-
 from reliamq.parts.dead_letters import encode_each, facts_of, record_of
 from reliamq.parts.paging import pages_of, unheard
 from reliamq.spi import Confirmation, DeadLetterRecord, InDoubt, Outcome, Rejection, RejectionReason, rfc3339
@@ -24,6 +22,7 @@ from reliamq_rabbitmq.catalog.topology import open_topology
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import PublishResult, Received
 from reliamq_rabbitmq.wire.channel_pool import ChannelPool, open_channel_pool
+from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import await_reply, temporary_channel, translate_errors
 from reliamq_rabbitmq.wire.frames import Outgoing, media_type
 from reliamq_rabbitmq.wire.records import INTERNAL_PREFIX, decode_message, encode_headers, internal_headers
@@ -77,7 +76,7 @@ class RabbitmqDeadLetters:
         if PublishResult.RETURNED in results:
             logger.error("queue %s was deleted with its dead letters; declaring it again", DEAD_LETTERS)
             with translate_errors(self._settings, f"declaring {DEAD_LETTERS}"):
-                await _declare(channel.connection, self._settings)
+                await _declare(channel.owner, self._settings)
         if PublishResult.REFUSED in results:
             self._pool.renew(0, channel)
 
@@ -147,7 +146,7 @@ class RabbitmqDeadLetters:
         """Consume the dead-letter queue. Once reading has begun, other readers wait until the `with` block ends."""
         channel = await self._pool.get(time.monotonic() + self._settings.request_timeout_seconds)
         with translate_errors(self._settings, f"reading {DEAD_LETTERS}"):
-            async with open_segmented_journal(channel.connection, self._settings, DEAD_LETTERS) as journal:
+            async with open_segmented_journal(channel.owner, self._settings, DEAD_LETTERS) as journal:
                 yield journal
 
 
@@ -287,5 +286,5 @@ async def open_dead_letters(settings: RabbitmqSettings) -> AsyncIterator[Rabbitm
     async with open_channel_pool(settings, "dead letters") as pool:
         with translate_errors(settings, f"declaring {DEAD_LETTERS}", at_startup=True):
             channel = await pool.get(time.monotonic() + settings.request_timeout_seconds)
-            await _declare(channel.connection, settings)
+            await _declare(channel.owner, settings)
         yield RabbitmqDeadLetters(settings, pool)

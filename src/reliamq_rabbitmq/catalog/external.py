@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from aiormq.connection import Connection
 from aiormq.exceptions import ChannelLockedResource
 
 from reliamq.spi import ConfigurationError, Foreign, TopicSpec
 from reliamq_rabbitmq.catalog.topology import count_shares, exchange_exists, queue_exists
 from reliamq_rabbitmq.settings import RabbitmqSettings
+from reliamq_rabbitmq.wire.client import Connection
 
 __all__ = ["check_external_options", "check_external_topic", "describe_source", "source_exists"]
 

@@ -9,7 +9,6 @@ import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 
-from aiormq.connection import Connection
 from aiormq.exceptions import ChannelNotFoundEntity
 
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Foreign, NotPermitted, Rejection, RejectionReason
@@ -18,6 +17,7 @@ from reliamq_rabbitmq.catalog.names import check_names, size_limit_queue
 from reliamq_rabbitmq.catalog.topology import NO_QUEUE, exchange_exists
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import ConnectionLost, PublishResult, Received
+from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import CLIENT_ERRORS, await_reply, permission_error
 from reliamq_rabbitmq.wire.frames import header_table
 from reliamq_rabbitmq.wire.journal import Journal, open_journal

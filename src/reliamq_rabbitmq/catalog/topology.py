@@ -6,13 +6,14 @@ from collections.abc import AsyncIterator, Awaitable, Mapping
 from contextlib import asynccontextmanager
 from typing import Any
 
-from aiormq.connection import Connection
 from aiormq.exceptions import ChannelNotFoundEntity, ChannelPreconditionFailed
+from pamqp.common import Arguments
 
 from reliamq.spi import Foreign
 from reliamq_rabbitmq.catalog import names
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel
+from reliamq_rabbitmq.wire.client import Connection, TopologyChannel
 from reliamq_rabbitmq.wire.connection import await_reply, close_channel, new_channel, temporary_channel
 
 __all__ = ["NO_QUEUE", "Topology", "count_shares", "exchange_exists", "open_topology", "queue_exists"]
@@ -25,12 +26,13 @@ NO_EXCHANGE = "no exchange"
 
 
 class Topology:
-    """Declares queues and exchanges on one channel. All declarations are idempotent."""
+    """Declares queues and exchanges on one channel, through aio-pika. All declarations are idempotent."""
 
     def __init__(self, connection: Connection, settings: RabbitmqSettings, channel: Channel) -> None:
         self._connection = connection
         self._settings = settings
         self.channel = channel
+        self._client = TopologyChannel(connection, channel)
 
     async def declare_topic(self, topic: str) -> None:
         """Declare a topic's exchange, and the queue that stores its message size limit."""
@@ -129,23 +131,26 @@ class Topology:
         """
         wanted = dict(arguments or names.quorum_arguments(self._settings.replicas))
         try:
-            await self._request(self.channel.queue_declare(name, durable=True, arguments=wanted), QUEUE_TIMEOUT_FACTOR)
+            await self._request(self._client.declare_queue(name, durable=True, arguments=wanted), QUEUE_TIMEOUT_FACTOR)
         except ChannelPreconditionFailed as error:
             if f"'{names.GROUP_SIZE}'" not in str(error):  # the audit reports a different member count
                 raise
-            self.channel = await new_channel(self._connection, self._settings)  # the broker closed the previous one
+
+            # The broker has closed the channel
+            self.channel = await new_channel(self._connection, self._settings)
+            self._client = TopologyChannel(self._connection, self.channel)
 
     async def _declare_exchange(self, name: str, kind: str, *, alternate: str | None = None) -> None:
-        arguments = {"alternate-exchange": alternate} if alternate is not None else None
-        await self._request(self.channel.exchange_declare(name, exchange_type=kind, durable=True, arguments=arguments))
+        arguments: Arguments = {"alternate-exchange": alternate} if alternate is not None else None
+        await self._request(self._client.declare_exchange(name, kind, durable=True, arguments=arguments))
 
-    async def _bind_exchange(self, exchange: str, source: str, routing_key: str = "", **arguments: str) -> None:
-        await self._request(
-            self.channel.exchange_bind(exchange, source, routing_key, arguments=dict(arguments) or None)
-        )
+    async def _bind_exchange(self, name: str, source: str, routing_key: str = "", **arguments: str) -> None:
+        exchange = await self._client.get_exchange(name, ensure=False)  # sends no request
+        await self._request(exchange.bind(source, routing_key, arguments=dict(arguments)))
 
-    async def _bind_queue(self, queue: str, exchange: str, routing_key: str = "", **arguments: str) -> None:
-        await self._request(self.channel.queue_bind(queue, exchange, routing_key, arguments=dict(arguments) or None))
+    async def _bind_queue(self, name: str, exchange: str, routing_key: str = "", **arguments: str) -> None:
+        queue = await self._client.get_queue(name, ensure=False)  # sends no request
+        await self._request(queue.bind(exchange, routing_key, arguments=dict(arguments)))
 
     async def _request(self, request: Awaitable[object], timeout_factor: int = 1) -> None:
         await await_reply(request, timeout_factor * self._settings.request_timeout_seconds)

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from aiormq.connection import Connection
-
 from reliamq.spi import Foreign
 from reliamq_rabbitmq.catalog.names import ledger_queue, source_queue
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel
+from reliamq_rabbitmq.wire.client import Connection
 
 __all__ = ["ConsumerContext"]
 

@@ -6,7 +6,6 @@ import asyncio
 import logging
 import time
 
-from aiormq.connection import Connection
 from aiormq.exceptions import ChannelNotFoundEntity
 
 from reliamq.parts.data_loss import report_data_loss
@@ -28,6 +27,7 @@ from reliamq_rabbitmq.delays import DelayQueues
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import ConnectionLost
 from reliamq_rabbitmq.wire.channel_pool import open_channel_pool
+from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import (
     CLIENT_ERRORS,
     close,
@@ -168,7 +168,7 @@ class Membership(Presence):
             return
 
         self.joined = False
-        connections = (context.connection, context.writer.connection)
+        connections = (context.connection, context.writer.owner)
         for connection in connections:
             avoid_node(connection)
 

@@ -20,14 +20,15 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
+import aiormq
 from aiormq.abc import ChannelFrame
 from aiormq.channel import Channel as ClientChannel
-from aiormq.connection import Connection
 from aiormq.exceptions import AMQPError
 from pamqp import commands
 from pamqp.body import ContentBody
 from pamqp.header import ContentHeader
 
+from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.frames import Outgoing, encode_publish
 from reliamq_rabbitmq.wire.returns import PublishIndex
 
@@ -125,14 +126,16 @@ class Channel(ClientChannel):
     """Publishes messages, or consumes from one queue.
 
     Attributes:
+        owner: The aio-pika connection. The inherited `connection` is the aiormq connection underneath it.
         lost: Why the channel closed, or None while it is open.
         close_code: The reply code with which the broker closed the channel, or None if it did not.
     """
 
-    connection: Connection
+    connection: aiormq.Connection
 
-    def __init__(self, connection: Connection, number: int, *, confirms: bool) -> None:
-        super().__init__(connection, number, publisher_confirms=confirms)
+    def __init__(self, owner: Connection, number: int, *, confirms: bool) -> None:
+        super().__init__(owner.underlying, number, publisher_confirms=confirms)
+        self.owner = owner
         self._sequence_number = 0
         # By publish sequence number: the message's batch, its index there, and its size
         self._unconfirmed: dict[int, tuple[_PendingBatch, int, int]] = {}
@@ -144,7 +147,7 @@ class Channel(ClientChannel):
         self._write_lock = asyncio.Lock()
         self._on_delivery: Callable[[Received], None] | None = None
         self._on_consumer_cancelled: Callable[[], None] | None = None
-        self._frame_max = connection.connection_tune.frame_max or FRAME_MAX
+        self._frame_max = self.connection.connection_tune.frame_max or FRAME_MAX
         self.lost: str | None = None
         self.close_code: int | None = None
         self._closed_future: asyncio.Future[Any] = self.closing
@@ -455,8 +458,9 @@ def _encode_ack(channel: int, method: int, tag: int, bits: int) -> bytes:
 
 async def open_channel(connection: Connection, *, confirms: bool = False) -> Channel:
     """Open a channel without a timeout, with publisher confirms if `confirms` is set."""
-    number = next(number for number in range(1, 65536) if number not in connection.channels)
+    channels = connection.underlying.channels
+    number = next(number for number in range(1, 65536) if number not in channels)
     channel = Channel(connection, number, confirms=confirms)
-    connection.channels[number] = channel
+    channels[number] = channel
     await channel.open()
     return channel

@@ -11,12 +11,11 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from aiormq.connection import Connection
-
 from reliamq.runtime.tasks import keep_until_it_ends
 from reliamq.spi import BrokerUnavailable
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel
+from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import close, close_channel, connect, new_channel, translate_errors, unavailable
 from reliamq_rabbitmq.wire.servers import avoid_node
 
@@ -68,7 +67,7 @@ class ChannelPool:
 
     async def _is_usable(self, number: int) -> bool:
         channel = self._channels.get(number)
-        if channel is None or channel.lost is not None or not channel.connection.is_opened:
+        if channel is None or channel.lost is not None or not channel.owner.is_opened:
             return False
 
         # A channel that is silent because of a resource alarm must be kept. Messages on a new channel could overtake
@@ -79,7 +78,7 @@ class ChannelPool:
         """Reopen a channel, or the whole connection if it is closed or silent."""
         silent = number in self._channels and self._channels[number].lost is None
         if silent:
-            avoid_node(self._channels[number].connection)
+            avoid_node(self._channels[number].owner)
 
         if silent or self._connection is None or not self._connection.is_opened:
             await self.close()

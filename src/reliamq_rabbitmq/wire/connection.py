@@ -12,7 +12,6 @@ from collections.abc import AsyncIterator, Awaitable, Collection, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from typing import Any, TypeVar
 
-from aiormq.connection import Connection, TCPTransportFactory, TLSTransportFactory
 from aiormq.exceptions import AMQPError
 from yarl import URL
 
@@ -22,9 +21,9 @@ from reliamq.runtime.tasks import end_tasks, keep_until_it_ends, run_shielded
 from reliamq.spi import BrokerUnavailable, NotPermitted
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost, open_channel
+from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.errors import explain_connect_error
 from reliamq_rabbitmq.wire.servers import address_of, order_servers
-from reliamq_rabbitmq.wire.transport import LenientTransport
 
 __all__ = [
     "CLIENT_ERRORS",
@@ -142,18 +141,11 @@ async def _connect_to(
     settings: RabbitmqSettings, server: str, purpose: str, context: ssl.SSLContext | None
 ) -> Connection | str:
     """Return a connection to one server, or the reason why connecting failed."""
-    transport = LenientTransport(TLSTransportFactory() if settings.tls else TCPTransportFactory())
-    connection = Connection(
-        _url(settings, server),
-        context=context,
-        transport_factory=transport,
-        client_properties={"connection_name": f"reliamq {purpose}"},
-    )
-
+    connection = Connection(_url(settings, server), f"reliamq {purpose}", context)
     try:
         await await_reply(connection.connect(), settings.request_timeout_seconds)
     except CLIENT_ERRORS as error:
-        reason = explain_connect_error(settings, error, transport.reason)
+        reason = explain_connect_error(settings, error, connection.close_reason)
         await close(connection)  # it may have opened just as the timeout expired
         return reason
     except BaseException:
@@ -284,7 +276,7 @@ def translate_errors(settings: RabbitmqSettings, operation: str, *, at_startup: 
 
 def version_of(connection: Connection) -> tuple[int, ...]:
     """Return the RabbitMQ version of the connected node, such as `(4, 0, 7)`; empty if it is unknown."""
-    text = connection.server_properties.get("version")
+    text = connection.underlying.server_properties.get("version")
     return version_in(text.decode(errors="replace") if isinstance(text, bytes | bytearray) else str(text))
 
 

@@ -14,11 +14,10 @@ import uuid
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 
-from aiormq.connection import Connection
-
 from reliamq.parts.pause import wait_for_event
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost, PublishResult, Received
+from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import await_reply, temporary_channel
 from reliamq_rabbitmq.wire.frames import Outgoing, header_table, media_type
 from reliamq_rabbitmq.wire.records import parse_number

@@ -8,12 +8,11 @@ from bisect import bisect_left
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 
-from aiormq.connection import Connection
-
 from reliamq.parts.paging import PAGE
 from reliamq.runtime.tasks import end_tasks, run_shielded
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel, PublishResult, Received
+from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import await_reply, temporary_channel, version_of
 from reliamq_rabbitmq.wire.frames import header_table
 from reliamq_rabbitmq.wire.journal import MARKER_HEADER, MARKER_TIME_HEADER, Journal
@@ -39,7 +38,7 @@ class SegmentedJournal(Journal):
     def __init__(self, channel: Channel, queue: str, settings: RabbitmqSettings) -> None:
         self._buffer: list[Received] = []
         super().__init__(channel, channel, queue, self._buffer.append, settings.ack_timeout_seconds)
-        self._is_segmented = version_of(channel.connection) >= (4, 0)
+        self._is_segmented = version_of(channel.owner) >= (4, 0)
         self._timeout = settings.request_timeout_seconds
         self._generation = 0
         self._received_in_segment = 0

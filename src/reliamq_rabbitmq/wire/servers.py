@@ -10,7 +10,7 @@ import random
 import time
 from collections.abc import Sequence
 
-from aiormq.connection import Connection
+from reliamq_rabbitmq.wire.client import Connection
 
 __all__ = ["address_of", "avoid_node", "order_servers"]
 

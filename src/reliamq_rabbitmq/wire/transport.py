@@ -54,17 +54,24 @@ class LenientTransport(TransportFactory):
 
     def __init__(self, transport: TransportFactory) -> None:
         self._transport = transport
+        self._writer: asyncio.StreamWriter | None = None
         self.reason = ""
 
     async def create(self, url: URL, **options: Any) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Connect as the wrapped transport does."""
         reader, writer = await self._transport.create(url, **options)
+        self._writer = writer
 
         # Filtering on arrival is cheaper than wrapping the reads, of which aiormq makes nine for each message
         frames = _FrameFilter(reader, self._set_reason)
         reader.feed_data = frames.feed_data  # type: ignore[method-assign, assignment]
         reader.feed_eof = frames.feed_eof  # type: ignore[method-assign]
         return reader, writer
+
+    def abort(self) -> None:
+        """Close the socket without a closing handshake, if it is open."""
+        if self._writer is not None and not self._writer.is_closing():
+            self._writer.transport.abort()
 
     def _set_reason(self, reason: str) -> None:
         self.reason = reason

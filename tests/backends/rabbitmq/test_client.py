@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import ast
+import tomllib
+from importlib.metadata import version
 from pathlib import Path
 
+import pytest
 from aiormq.channel import Channel
 from aiormq.connection import Connection
+from packaging.requirements import Requirement
 
 import reliamq_rabbitmq
 
+PYPROJECT = Path(__file__).parents[3] / "pyproject.toml"
 USED = {
     "_get_frame",
     "_on_cancel_frame",
@@ -32,3 +37,13 @@ def private_names(path: Path) -> set[str]:
 def test_only_one_module_uses_private_names_of_the_client_and_these_alone() -> None:
     modules = Path(reliamq_rabbitmq.__file__).parent.rglob("*.py")
     assert {path.name: names for path in modules if (names := private_names(path))} == {"channel.py": USED}
+
+
+@pytest.mark.parametrize("name", ["aio-pika", "aiormq", "pamqp"])
+def test_each_client_library_has_an_upper_bound_that_the_tested_version_satisfies(name: str) -> None:
+    extra = tomllib.loads(PYPROJECT.read_text("utf-8"))["project"]["optional-dependencies"]["rabbitmq"]
+
+    (specifier,) = [requirement.specifier for requirement in map(Requirement, extra) if requirement.name == name]
+
+    assert "<" in {clause.operator for clause in specifier}
+    assert specifier.contains(version(name), prereleases=True)

@@ -57,7 +57,7 @@ async def publish_raw(
         publish = frame.marshal(commands.Basic.Publish(exchange=exchange, routing_key="x" * len(key)), channel.number)
         publish = publish.replace(short(b"x" * len(key)), short(key))
         payload = publish + content(channel.number, flags, properties, body)
-        await connection.write_queue.put(ChannelFrame(payload=payload, should_close=False))
+        await connection.underlying.write_queue.put(ChannelFrame(payload=payload, should_close=False))
         await channel.flush(1)
 
 

@@ -24,9 +24,11 @@ from reliamq.database import open_engine
 from reliamq.parts.closing import end_tasks
 from reliamq.publishing import ConfirmingPublisher
 from reliamq.spi import Ack, BrokerUnavailable, Delivery, InDoubt, Subscription
+from reliamq_rabbitmq.catalog.topology import open_topology
 from reliamq_rabbitmq.consuming.subscription import open_subscription
 from reliamq_rabbitmq.publisher import open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings, read_settings
+from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import await_reply, open_connection, temporary_channel
 from reliamq_rabbitmq.wire.servers import order_servers
 from tests.backends.rabbitmq.conftest import LANES, bodies, drain, message, on_rabbitmq
@@ -393,6 +395,27 @@ async def test_while_an_alarm_is_on_publishers_wait_and_end_unconfirmed_and_afte
 
     stored = await drain(settings, topic, 22)
     assert len({one.id for one in stored}) == 22
+
+
+async def test_a_declaration_on_a_blocked_connection_times_out_and_succeeds_after_the_alarm(
+    rabbitmq: RabbitmqCluster, settings: RabbitmqSettings, topic: str
+) -> None:
+    async def declare(connection: Connection, seconds: float) -> None:
+        timed = settings.model_copy(update={"request_timeout_seconds": seconds})
+        async with open_topology(connection, timed) as topology:
+            await topology.declare_topic(topic)
+
+    async with open_connection(settings, "test") as connection, temporary_channel(connection, settings) as channel:
+        async with alarm(rabbitmq, "memory"):
+            with anyio.fail_after(30):
+                while not await channel.is_blocked():  # the broker only blocks connections that publish
+                    await channel.basic_publish(b"", routing_key=f"{topic}/unroutable")
+                    await asyncio.sleep(0.1)
+
+            with anyio.fail_after(30), pytest.raises(TimeoutError):
+                await declare(connection, 0.5)
+
+        await declare(connection, 30)
 
 
 @pytest.mark.slow

@@ -10,7 +10,6 @@ from urllib.parse import quote
 import aio_pika
 import anyio
 import pytest
-from aiormq.connection import Connection
 
 from reliamq.spi import BrokerUnavailable, Confirmation, GroupSpec, Rejection, Severity, TopicSpec
 from reliamq_rabbitmq.catalog.names import ledger_queue, share_queue
@@ -18,6 +17,7 @@ from reliamq_rabbitmq.catalog.topology import count_shares, open_topology
 from reliamq_rabbitmq.publisher import open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.storage import open_storage
+from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import open_connection
 from tests.backends.rabbitmq.conftest import LANES, amqp_url, declare, delete_queue, drain, message
 from tests.support.servers.rabbitmq import RabbitmqCluster

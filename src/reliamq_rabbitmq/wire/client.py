@@ -1,0 +1,92 @@
+"""The aio-pika connection to one node, and the aio-pika channel for declarations.
+
+aio-pika opens connections and declares the topology. Publishing and consuming use `wire.channel.Channel`, which runs
+directly on the aiormq connection underneath.
+
+This is deliberately not aio-pika's `RobustConnection`, which would reconnect and redeclare on its own, without the
+caller deciding about in-flight messages, and without reporting a deleted queue as lost data.
+"""
+
+from __future__ import annotations
+
+import ssl
+from typing import cast
+
+import aio_pika
+import aiormq
+from aiormq.abc import ExceptionType
+from aiormq.connection import TCPTransportFactory, TLSTransportFactory
+from yarl import URL
+
+from reliamq_rabbitmq.wire.transport import LenientTransport
+
+__all__ = ["Connection", "TopologyChannel"]
+
+
+class Connection(aio_pika.Connection):
+    """An aio-pika connection that tolerates undecodable messages, and exposes its aiormq connection.
+
+    Args:
+        url: The node's `amqp://` or `amqps://` URL, with the credentials.
+        name: Names the connection in the broker's management interface.
+        ssl_context: The TLS settings for an `amqps://` URL.
+    """
+
+    def __init__(self, url: URL, name: str, ssl_context: ssl.SSLContext | None) -> None:
+        super().__init__(url, ssl_context=ssl_context, client_properties={"connection_name": name})
+        self._stream = LenientTransport(TLSTransportFactory() if url.scheme == "amqps" else TCPTransportFactory())
+        self.kwargs["transport_factory"] = self._stream  # aio-pika passes these arguments to `aiormq.connect`
+        self._underlying: aiormq.Connection | None = None
+
+    @property
+    def underlying(self) -> aiormq.Connection:
+        """The aiormq connection. Unlike aio-pika's `transport`, it is still available after `close`."""
+        if self._underlying is None:
+            raise RuntimeError("the connection was never opened")
+        return self._underlying
+
+    @property
+    def is_opened(self) -> bool:
+        """Whether the connection is usable. aio-pika's `is_closed` only says whether `close` was called."""
+        return self._underlying is not None and self._underlying.is_opened
+
+    @property
+    def close_reason(self) -> str:
+        """The reply text with which the broker closed the connection, or empty."""
+        return self._stream.reason
+
+    async def connect(self, timeout: float | None = None) -> None:
+        """Connect and authenticate. Call `close` even if this fails or is cancelled."""
+        await super().connect(timeout)
+        if self.transport is not None:
+            self._underlying = cast(aiormq.Connection, self.transport.connection)
+
+    async def close(self, exc: ExceptionType | None = None) -> None:
+        """Close the connection, and fail its pending requests with `exc`."""
+        try:
+            if self._underlying is None:
+                # If `connect` is cancelled just as the handshake completes, aio-pika drops the open connection
+                self._stream.abort()
+            else:
+                await self._underlying.close(exc)
+        finally:
+            # With a transport, aio-pika would wait for the closing handshake even after a cancellation. Without one,
+            # it only marks itself as closed, which keeps its finalizer from starting a task.
+            self.transport = None
+            await super().close(exc)
+
+
+class TopologyChannel(aio_pika.Channel):
+    """Provides aio-pika's declaration methods on an aiormq channel that the caller opens and closes.
+
+    A channel that aio-pika 10.2 opens itself leaves callbacks on its connection until that closes. A worker that
+    retries a refused declaration several times a second would keep growing.
+    """
+
+    def __init__(self, connection: Connection, channel: aiormq.Channel) -> None:
+        super().__init__(connection, publisher_confirms=False)
+        self._underlying = channel
+
+    async def get_underlay_channel(self) -> aiormq.Channel:
+        """Return the channel on which aio-pika's queues and exchanges send their requests."""
+        return self._underlying

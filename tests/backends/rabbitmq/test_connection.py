@@ -1,0 +1,103 @@
+"""Connections are opened and closed through aio-pika, without leaks and without automatic reconnects."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import uuid
+from contextlib import nullcontext
+
+import pytest
+from aiormq.exceptions import ChannelAccessRefused
+
+from reliamq.spi import BrokerUnavailable, GroupSpec, TopicSpec
+from reliamq_rabbitmq.catalog.topology import count_shares, open_topology
+from reliamq_rabbitmq.settings import RabbitmqSettings
+from reliamq_rabbitmq.storage import open_storage
+from reliamq_rabbitmq.wire.client import Connection
+from reliamq_rabbitmq.wire.connection import close, open_connection, translate_errors
+from tests.support.broker_app import eventually
+from tests.support.servers.rabbitmq import RabbitmqCluster
+
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
+
+
+async def test_a_cancellation_at_the_end_of_the_handshake_leaves_no_connection(
+    settings: RabbitmqSettings, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    opened = []
+    handshake_done = asyncio.Event()
+
+    async def never_ready(connection: object) -> None:
+        opened.append(connection)
+        handshake_done.set()
+        await asyncio.Event().wait()
+
+    async def open_and_close() -> None:
+        async with open_storage(settings.model_copy(update={"servers": settings.servers[:1]})):
+            pass
+
+    # aio-pika awaits this after the handshake, and before it stores the aiormq connection
+    monkeypatch.setattr("aiormq.Connection.ready", never_ready)
+    opening = asyncio.create_task(open_and_close())
+    await handshake_done.wait()
+    opening.cancel()
+    await asyncio.wait({opening})
+
+    assert opening.cancelled()
+    await eventually(lambda: opened[0].is_closed)
+
+
+async def test_a_connection_that_the_broker_closed_is_not_reopened(
+    rabbitmq: RabbitmqCluster, settings: RabbitmqSettings
+) -> None:
+    async with open_storage(settings.model_copy(update={"servers": settings.servers[:1]})) as storage:
+        rabbitmq.evaluate(
+            '[rabbit_networking:close_connection(C, "test") || C <- rabbit_networking:local_connections()]'
+        )
+
+        with pytest.raises(BrokerUnavailable):
+            await storage.declare([TopicSpec(f"test-{uuid.uuid4()}", (GroupSpec("g"),))])
+
+
+async def test_a_closed_connection_declares_nothing(settings: RabbitmqSettings) -> None:
+    async with open_connection(settings, "test") as connection:
+        await close(connection)
+
+        assert connection.is_closed
+        with pytest.raises(BrokerUnavailable), translate_errors(settings, "declaring"):
+            async with open_topology(connection, settings):
+                pass
+
+
+async def test_declaring_closes_its_channel(settings: RabbitmqSettings) -> None:
+    topic = f"test-{uuid.uuid4()}"
+    async with open_connection(settings, "test") as connection:
+        async with open_topology(connection, settings) as topology:
+            await topology.declare_share_count(topic, "g", 1)
+
+        assert not connection.underlying.channels
+        assert await count_shares(connection, settings, topic, "g") == 1
+
+
+@pytest.mark.parametrize("refused", [False, True])
+async def test_repeated_declarations_do_not_accumulate_on_a_connection(
+    settings: RabbitmqSettings, refused: bool
+) -> None:
+    """A worker that may not declare a deleted queue keeps trying, on the same connection."""
+    topic = f"test-{uuid.uuid4()}"
+    group = "amq.reserved" if refused else "g"  # the broker refuses names with this prefix
+
+    async def futures_after(connection: Connection, declarations: int) -> int:
+        for _ in range(declarations):
+            with pytest.raises(ChannelAccessRefused) if refused else nullcontext():
+                async with open_topology(connection, settings) as topology:
+                    await topology.declare_share_count(topic, group, 1)
+
+        gc.collect()
+        return sum(type(candidate) is asyncio.Future for candidate in gc.get_objects())
+
+    async with open_connection(settings, "test") as connection:
+        before = await futures_after(connection, 1)
+
+        assert await futures_after(connection, 50) < before + 25
