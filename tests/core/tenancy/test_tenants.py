@@ -223,7 +223,7 @@ async def test_a_tenant_whose_database_is_away_stops_no_other_and_loses_nothing(
         await until(lambda: hotel.mailed == [("acme", 1)] and hotel.app.health().ready)
         await until(lambda: gauges() == {((("reliamq.tenant", "acme"),), 1), ((("reliamq.tenant", "bolt"),), 0)})
         status = (await hotel.app.status()).tenants or {}
-        with pytest.raises(StoreUnavailable, match=r"but not: tenant 'bolt' .*there is no folder"):
+        with pytest.raises(StoreUnavailable, match=r"all tenants except: tenant 'bolt' .*there is no folder"):
             await hotel.app.create_tables()
         (tmp_path / "ready").mkdir()
         await in_file(tmp_path / "ready", "bolt")
@@ -255,7 +255,7 @@ async def test_a_tenant_that_is_no_longer_listed_is_left_as_it_is(
     async with hotel.app, hotel.serving():
         await until(lambda: hotel.app.health().ready)
         hotel.tenants.remove(bolt)
-        await until(lambda: "tenant 'bolt' is not listed" in caplog.text)
+        await until(lambda: "tenant 'bolt' was removed or changed" in caplog.text)
         await hotel.place(acme, 1)
         await until(lambda: hotel.mailed)
         await hotel.place(bolt, 1)
