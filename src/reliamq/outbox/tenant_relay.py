@@ -16,7 +16,7 @@ from reliamq.outbox.wakeup import Wakeup
 from reliamq.spi import Message, OutboxClaims, Outcome, Publisher
 from reliamq.topics.tenant import of_tenant
 
-__all__ = ["Shared", "TenantRelay"]
+__all__ = ["Shared", "TenantPublisher", "TenantRelay"]
 
 MIN_IDLE_FACTOR = 20
 """The poll interval of an idle outbox grows to `poll` times the number of tenants, or times this if that is more."""
@@ -49,7 +49,7 @@ class TenantRelay(Relay):
     """
 
     def __init__(self, store: OutboxClaims, publisher: Publisher, tenant: str, shared: Shared, **options: Any) -> None:
-        super().__init__(store, _TenantPublisher(publisher, tenant), **options)
+        super().__init__(store, TenantPublisher(publisher, tenant), **options)
         self._shared = shared
         self._send_lock = shared.send_lock
         self._wakeup = Wakeup()
@@ -79,7 +79,7 @@ class TenantRelay(Relay):
         return relayed
 
 
-class _TenantPublisher:
+class TenantPublisher:
     """Wraps a publisher, and marks each message with the tenant whose outbox it comes from."""
 
     def __init__(self, publisher: Publisher, tenant: str) -> None:

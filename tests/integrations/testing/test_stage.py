@@ -18,6 +18,7 @@ from reliamq.database import open_sync_engine
 from reliamq.spi import NotSupported
 from reliamq.testing import Stage, run
 from tests import ROOT
+from tests.core.topics.test_codecs import Scramble
 from tests.integrations.testing.shop import Booked, Mailer, Order, Shop, metadata
 from tests.support.brokers import ON
 
@@ -218,8 +219,43 @@ async def test_an_outbox_message_of_an_unknown_topic_is_an_error_that_says_what_
     async with shop.app.transaction() as session:
         outbox.add(session, Topic("elsewhere", Order), Order(number=1))
 
-    with pytest.raises(ReliamqError, match=r"knows topic 'elsewhere' only if .* app\.include"):
+    for _ in range(2):
+        with pytest.raises(ReliamqError, match=r"knows topic 'elsewhere' only if .* app\.include"):
+            await stage.settled()
+
+
+async def test_the_production_relay_applies_its_settings_and_keeps_sent_rows() -> None:
+    shop = Shop(relay={"batch": 1}, outbox={"keep": timedelta(days=1)})
+    async with run(shop.app, metadata=metadata) as stage:
+        async with shop.app.transaction() as session:
+            outbox.add_all(session, shop.bookings, [Booked(number=1), Booked(number=2)])
+        stage.replace(Mailer, Mailer())
         await stage.settled()
+
+        async with shop.app.outbox_store() as store:
+            assert (await store.status()).kept == 2
+        assert sorted(booking.number for booking in stage.published(shop.bookings)) == [1, 2]
+
+
+async def test_a_database_error_of_the_relay_is_raised_instead_of_retried(stage: Stage, shop: Shop) -> None:
+    await stage.settled()
+    async with shop.app.transaction() as session:
+        await session.execute(sa.text("DROP TABLE reliamq_outbox"))
+
+    with pytest.raises(sa.exc.OperationalError, match="reliamq_outbox"):
+        await stage.settled()
+
+
+async def test_a_topic_with_a_transform_is_handled_but_published_cannot_decode_it(shop: Shop) -> None:
+    shop.orders._add_transform(Scramble())
+    async with run(shop.app, metadata=metadata) as stage:
+        stage.replace(Mailer, Mailer())
+        await stage.publish(shop.orders, Order(number=1))
+        await stage.settled()
+
+        assert await shop.booked() == [1]
+        with pytest.raises(NotSupported, match="has a transform"):
+            stage.published(shop.orders)
 
 
 async def test_a_handler_that_hangs_is_named_after_the_patience() -> None:
@@ -293,7 +329,7 @@ def test_a_database_server_gets_a_database_for_the_test_which_is_dropped(
 
 async def test_a_foreign_topic_is_like_any_other_but_takes_no_delay() -> None:
     app = Reliamq(Settings())
-    theirs = app.topic("theirs", Order, foreign=CloudEvents())
+    theirs = app.topic("theirs", Order, external=CloudEvents())
     async with run(app, start=datetime(2030, 1, 1, tzinfo=UTC)) as stage:
         await stage.publish(theirs, Order(number=1))
         with pytest.raises(NotSupported, match="would ignore the delay"):
@@ -316,8 +352,6 @@ async def test_wrong_arguments_are_named(stage: Stage, shop: Shop) -> None:
         run(shop.app, start=datetime(2030, 1, 1))
     with pytest.raises(ConfigurationError, match="open already"):
         await run(shop.app).__aenter__()
-    with pytest.raises(NotSupported, match="tenants"):
-        run(Reliamq(Settings(), tenants=list))
 
 
 def test_a_delivery_has_a_default_for_every_field() -> None:

@@ -6,7 +6,7 @@ import os
 import time
 import uuid
 from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, TypedDict, Unpack
@@ -14,12 +14,12 @@ from typing import Any, TypedDict, Unpack
 import pytest
 from sqlalchemy import MetaData
 
-from reliamq.app import Reliamq
+from reliamq.app import Reliamq, databases_of
 from reliamq.backends import open_backend
-from reliamq.database import open_engine
 from reliamq.settings import Settings
-from reliamq.spi import Durability, NotSupported
+from reliamq.spi import Durability, Publisher, StoreUnavailable
 from reliamq.spi.arguments import need
+from reliamq.testing.staging._tenants import TenantOutboxes, TenantSandbox
 from reliamq.testing.staging.broker import StagedBackend
 from reliamq.testing.staging.clock import StageClock, check_time_runs
 from reliamq.testing.staging.database import check_is_for_tests, create_all, new_database
@@ -49,14 +49,15 @@ class Options(TypedDict, total=False):
 def run(app: Reliamq, **options: Unpack[Options]) -> AbstractAsyncContextManager[Stage]:
     """Open an application in the test harness: `async with run(app) as stage`.
 
-    The application's own broker and database are not touched. The errors of `async with app` are raised here too.
+    The application's own broker and database are not touched, and each tenant gets a new database or schema. The errors
+    of `async with app` are raised here too.
 
     Args:
         app: The application, which must be closed.
         **options: The keyword arguments below.
 
     Keyword Args:
-        metadata (MetaData | None): Your tables, which are created in the test's database.
+        metadata (MetaData | None): Your tables, which are created in the test's database, or for each tenant.
         broker (str | None): The URL of a real broker. Defaults to `RELIAMQ_TEST_BROKER`, or else an in-memory broker.
             All topics are created on this broker with names that begin with `test-`, and remain after the test.
         database (str | None): The URL of a server on which a database is created and dropped. Defaults to
@@ -67,7 +68,6 @@ def run(app: Reliamq, **options: Unpack[Options]) -> AbstractAsyncContextManager
     Raises:
         ConfigurationError: The application is open, an argument is invalid, or Django's database is not a test
             database.
-        NotSupported: The application has tenants.
     """
     return Plan(app, **options).staged()
 
@@ -102,8 +102,6 @@ class Plan:
         need(isinstance(self.metadata, MetaData | None), "run: metadata", "like Base.metadata", self.metadata)
         is_aware = self.start is None or (isinstance(self.start, datetime) and self.start.utcoffset() is not None)
         need(is_aware, "run: start", "a datetime with a time zone", self.start)
-        if self.app.tenants is not None:
-            raise NotSupported("a stage cannot run an application with tenants, whose function names real databases")
 
     @asynccontextmanager
     async def staged(self, prepare: Callable[[StagedSurroundings], None] | None = None) -> AsyncIterator[Stage]:
@@ -117,20 +115,29 @@ class Plan:
             ledger = Ledger(_groups_by_topic(app), clock)
             backend = StagedBackend(open_backend(str(settings.broker), settings.backends), ledger)
 
+            sandbox = TenantSandbox(app, str(settings.database), self._server, self.metadata)
+            stack.push_async_callback(sandbox.aclose)
+
             environment = StagedSurroundings(settings, backend, clock)
+            environment.tenants = sandbox.refresh
             environment.delivers_twice = self.deliver_twice
             if prepare is not None:
                 prepare(environment)
             stack.enter_context(app.running_in(environment))
 
-            outbox = await self._open(stack, clock)
+            outbox: StagedOutbox | TenantOutboxes | None
+            if app.tenants is None:
+                outbox = await self._open(stack, clock)
+            else:
+                outbox = await self._open_with_tenants(stack, clock, sandbox)
+
             worker = await stack.enter_async_context(aclosing(StagedWorker(app, ledger.changed)))
             yield Stage(app, environment, backend, clock, ledger, worker, outbox)
 
     async def _test_settings(self, stack: AsyncExitStack) -> Settings:
         """Return the application's settings, with the test's broker and database in place of all configured ones."""
         own = self.app.settings
-        database = await stack.enter_async_context(new_database(self.database or os.environ.get(DATABASE) or None))
+        database = await stack.enter_async_context(new_database(self._server))
         changes = {
             "broker": self.broker or os.environ.get(BROKER) or f"memory://{uuid.uuid4().hex}",
             "database": database,
@@ -141,6 +148,10 @@ class Plan:
         }
         return own.model_copy(update=changes)
 
+    @property
+    def _server(self) -> str | None:
+        return self.database or os.environ.get(DATABASE) or None
+
     async def _open(self, stack: AsyncExitStack, clock: StageClock) -> StagedOutbox | None:
         """Open the application and return its outbox, or None if reliamq cannot open Django's database."""
         database = self.app.settings.database
@@ -148,12 +159,31 @@ class Plan:
             check_is_for_tests(database)
             if self.metadata is not None:
                 await create_all(database, self.metadata)
+
         await stack.enter_async_context(self.app)
         if database is None:
             return None
-        engine = await stack.enter_async_context(open_engine(database))
-        publisher = await stack.enter_async_context(self.app.backend.publisher())
-        return StagedOutbox(engine, self.app.settings, publisher, clock)
+
+        databases = await stack.enter_async_context(databases_of(self.app))
+        return StagedOutbox(await databases.engine(None), self.app.settings, await self._open_publisher(stack), clock)
+
+    async def _open_with_tenants(
+        self, stack: AsyncExitStack, clock: StageClock, sandbox: TenantSandbox
+    ) -> TenantOutboxes:
+        """Open the application, and return the outboxes of its tenants."""
+        # Creating many databases could exceed the application's timeout for listing the tenants, so do it in advance.
+        # The tenant function may fail until the lifespan has run. If it still fails then, the application raises.
+        with suppress(StoreUnavailable):
+            await sandbox.refresh()
+        await stack.enter_async_context(self.app)
+
+        databases = await stack.enter_async_context(databases_of(self.app))
+        return TenantOutboxes(sandbox, databases, await self._open_publisher(stack), clock)
+
+    async def _open_publisher(self, stack: AsyncExitStack) -> Publisher:
+        """Open the relay's publisher, which reports to the application's metrics and listeners."""
+        backend = self.app.backend
+        return self.app._instrument(await stack.enter_async_context(backend.publisher()), backend.name)
 
 
 def _groups_by_topic(app: Reliamq) -> dict[str, list[str]]:

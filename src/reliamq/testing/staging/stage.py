@@ -10,9 +10,10 @@ from typing import Any, TypedDict, TypeVar, Unpack
 from pydantic import BaseModel
 
 from reliamq.app import Reliamq
-from reliamq.spi import Confirmation, DeadLetterRecord, Message, Retry
+from reliamq.spi import Confirmation, DeadLetterRecord, Message, NotSupported, Retry
 from reliamq.spi.arguments import check_time, need
 from reliamq.spi.messages import NO_HEADERS
+from reliamq.testing.staging._tenants import TenantOutboxes
 from reliamq.testing.staging.broker import StagedBackend
 from reliamq.testing.staging.clock import StageClock, check_time_runs
 from reliamq.testing.staging.ledger import Ledger
@@ -53,7 +54,7 @@ class Stage:
         clock: StageClock,
         ledger: Ledger,
         worker: StagedWorker,
-        outbox: StagedOutbox | None,
+        outbox: StagedOutbox | TenantOutboxes | None,
     ) -> None:
         self.app = app
         self.patience = timedelta(seconds=60 if backend.capabilities.networked else 30)
@@ -93,12 +94,18 @@ class Stage:
     # --- actions ---------------------------------------------------------------------------------------------------
 
     async def publish(
-        self, topic: Topic[M], model: M, *, id: str | None = None, headers: Mapping[str, str] = NO_HEADERS
+        self,
+        topic: Topic[M],
+        model: M,
+        *,
+        id: str | None = None,
+        headers: Mapping[str, str] = NO_HEADERS,
+        tenant: str | None = None,
     ) -> Confirmation:
         """Publish a message as an external producer would. See `reliamq.Topic.publish`."""
         self._check(topic)
         check_time_runs()
-        return await topic.publish(model, id=id, headers=headers)
+        return await topic.publish(model, id=id, headers=headers, tenant=tenant)
 
     async def settled(self) -> None:
         """Relay the outbox and run handlers until every message is acknowledged, dead-lettered or not yet due.
@@ -200,6 +207,8 @@ class Stage:
     def published(self, topic: Topic[M]) -> list[M]:
         """Return the models of all messages that the broker has accepted for a topic, including the test's own."""
         self._check(topic)
+        if topic._transforms:
+            raise NotSupported(f"topic '{topic.name}' has a transform, which only a worker can reverse; add a handler")
         return [topic.decode(message) for message in self._ledger.published if message.topic == topic.name]
 
     @property
@@ -214,7 +223,7 @@ class Stage:
 
     @property
     def outbox(self) -> Sequence[Message]:
-        """The committed messages that have not been sent yet, followed by the delayed ones."""
+        """The committed messages that have not been sent yet, followed by the delayed ones, tenant by tenant."""
         return [] if self._outbox is None else self._outbox.messages()
 
     def _check(self, topic: Topic[Any]) -> None:
