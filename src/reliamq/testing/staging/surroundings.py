@@ -46,6 +46,10 @@ class StagedSurroundings(Environment):
         self.registry = staged
         return staged
 
+    # The names under which these two members were released
+    hears_pauses = polls_pauses
+    changed = registry_for_worker
+
     async def _redeliver_if_enabled(self, delivery: Delivery, call_next: Callable[[], Awaitable[None]]) -> None:
         await call_next()
         if self.delivers_twice:  # simulates a lost acknowledgement
