@@ -25,7 +25,7 @@ WORDS = {Severity.LOSES: "loses", Severity.RISKS: "risks", Severity.NOTE: "note"
 TABLES: Mapping[str, Callable[[], Iterable[object]]] = {
     "kafka": lambda: (kafka.topic_rules(2), vars(kafka), kafka.broker_rules(2**20, is_new=True)),
     "rabbitmq": lambda: (vars(rabbitmq), rabbitmq.limits(rabbitmq_settings("rabbitmq://r1", {}))),
-    "redis": lambda: (vars(redis), redis.rules_for_copies(redis_settings("redis://r1", {}))),
+    "redis": lambda: (vars(redis), redis.replication_rules(redis_settings("redis://r1", {}))),
     "nats": lambda: nats.RULES,
     "postgresql_broker": lambda: postgresql.RULES,
     "embedded": lambda: (vars(embedded),),
