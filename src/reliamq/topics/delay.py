@@ -16,6 +16,7 @@ __all__ = ["DUE_HEADER", "delay_left", "due_header"]
 DUE_HEADER = "reliamq-due"
 LONGEST = timedelta(days=7)
 """A longer wait belongs in the outbox, where it can be cancelled, and where no limit of a broker ends it."""
+CLOCK_TOLERANCE = timedelta(seconds=10)
 
 
 def due_header(topic: str, delay: timedelta, now: float) -> dict[str, str]:
@@ -28,7 +29,16 @@ def due_header(topic: str, delay: timedelta, now: float) -> dict[str, str]:
 def delay_left(message: Message, now: float) -> timedelta | None:
     """Return how long a message must still wait, or None if it is due.  now: in seconds since 1970."""
     try:
-        left = datetime.fromisoformat(message.headers[DUE_HEADER]) - datetime.fromtimestamp(now, UTC)
+        due = datetime.fromisoformat(message.headers[DUE_HEADER])
+        left = due - datetime.fromtimestamp(now, UTC)
+        requested = due - message.time
     except (KeyError, TypeError, ValueError):  # a header that reliamq has not written delays nothing
         return None
-    return min(left, LONGEST) if left > timedelta(0) else None
+
+    if left <= timedelta(0):
+        return None
+
+    # This worker's clock may be far behind. The limit makes it check again, so that a corrected clock takes effect.
+    if requested >= timedelta(0):
+        left = min(left, requested + CLOCK_TOLERANCE)
+    return min(left, LONGEST)
