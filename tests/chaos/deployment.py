@@ -80,6 +80,11 @@ class Deployment:
         for host in [self.producer, *self.services]:
             host.kill()
 
+    def expire_sent_messages(self, created_before):
+        """Delete old messages that the outbox keeps for a replay, as the end of `outbox.keep` would."""
+        with self.database.connect() as connection:
+            connection.execute("DELETE FROM reliamq_outbox_sent WHERE time::timestamptz < %s", [created_before])
+
     def command(self, *arguments):
         """Run a `reliamq` command as an operator, and return its output."""
         return self.producer.run(RELIAMQ, *arguments, environment=self._environment)

@@ -79,6 +79,7 @@ class Experiment:
             self._note("HEALING")
 
         healed_at = time.monotonic()
+        verified_until = datetime.now(UTC) - timedelta(seconds=5)
         self._note("HEALED")
         self._losses.allow(self._scene.losses)
         history, missing = self._recover(healed_at)
@@ -89,6 +90,10 @@ class Experiment:
         if expected.progress:
             pause = history.longest_pause(started_at, ended_at, timed=expected.timed_progress)
             self.result.pause_seconds = round(pause, 1)
+
+        # Otherwise each later replay would repeat the deployment's whole history, which takes minutes.
+        if not self.result.failures:
+            self._deployment.expire_sent_messages(created_before=verified_until)
 
         self.result.details = self._scene.details
         self.result.seconds = round(time.monotonic() - self.began_at)
