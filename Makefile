@@ -15,7 +15,7 @@ demo: $(VENV)/.installed
 
 # Lint, types, and the tests that need no server and no root.
 check: lint types imports
-	RELIAMQ_TESTS_WITHOUT_SERVERS=1 $(BIN)/pytest -q -m "not slow and not server" -n auto
+	TESTS_WITHOUT_SERVERS=1 $(BIN)/pytest -q -m "not slow and not server" -n auto
 
 # The checks run beside the tests, which begin with waiting for servers.
 test: lint
@@ -57,7 +57,7 @@ chaos-regressions: $(VENV)/.installed-dev
 # Long forms: many seeds, a million messages, every kind of server, twenty times as many examples of what has state; one
 # table at the end.  By hand, before a release.
 soak: browser
-	RELIAMQ_TESTS_EFFORT=20 $(BIN)/python -m tests.support.servers run $(BIN)/pytest -v -m "slow or hypothesis" --timeout 7200
+	TESTS_EFFORT=20 $(BIN)/python -m tests.support.servers run $(BIN)/pytest -v -m "slow or hypothesis" --timeout 7200
 
 # On the oldest versions of everything that pyproject.toml admits, what needs no broker.  By hand, before a release.
 OLDEST := build/oldest

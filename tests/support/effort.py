@@ -10,7 +10,7 @@ __all__ = ["examples", "slow"]
 
 def examples(count: int) -> int:
     """That a property of what has state has to pass: as many in ``make test``, twenty times that in ``make soak``."""
-    return count * int(os.environ.get("RELIAMQ_TESTS_EFFORT", "1"))
+    return count * int(os.environ.get("TESTS_EFFORT", "1"))
 
 
 def slow(*values: object) -> list[ParameterSet]:

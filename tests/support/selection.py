@@ -26,5 +26,5 @@ def needs_server(item: pytest.Item) -> bool:
 
 def require_servers_allowed() -> None:
     """Fail a test that is about to install or start a server during `make check`."""
-    if os.environ.get("RELIAMQ_TESTS_WITHOUT_SERVERS"):
+    if os.environ.get("TESTS_WITHOUT_SERVERS"):
         raise RuntimeError("this test needs a server or root; mark it with @pytest.mark.server")

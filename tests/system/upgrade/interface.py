@@ -109,6 +109,9 @@ def _own_names(module: ModuleType) -> Iterator[str]:
         ):
             continue
 
+        if name == "TYPE_CHECKING":  # imported from typing, but looks like a constant
+            continue
+
         home = getattr(value, "__name__" if isinstance(value, ModuleType) else "__module__", "constant")
         home = home if get_origin(value) is None else "constant"  # such as a union
         if not name.startswith(("_", "test_")) and home.startswith("reliamq" if is_kit else ("reliamq", "constant")):

@@ -20,6 +20,8 @@ BY_NAME = ("KEYWORD_ONLY", "POSITIONAL_OR_KEYWORD")
 MANY = ("VAR_POSITIONAL", "VAR_KEYWORD")
 CHANGED = {"reliamq prove --deadline": "still 60, but 10 where a rule is broken on purpose and the broker is a file"}
 """Defaults that look otherwise or are others on purpose, by name, with the reason."""
+RENAMED_BASES = {"Surroundings"}
+"""Base classes that were defined in private modules, and have other names now."""
 
 
 @cache
@@ -55,7 +57,7 @@ def breaks(released: Mapping[str, Described], today: Mapping[str, Described]) ->
             continue
         if before["kind"] != now["kind"]:
             yield f"{name} was a {before['kind']} and is a {now['kind']}"
-        if gone := set(before.get("bases", ())) - set(now.get("bases", ())):
+        if gone := set(before.get("bases", ())) - set(now.get("bases", ())) - RENAMED_BASES:
             yield f"{name} is no {', '.join(sorted(gone))} any more"
         if before.get("takes") != now.get("takes"):
             yield f"{name} took {before['takes']} values and takes {now['takes']}"
