@@ -73,7 +73,8 @@ async def test_adding_one_again_replaces_it_and_removing_is_final(stage: Stage) 
 
 @promise("C5")
 async def test_removing_a_dead_letter_of_one_group_leaves_the_others(stage: Stage) -> None:
-    message, other = stage.message(), stage.message()
+    message = stage.message()
+    other = stage.message()
     await bury(stage, record_of(message), record_of(message, group="h"), record_of(other))
 
     async with stage.backend.dead_letters() as dead_letters:

@@ -55,7 +55,9 @@ async def test_who_promises_the_disk_promises_to_survive_a_restart(stage: Stage)
 @promise("P2")
 async def test_each_message_of_a_batch_has_its_own_outcome_in_order(stage: Stage) -> None:
     await stage.declare(max_message_bytes=1000)
-    good, large, other = stage.message(), stage.message(b"x" * 1001), stage.message()
+    good = stage.message()
+    large = stage.message(b"x" * 1001)
+    other = stage.message()
     nowhere = stage.message(topic=f"{stage.topic}-nowhere")
 
     outcomes = await stage.send(good, large, nowhere, other)
@@ -146,7 +148,8 @@ async def test_messages_of_a_key_are_stored_in_the_order_of_sending(stage: Stage
 async def test_in_a_chain_nothing_is_stored_behind_a_rejected_message_of_its_key(stage: Stage) -> None:
     await stage.declare(max_message_bytes=1000)
     first, large, behind, last = (stage.message(b"1" * size, key=b"k") for size in (1, 1001, 2, 3))
-    other, free = stage.message(key=b"other"), stage.message()
+    other = stage.message(key=b"other")
+    free = stage.message()
 
     # With `chained=True`, the outbox can resend rejected messages in their original order (O3).
     outcomes = await stage.send(first, large, other, behind, free, last, chained=True)
