@@ -131,7 +131,7 @@ async def test_while_the_store_is_away_no_effect_starts_and_no_attempt_counts(
     servers: RedisServers, topic: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     """I3"""
-    caplog.set_level(logging.WARNING)
+    caplog.set_level(logging.DEBUG, "reliamq.consuming")  # repetitions are not warnings
     worker = Worker(servers, topic, url=f"{servers.url}?request_timeout_seconds=0.5")
     worker.go.set()
     async with all_working(worker):

@@ -29,7 +29,7 @@ class Refund(BaseModel):
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(unknown, "SHORTEST_SECONDS", 0.02)
+    monkeypatch.setattr(unknown, "MIN_DELAY_SECONDS", 0.02)
 
 
 def by_account(model: Any) -> str:

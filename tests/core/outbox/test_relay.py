@@ -80,7 +80,7 @@ async def test_a_relay_whose_claims_take_longer_than_its_lease_allows_says_so_an
             return rows
 
     async def said() -> bool:
-        return "1 rows were claimed and not sent" in caplog.text and "lengthen" in caplog.text
+        return "1 rows were claimed and not sent" in caplog.text and "increase them" in caplog.text
 
     await add(engine, ("a", 1))
     store, recorder = Slow(engine), Recorder()
