@@ -19,7 +19,7 @@ async def poll(
 ) -> None:
     """Call `step` repeatedly, until the task is cancelled or `stop` is set.
 
-    Calls never overlap: each delay starts when the previous call ends.
+    Calls never overlap: each delay starts when the previous call ends. A negative delay counts as zero.
 
     Args:
         step: The periodic work. It may return a delay in seconds that replaces `every` once.
@@ -45,7 +45,7 @@ async def poll(
 
 async def _wait(seconds: float, stop: anyio.Event | None) -> None:
     if stop is None:
-        await anyio.sleep(seconds)
+        await anyio.sleep(max(seconds, 0))
     else:
         with anyio.move_on_after(seconds):
             await stop.wait()

@@ -75,3 +75,17 @@ async def test_stop_lets_the_step_finish_and_interrupts_the_delay() -> None:
     await poll(step, 3600, initial_delay=3600, stop=stop)
 
     assert finished == [True]
+
+
+async def test_a_negative_delay_means_that_the_next_call_is_overdue() -> None:
+    """A schedule's next run may become due while the current one is still being added."""
+    calls: list[None] = []
+
+    async def step() -> float:
+        calls.append(None)
+        if len(calls) == 3:
+            raise LookupError
+        return -0.01
+
+    with pytest.raises(LookupError):
+        await poll(step, 60, initial_delay=-0.01)
