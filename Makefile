@@ -98,8 +98,9 @@ bench: $(VENV)/.installed-dev $(BENCH)/.installed
 	$(BIN)/python -m tests.support.servers run $(BENCH)/bin/python -m benchmarks $(PARTS)
 
 # Today's tree beside the last release, in two minutes.  Before and after a change to a hot path.
+# Beside another commit: make bench-short BASE=COMMIT
 bench-short: $(VENV)/.installed-dev
-	$(BIN)/python -m tests.support.servers run $(BIN)/python -m benchmarks.release
+	$(BIN)/python -m tests.support.servers run $(BIN)/python -m benchmarks.release $(if $(BASE),--base $(BASE))
 
 format: $(VENV)/.installed-dev
 	$(BIN)/ruff check --fix $(CODE)
