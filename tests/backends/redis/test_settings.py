@@ -176,7 +176,7 @@ def test_a_password_without_a_user_is_the_default_users(
     [
         ("redis://user@host", {}, "the user has no password"),
         ("redis://user:@host", {}, "the user has no password"),
-        ("redis+sentinel://host/p", {"sentinel_username": "u"}, "'sentinel_username' is 'u' and has no 'sentinel_pass"),
+        ("redis+sentinel://host/p", {"sentinel_username": "u"}, "is 'u', but 'sentinel_password' is not set"),
         ("redis://host?ca_file=/a.pem", {}, "'ca_file' is set and the connection is not encrypted; write rediss://"),
         ("redis+cluster://host?ca_file=/a.pem", {}, "'ca_file' is set and the connection is not encrypted"),
         ("rediss://host?key_file=k.pem", {}, "a client key requires its certificate"),

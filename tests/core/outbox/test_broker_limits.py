@@ -55,7 +55,7 @@ def add(topic: Topic[Note], note: Note, **headers: str) -> None:
         ("nats", {}, Note(), {"a": "x" * 90_000}, TooLarge, "max_payload"),
         ("nats", {"foreign": PLAIN}, Note(), {"a b": "c"}, InvalidMessage, "cannot carry its header"),
         ("rabbitmq", {}, Note(), {"a": "x" * 96 * 1024}, InvalidMessage, "its headers have"),
-        ("rabbitmq", {}, Note(), {"a" * 256: "x"}, InvalidMessage, "at most 255"),
+        ("rabbitmq", {}, Note(), {"a" * 256: "x"}, InvalidMessage, "limit of 255"),
         ("rabbitmq", {"foreign": PLAIN}, Note(), {"routing-key": "x" * 256}, InvalidMessage, "routing key"),
         ("redis", {}, Note(), {str(number): "" for number in range(5000)}, InvalidMessage, "fields"),
         ("redis", {"foreign": PLAIN}, Note(), {}, InvalidMessage, "body_field"),
