@@ -14,7 +14,7 @@ from tests.support.servers.cluster import free_ports
 from tests.support.servers.nats import PORTS, configure, page, process_in, run_nats
 from tests.support.servers.process import wait_until
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.server]
 
 
 def account(settings: str) -> str:

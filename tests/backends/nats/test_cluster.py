@@ -28,7 +28,7 @@ from tests.support.servers.nats import PORTS, configure, page, process_in, run_n
 from tests.support.servers.process import wait_until
 from tests.support.servers.proxy import Proxy
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.server]
 
 
 async def test_a_server_that_is_down_is_skipped(tmp_path: Path) -> None:

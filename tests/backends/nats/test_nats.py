@@ -30,7 +30,7 @@ from tests import ROOT
 from tests.support.servers.cluster import certificate_with_key
 from tests.support.servers.nats import run_nats
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.server]
 PAGE = ROOT / "docs" / "nats.md"
 
 

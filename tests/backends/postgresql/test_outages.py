@@ -22,7 +22,7 @@ from tests.support.servers.pgbouncer import run_pgbouncer
 from tests.support.servers.postgresql import PORTS, PostgresqlServer, run_postgresql
 from tests.support.servers.proxy import Proxy
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.server]
 RETRIES = 4
 WAITING_FOR_LOCK = (
     "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'advisory'"

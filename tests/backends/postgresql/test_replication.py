@@ -16,7 +16,7 @@ from tests.backends.postgresql.test_postgresql import WAITING, Order, connected,
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.postgresql import PORTS, PostgresqlServer, run_postgresql, run_standby
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.server]
 Servers = tuple[PostgresqlServer, PostgresqlServer]
 
 

@@ -71,6 +71,7 @@ async def test_optional_security_parameters_are_accepted_and_override_the_enviro
         await check_works(f"{postgresql_url}&gssencmode=prefer&channel_binding=prefer&sslcertmode=allow")
 
 
+@pytest.mark.server
 async def test_each_host_keeps_its_port_when_a_silent_host_is_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("reliamq_postgresql.pool.CONNECT_SECONDS", 2)
     with run_postgresql(port=free_ports(1, PORTS)[0]) as server, socket.create_server(("127.0.0.1", 0)) as silent:
@@ -78,6 +79,7 @@ async def test_each_host_keeps_its_port_when_a_silent_host_is_skipped(monkeypatc
         await stage_on(f"postgresql://postgres@/postgres?host=127.0.0.1,127.0.0.1&port={ports}").declare()
 
 
+@pytest.mark.server
 async def test_a_host_without_free_connections_is_skipped() -> None:
     ports = free_ports(2, PORTS)
     with run_postgresql(port=ports[0]) as full, run_postgresql(port=ports[1]) as free:
@@ -89,6 +91,7 @@ async def test_a_host_without_free_connections_is_skipped() -> None:
         await stage_on(f"postgresql://shop@127.0.0.1:{ports[0]},127.0.0.1:{ports[1]}/postgres").declare()
 
 
+@pytest.mark.server
 async def test_all_connections_leave_a_host_that_went_silent(monkeypatch: pytest.MonkeyPatch) -> None:
     port, proxy_port = free_ports(2, PORTS)
     listeners = "SELECT count(*) FROM pg_stat_activity WHERE query LIKE 'LISTEN%'"

@@ -23,7 +23,7 @@ from tests.backends.redis.steps import declare, drain, message, soon
 from tests.support.servers.installing import program
 from tests.support.servers.own_redis import OwnServer
 
-pytestmark = [pytest.mark.anyio, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.server, pytest.mark.anyio, pytest.mark.timeout(120)]
 
 CLOCK_SOURCE = ROOT / "tests" / "system" / "chaos" / "infrastructure" / "clock.c"
 STEP_SECONDS = 3600

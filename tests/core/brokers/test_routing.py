@@ -45,6 +45,7 @@ async def test_messages_and_dead_letters_are_on_the_broker_of_their_topic(tmp_pa
     assert await groups_on(f"embedded:///{tmp_path}/far.db") == ["far"]
 
 
+@pytest.mark.server
 async def test_the_metrics_of_worker_and_relay_name_the_backend_of_each_topic(
     tmp_path: Path, far: Far, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -90,6 +91,7 @@ async def test_the_row_of_an_unknown_topic_waits_and_goes_to_no_broker(
     assert (rows.waiting, rows.retrying, rows.parked) == (1, 0, 0)
 
 
+@pytest.mark.server
 async def test_each_broker_must_be_as_durable_as_is_usual_for_its_kind(tmp_path: Path, far: Far) -> None:
     shop = Shop(tmp_path, far.url, far_durability=None)
     far.server("CONFIG SET", "appendonly", "no")

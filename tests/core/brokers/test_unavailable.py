@@ -21,6 +21,7 @@ pytestmark = pytest.mark.anyio
 SOON = timedelta(seconds=0.3)
 
 
+@pytest.mark.server
 async def test_a_broker_that_is_away_at_the_start_is_used_when_it_comes(tmp_path: Path, far: Far) -> None:
     shop = Shop(tmp_path, far.url)
     far.proxy.refuse()
@@ -40,6 +41,7 @@ async def test_a_broker_that_is_away_at_the_start_is_used_when_it_comes(tmp_path
 
 
 @pytest.mark.parametrize("fault", ["refuse", pytest.param("blackhole", marks=pytest.mark.slow)])
+@pytest.mark.server
 async def test_a_worker_and_a_relay_stop_cleanly_although_a_broker_never_came(
     tmp_path: Path, far: Far, fault: str
 ) -> None:
@@ -53,6 +55,7 @@ async def test_a_worker_and_a_relay_stop_cleanly_although_a_broker_never_came(
 
 
 @pytest.mark.parametrize("fault", ["refuse", pytest.param("blackhole", marks=pytest.mark.slow)])
+@pytest.mark.server
 async def test_the_other_topics_go_on_while_a_broker_is_gone_and_nothing_is_lost(
     tmp_path: Path, far: Far, fault: str
 ) -> None:
@@ -77,6 +80,7 @@ async def test_the_other_topics_go_on_while_a_broker_is_gone_and_nothing_is_lost
         await eventually(lambda: list(dict.fromkeys(shop.handled["far"])) == list(range(300)))
 
 
+@pytest.mark.server
 async def test_a_broker_that_comes_late_and_is_not_durable_gets_no_message_and_gives_none(
     tmp_path: Path, far: Far, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -101,6 +105,7 @@ async def test_a_broker_that_comes_late_and_is_not_durable_gets_no_message_and_g
     assert [one.unfinished for one in (await shop.app.status()).groups or () if one.topic == "far"] == [1]
 
 
+@pytest.mark.server
 async def test_it_is_an_error_when_a_broker_that_lacked_replicas_gets_a_fault_that_people_must_mend(
     tmp_path: Path, far: Far, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -113,6 +118,7 @@ async def test_it_is_an_error_when_a_broker_that_lacked_replicas_gets_a_fault_th
         await eventually(lambda: levels() == ["WARNING", "ERROR"])
 
 
+@pytest.mark.server
 async def test_status_audit_and_gauges_tell_of_the_others_and_name_the_one_that_is_away(
     tmp_path: Path, far: Far
 ) -> None:
@@ -135,6 +141,7 @@ async def test_status_audit_and_gauges_tell_of_the_others_and_name_the_one_that_
     assert [one.severity for one in findings if one.subject == "broker 'legacy'"] == [Severity.UNSEEN]
 
 
+@pytest.mark.server
 async def test_a_foreign_topic_and_its_return_topic_are_on_their_broker(tmp_path: Path, far: Far) -> None:
     shop, seen = Shop(tmp_path, far.url), list[int]()
     far.server("XADD", "theirs", "*", "data", order(7).model_dump_json())

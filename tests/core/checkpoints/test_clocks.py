@@ -50,6 +50,7 @@ async def test_a_step_of_a_workers_clock_does_not_move_the_replay(seconds, tmp_p
     assert began - timedelta(minutes=2) < await lose_checkpoints(ledger, broker, caplog) < snapshot_at
 
 
+@pytest.mark.server
 async def test_the_replay_covers_rows_that_were_sent_while_the_databases_clock_was_behind(tmp_path, caplog):
     broker = RestorableFile(tmp_path)
 

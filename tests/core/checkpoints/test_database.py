@@ -75,6 +75,7 @@ async def snapshot_with_a_backlog(ledger, database):
     [name if name in ("embedded", "valkey") else pytest.param(name, marks=pytest.mark.slow) for name in BROKERS],
     indirect=True,
 )
+@pytest.mark.server
 async def test_a_replay_after_a_restore_of_the_database_applies_every_row_once(broker, database, caplog):
     ledger = Ledger(broker.url, database.url)
     await snapshot_with_a_backlog(ledger, database)
@@ -97,6 +98,7 @@ async def test_a_replay_after_a_restore_of_the_database_applies_every_row_once(b
     assert loss_reports(caplog) == []
 
 
+@pytest.mark.server
 async def test_running_processes_report_a_restore_once_and_recover(embedded, database, caplog):
     ledger = Ledger(embedded.url, database.url)
     await snapshot_with_a_backlog(ledger, database)
@@ -120,6 +122,7 @@ async def test_running_processes_report_a_restore_once_and_recover(embedded, dat
     assert datetime.now(UTC) - timedelta(minutes=10) < start < end <= datetime.now(UTC)
 
 
+@pytest.mark.server
 async def test_a_failover_that_loses_only_the_last_commit_is_reported(embedded, caplog, monkeypatch):
     monkeypatch.setattr(monitor, "BUSY_INTERVAL_SECONDS", 3600.0)  # no checkpoint follows the commit
     port, standby_port = free_ports(2, PORTS)
@@ -152,6 +155,7 @@ def failover_url(*ports):
     return f"postgresql://postgres@{hosts}/postgres"
 
 
+@pytest.mark.server
 async def test_a_synchronous_failover_is_no_loss(embedded, caplog):
     port, standby_port = free_ports(2, PORTS)
 
@@ -178,6 +182,7 @@ async def wait_for_checkpoint_warning(caplog):
             await anyio.sleep(0.1)
 
 
+@pytest.mark.server
 async def test_an_outage_of_the_database_is_no_loss(embedded, database, caplog):
     ledger = Ledger(embedded.url, database.url)
 
@@ -194,6 +199,7 @@ async def test_an_outage_of_the_database_is_no_loss(embedded, database, caplog):
     assert loss_reports(caplog, "database") == loss_reports(caplog) == []
 
 
+@pytest.mark.server
 async def test_a_restore_of_the_broker_is_reported_although_the_first_read_of_the_database_fails(
     embedded, database, caplog
 ):
@@ -218,6 +224,7 @@ async def test_a_restore_of_the_broker_is_reported_although_the_first_read_of_th
         stop.set()
 
 
+@pytest.mark.server
 async def test_a_running_worker_reports_a_restore_of_a_database_that_is_also_the_broker(tmp_path, caplog):
     with run_restorable_postgresql(tmp_path) as server:
         ledger = Ledger(server.url, server.url.partition("?")[0])

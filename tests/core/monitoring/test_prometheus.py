@@ -90,6 +90,7 @@ def queries() -> list[str]:
 
 
 @pytest.mark.timeout(900)  # it may have to be installed
+@pytest.mark.server
 def test_prometheus_counts_what_happened_loads_the_alerts_and_fills_every_panel(service: Service) -> None:
     service.publish(Job(number=100, does="fail"))
     service.add(*(Job(number=number) for number in range(20)))

@@ -19,7 +19,7 @@ from tests.support.servers.postgresql import PORTS, run_postgresql
 from tests.support.servers.proxy import Proxy
 from tests.support.servers.redis import RedisServers
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.server]
 
 
 @pytest.fixture

@@ -37,6 +37,7 @@ async def test_a_new_relay_does_not_wait_for_times_from_before_a_step_back(engin
     assert (publisher.numbers("rejected"), publisher.numbers("claimed")) == ([1], [2])
 
 
+@pytest.mark.server
 async def test_a_running_relay_does_not_wait_for_times_from_before_a_step_back(monkeypatch):
     monkeypatch.setattr(clock_steps, "CHECK_SECONDS", 0.2)
 

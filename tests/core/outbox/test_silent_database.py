@@ -9,7 +9,7 @@ from tests.support.servers.cluster import free_ports
 from tests.support.servers.postgresql import PORTS, run_postgresql
 from tests.support.servers.proxy import Proxy
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.server]
 
 
 async def test_the_relay_is_not_ready_and_names_the_database(tmp_path, caplog, monkeypatch):

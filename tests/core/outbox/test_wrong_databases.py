@@ -112,6 +112,7 @@ async def test_encryption_is_asked_for_as_providers_write_it(server: PostgresqlS
 
 
 @pytest.mark.parametrize("command", [WORKER, RELAY], ids=["run", "relay"])
+@pytest.mark.server
 def test_the_commands_end_with_exit_code_2(server: PostgresqlServer, tmp_path: Path, command: tuple[str, ...]) -> None:
     configure(tmp_path, f"postgresql://locked:{SECRET}@127.0.0.1:{server.port}/postgres")
 

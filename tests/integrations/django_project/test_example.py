@@ -34,6 +34,7 @@ def listens(port: int) -> bool:
 
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("django", ["newest", pytest.param("installed", marks=pytest.mark.slow)])
+@pytest.mark.server
 def test_the_readme_of_the_example_runs_as_it_is_written(django: str, tmp_path: Path) -> None:
     folder = shutil.copytree(EXAMPLE, tmp_path / "shop", ignore=LEFT_BY_A_RUN)
     (port,) = free_ports(1, range(11_000, 12_000))

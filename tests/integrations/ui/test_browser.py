@@ -17,7 +17,7 @@ from tests.support.broker_app import eventually
 from tests.support.brokers import ON
 from tests.support.docs import running
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.server]
 expect.set_options(timeout=60_000)
 LONG_FORMS = {name: [pytest.mark.slow] for name in ON if name != "redis"}
 EVERYWHERE = ["embedded", *(pytest.param(n, marks=[pytest.mark.xdist_group(n), *LONG_FORMS.get(n, [])]) for n in ON)]

@@ -18,7 +18,7 @@ from tests.core.brokers.conftest import Far, far as far
 from tests.integrations.web.shops import ORDERS, Placed, Shop, make_shop
 from tests.support.local_app import eventually
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.server]
 
 
 def application(broker: Far, folder: Path, **settings: Any) -> Reliamq:

@@ -31,6 +31,7 @@ def folder(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("database", ["sqlite", pytest.param("postgresql", marks=pytest.mark.slow)])
+@pytest.mark.server
 def test_the_readme_of_the_example_runs_as_it_is_written(
     database: str, folder: Path, request: pytest.FixtureRequest
 ) -> None:

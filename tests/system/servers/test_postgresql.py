@@ -4,8 +4,11 @@ import threading
 import time
 
 import psycopg
+import pytest
 
 from tests.support.servers.postgresql import run_postgresql
+
+pytestmark = pytest.mark.server
 
 
 def test_each_test_gets_an_empty_database_of_a_real_server(postgresql_url: str) -> None:
