@@ -156,7 +156,7 @@ async def test_who_may_make_no_table_is_told_which_and_works_on_without_keeping(
         await outbox.create_tables_async(owner)
         await execute(owner, f"CREATE ROLE {role} LOGIN", *grants(role))
         try:
-            with pytest.raises(ConfigurationError, match=r"no table reliamq_outbox_sent and.*created: permission denied"):
+            with pytest.raises(ConfigurationError, match=r"no table reliamq_outbox_sent .*created: permission denied"):
                 await outbox.create_tables_async(engine, keep=True)
             await outbox.create_tables_async(engine)
             await add(engine, ("a", 1))

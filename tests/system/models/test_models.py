@@ -11,7 +11,7 @@ from tests.system.models.spin import Model, Result, verify
 MODELS = {path.stem: Model(path) for path in sorted(Path(__file__).parent.glob("*.pml"))}
 LARGER_BOUNDS = [("inbox", "WORKERS=3")]
 
-pytestmark = [pytest.mark.timeout(1200)  # the first test may have to install spin and gcc, pytest.mark.server]
+pytestmark = [pytest.mark.timeout(1200), pytest.mark.server]  # the first test may have to install spin and gcc
 
 
 def assert_verified(result: Result) -> None:
