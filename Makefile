@@ -41,12 +41,12 @@ browser: $(VENV)/.installed-dev
 unit: browser
 	$(BIN)/python -m tests.support.servers run $(BIN)/pytest -q -m "not slow" -n auto --dist loadgroup
 
-# The fault-injection suite, which needs root; see docs/chaos.md.
+# The fault-injection suite, which needs root; see docs/about/fault-injection.md.
 # A part of it: make chaos BROKERS="nats redis" FAULTS="broker-restore" SEED=7
 chaos: $(VENV)/.installed-dev
 	$(BIN)/python -m tests.system.chaos --brokers $(BROKERS) --faults $(FAULTS) --seed $(SEED)
 
-# Writes docs/chaos.md from the latest results of `make chaos`.
+# Writes docs/about/fault-injection.md from the latest results of `make chaos`.
 chaos-page: $(VENV)/.installed-dev
 	$(BIN)/python -m tests.system.chaos.publishing
 
@@ -89,7 +89,7 @@ servers-stop: $(VENV)/.installed-dev
 docs: $(VENV)/.installed-dev
 	$(BIN)/mkdocs build --strict --quiet --site-dir build/site
 
-# Beside bare clients and peers, which have an environment of their own; writes docs/performance.md.  The servers are
+# Beside bare clients and peers, which have an environment of their own; writes docs/about/performance.md.  The servers are
 # started anew, because what tests leave there slows them down.  It takes half an hour, most of it for the million.
 # Some parts alone: make bench PARTS="kafka redis"
 BENCH := build/bench

@@ -33,56 +33,56 @@ nav:
   - Start: index.md
   - Install: quickstart.md
   - Publish:
-      - Publish a message: departure.md
-      - Later, and on a schedule: later.md
+      - Publish a message: guides/publishing.md
+      - Later, and on a schedule: guides/delayed-messages.md
   - Handle:
-      - Handle a message: handlers.md
-      - What ends a delivery: arrival.md
-      - Outages and rates: outages.md
-      - Change a message: versions.md
+      - Handle a message: guides/handlers.md
+      - What ends a delivery: guides/retries.md
+      - Outages and rates: guides/circuit-breaker.md
+      - Change a message: guides/schema-evolution.md
   - Fit it in:
-      - Messages of other programs: foreign.md
-      - Tables and tenants: tables.md
-      - Web frameworks: web.md
-      - Django: django.md
-      - Several brokers: several-brokers.md
-  - Test: testing.md
+      - Messages of other programs: guides/external-topics.md
+      - Tables and tenants: guides/multi-tenancy.md
+      - Web frameworks: guides/web-frameworks.md
+      - Django: guides/django.md
+      - Several brokers: guides/multiple-brokers.md
+  - Test: guides/testing.md
   - Deploy:
-      - Processes: deploying.md
-      - Kubernetes: kubernetes.md
-      - Database connections: databases.md
-  - Watch it run: watching.md
+      - Processes: operations/deployment.md
+      - Kubernetes: operations/kubernetes.md
+      - Database connections: operations/databases.md
+  - Watch it run: operations/monitoring.md
   - Look at what failed:
-      - The dashboard: page.md
-      - With commands: failures.md
+      - The dashboard: operations/dashboard.md
+      - With commands: operations/dead-letters.md
   - Choose a broker:
-      - Which one: brokers.md
-      - Kafka: kafka.md
-      - RabbitMQ: rabbitmq.md
-      - Redis and Valkey: redis.md
-      - NATS: nats.md
-      - PostgreSQL: postgresql.md
-  - Write a backend: backend-author.md
+      - Which one: brokers/index.md
+      - Kafka: brokers/kafka.md
+      - RabbitMQ: brokers/rabbitmq.md
+      - Redis and Valkey: brokers/redis.md
+      - NATS: brokers/nats.md
+      - PostgreSQL: brokers/postgresql.md
+  - Write a backend: internals/writing-a-backend.md
   - Look up:
-      - Settings: settings.md
-      - Commands: commands.md
-      - Compatibility: compatibility.md
-      - Glossary: glossary.md
+      - Settings: reference/settings.md
+      - Commands: reference/commands.md
+      - Compatibility: reference/compatibility.md
+      - Glossary: reference/glossary.md
       - API:
-          - Applications: api/application.md
-          - Web frameworks: api/web.md
-          - Django: api/django.md
-          - Contracts of a backend: api/spi.md
-          - Brokers that keep logs: api/logkit.md
-          - Parts of backends: api/parts.md
-          - Testing: api/testing.md
-      - What the audit checks: api/audit.md
+          - Applications: reference/api/application.md
+          - Web frameworks: reference/api/web.md
+          - Django: reference/api/django.md
+          - Contracts of a backend: reference/api/spi.md
+          - Brokers that keep logs: reference/api/logkit.md
+          - Parts of backends: reference/api/parts.md
+          - Testing: reference/api/testing.md
+      - What the audit checks: reference/audit.md
   - Background:
-      - Promises: promises.md
-      - Prove it: proving.md
-      - Fault injection: chaos.md
-      - Beside others: comparison.md
-      - Performance: performance.md
-      - Reasons: reasons.md
-      - Architecture: architecture.md
-      - Life of a message: life-of-a-message.md
+      - Promises: reference/promises.md
+      - Prove it: about/prove.md
+      - Fault injection: about/fault-injection.md
+      - Beside others: about/comparison.md
+      - Performance: about/performance.md
+      - Reasons: about/design-decisions.md
+      - Architecture: internals/architecture.md
+      - Life of a message: internals/life-of-a-message.md

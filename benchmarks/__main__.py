@@ -1,4 +1,4 @@
-"""Measures reliamq beside bare clients and peers, and writes docs/performance.md.
+"""Measures reliamq beside bare clients and peers, and writes docs/about/performance.md.
 
 Each part runs in a process of its own and keeps its result in build/benchmarks.  The page is written from the newest
 result of every part, so that one part can be repeated alone.  Nothing else should run on the machine, least of all

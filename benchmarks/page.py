@@ -1,4 +1,4 @@
-"""Writes docs/performance.md and its plot from the results."""
+"""Writes docs/about/performance.md and its plot from the results."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from benchmarks.bars import EFFECTS, IDLE, TITLES, bars
 from benchmarks.figures import CPU, OURS, Figures, rounded, spread
 from benchmarks.results import Result, Results
 
-PAGE, PICTURE, COLUMNS = "performance.md", "pictures/performance.svg", 100
+PAGE, PICTURE, COLUMNS = "about/performance.md", "pictures/performance.svg", 100
 INTRODUCTION = """`make bench` wrote this page on {days}, on {machines}, shared by clients and servers, with Python
 {pythons}. Contestants take turns, and ratios are taken within a round: they say more than rates do. A figure is the
 median of the rounds, with the lowest and the highest in brackets. The event loop is asyncio's; only the commands in the
@@ -37,6 +37,7 @@ LATENCY = {
 
 def write(results: Results, folder: Path) -> Path:
     """Write page and plot into a folder, and return the page's path."""
+    (folder / PAGE).parent.mkdir(exist_ok=True)
     (folder / PICTURE).parent.mkdir(exist_ok=True)
     (folder / PICTURE).write_text(plot.svg({title: results[part].figures for part, title in TITLES.items()}), "utf-8")
     sections = (_head, _brokers, _other_work, _latency, _backlogs, _core, _versions)
@@ -59,7 +60,7 @@ def _head(results: Results) -> Iterator[str]:
 
 def _brokers(results: Results) -> Iterator[str]:
     yield "## Publishing and consuming"
-    yield f"![Rates of reliamq, bare client and FastStream on each broker]({PICTURE})"
+    yield f"![Rates of reliamq, bare client and FastStream on each broker](../{PICTURE})"
     yield _prose(CONTEST)
     rows = [row for part, title in TITLES.items() for row in _contest_rows(title, results[part].figures)]
     head = ("", "reliamq, a second", "of the bare client", "of the second one", "of FastStream")

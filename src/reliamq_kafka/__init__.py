@@ -1,1 +1,1 @@
-"""The Apache Kafka backend of reliamq. See `docs/kafka.md`."""
+"""The Apache Kafka backend of reliamq. See `docs/brokers/kafka.md`."""

@@ -38,8 +38,8 @@ class Block:
 
 
 BLOCKS = [
-    Block(page.name, found["language"], found["title"] or "", textwrap.dedent(found["text"]))
-    for page in sorted(DOCS.glob("*.md"))
+    Block(page.relative_to(DOCS).as_posix(), found["language"], found["title"] or "", textwrap.dedent(found["text"]))
+    for page in sorted(DOCS.rglob("*.md"))
     for found in BLOCK.finditer(page.read_text("utf-8"))
 ]
 
@@ -73,7 +73,12 @@ def commands(page: str, program: str = "") -> list[list[str]]:
 def folder(tmp_path: Path) -> Path:
     """With all programs and settings that the pages for users have."""
     for block in BLOCKS:
-        if block.title and block.page in ("quickstart.md", "departure.md", "testing.md", "handlers.md"):
+        if block.title and block.page in (
+            "quickstart.md",
+            "guides/publishing.md",
+            "guides/testing.md",
+            "guides/handlers.md",
+        ):
             (tmp_path / block.title).write_text(block.text)
     return tmp_path
 

@@ -11,7 +11,7 @@ import pytest
 from tests import ROOT
 from tests.support.docs import DOCS, python, titled, untitled
 
-PAGE = "architecture.md"
+PAGE = "internals/architecture.md"
 
 
 @pytest.mark.parametrize(("program", "first_word"), [("pipe_serializer.py", "b'ada"), ("ack_counter.py", "handling")])
@@ -31,7 +31,7 @@ def test_the_layers_are_those_of_the_import_contract() -> None:
     assert [re.findall(r"\w+", row) for row in rows] == [re.findall(r"\w+", layer) for layer in layers]
 
 
-@pytest.mark.parametrize("page", [PAGE, "life-of-a-message.md"])
+@pytest.mark.parametrize("page", [PAGE, "internals/life-of-a-message.md"])
 def test_the_modules_on_a_page_exist(page: str) -> None:
     paths = re.findall(r"\w+/\w+\.py", (DOCS / page).read_text("utf-8"))
 

@@ -12,7 +12,7 @@ from tests import ROOT
 KIT = ROOT / "src" / "reliamq" / "testing"
 NUMBERS = re.compile(r"\b([PSCOI])(\d{1,2})(?:\s*[–-]\s*(?:[PSCOI])?(\d{1,2}))?\b")  # C1, O2–O5
 PROMISE = re.compile(r"^- \*\*(\w+)\*\* .*?Test: \*(.+?)\*$", re.MULTILINE | re.DOTALL)
-PROMISES: Mapping[str, str] = dict(PROMISE.findall((ROOT / "docs" / "promises.md").read_text("utf-8")))
+PROMISES: Mapping[str, str] = dict(PROMISE.findall((ROOT / "docs" / "reference/promises.md").read_text("utf-8")))
 """Each with the name of its test, in words."""
 
 

@@ -4,7 +4,7 @@ A backend consists of these five classes and the hooks of `reliamq.spi.BackendHo
 brokers store a batch much faster than single messages. An empty batch is a no-op. reliamq builds conveniences such as
 single messages, retries and deadlines on top.
 
-Labels such as P1 refer to the promises in `docs/promises.md`.
+Labels such as P1 refer to the promises in `docs/reference/promises.md`.
 """
 
 from __future__ import annotations

@@ -67,7 +67,7 @@ class RabbitmqSubscription(PostponingSubscription[Share, QueueEntry]):
         logger.warning(
             "%s: %d prefetched messages take %.0f MiB, more than worker.prefetch_bytes (%.0f MiB), because RabbitMQ "
             "limits deliveries only by number. To stay within it, set the broker setting 'prefetch' to %d for all "
-            "workers of the group (see docs/rabbitmq.md, Memory)",
+            "workers of the group (see docs/brokers/rabbitmq.md, Memory)",
             self._membership.label,
             len(sizes),
             sum(sizes) / MIB,

@@ -4,7 +4,7 @@ Scripts change a lease atomically, so two workers never both acquire it. The ser
 decides when a lease expires, so the clock skew between servers must be a small fraction of the lease.
 
 A failover to a lagging replica can lose a lease. A second worker may then acquire it with a higher fencing token, and
-both hold it until the first one fails to renew. `docs/redis.md` explains how to prevent that.
+both hold it until the first one fails to renew. `docs/brokers/redis.md` explains how to prevent that.
 """
 
 from __future__ import annotations

@@ -104,7 +104,7 @@ def not_permitted(settings: RedisSettings, operation: str, error: BaseException)
     else:
         acl_rule = "PERMISSION"
 
-    remedy = f"ACL SETUSER {settings.username or 'default'} {acl_rule} (docs/redis.md lists all required permissions)"
+    remedy = f"ACL SETUSER {settings.username or 'default'} {acl_rule} (docs/brokers/redis.md lists all permissions)"
     return NotPermitted(settings.url, f"{operation}: {error_text(error)}", remedy)
 
 
@@ -164,7 +164,7 @@ def explain_error(settings: RedisSettings, error: BaseException) -> str:
         return f"authentication failed for user '{user}': wrong user name or password"
 
     if is_permission_error(error):
-        hint = "grant it with ACL SETUSER; docs/redis.md lists all required permissions"
+        hint = "grant it with ACL SETUSER; docs/brokers/redis.md lists all required permissions"
         return f"user '{user}' lacks a permission: {error_text(error)} ({hint})"
 
     for cause in causes_of(error):

@@ -78,7 +78,7 @@ async def roll_out(url: str, folder: Path, topic: str, monkeypatch: pytest.Monke
     """Run the two programs of the manual: the old worker alone, both, and the new one alone."""
     monkeypatch.setenv("RELIAMQ_BROKER", url)
     for name in ("before.py", "after.py"):
-        (folder / name).write_text(titled("versions.md", name).replace('"orders"', repr(topic)))
+        (folder / name).write_text(titled("guides/schema-evolution.md", name).replace('"orders"', repr(topic)))
     old, new = (runpy.run_path(str(folder / name)) for name in ("before.py", "after.py"))
     printed: list[str] = []
 

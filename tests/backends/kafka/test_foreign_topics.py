@@ -398,7 +398,9 @@ async def test_the_plain_client_of_the_page_writes_what_workers_read(
     app: Reliamq, kafka: KafkaCluster, topic: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     invoices, orders, names = collecting(app, topic), list[tuple[str, int]](), dict[str, Any]()
-    client = titled("kafka.md", "plain_client.py").replace("invoices", topic).replace("orders", f"{topic}.orders")
+    client = (
+        titled("brokers/kafka.md", "plain_client.py").replace("invoices", topic).replace("orders", f"{topic}.orders")
+    )
     exec(client, names)  # noqa: S102  # the manual's own example
 
     @app.handler(app.topic(f"{topic}.orders", Order), group="g", effects="repeatable")

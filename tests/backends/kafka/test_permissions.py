@@ -71,7 +71,7 @@ ROLES: dict[str, list[Right]] = {
         ("Describe", "group *"),
     ],
 }
-"""As docs/kafka.md has them."""
+"""As docs/brokers/kafka.md has them."""
 
 
 class Order(BaseModel):

@@ -443,8 +443,8 @@ async def test_the_answer_of_another_subscriber_confirms_nothing(
 
 async def test_the_plain_client_and_the_rights_on_the_page_work_with_an_application(tmp_path: Path) -> None:
     names: dict[str, Any] = {}
-    exec(titled("nats.md", "plain_nats.py"), names)  # noqa: S102  # the manual's own example
-    (rights,) = re.findall(r"permissions: \{.*?\n\}", (DOCS / "nats.md").read_text(), re.DOTALL)
+    exec(titled("brokers/nats.md", "plain_nats.py"), names)  # noqa: S102  # the manual's own example
+    (rights,) = re.findall(r"permissions: \{.*?\n\}", (DOCS / "brokers/nats.md").read_text(), re.DOTALL)
     rights = rights.replace('"reliamq.>"', '"reliamq.>", "invoice.*"')
     users = f"{{ user: page, password: p, {rights} }}, {{ user: owner, password: p }}"
     with run_nats(tmp_path, f"authorization {{ users: [{users}] }}") as server:

@@ -31,7 +31,7 @@ from tests.support.servers.cluster import certificate_with_key
 from tests.support.servers.nats import run_nats
 
 pytestmark = [pytest.mark.anyio, pytest.mark.server]
-PAGE = ROOT / "docs" / "nats.md"
+PAGE = ROOT / "docs" / "brokers/nats.md"
 
 
 class Order(BaseModel):

@@ -33,7 +33,7 @@ from tests.support.servers.cluster import certificate_with_key, free_ports
 from tests.support.servers.postgresql import PORTS, PostgresqlBroker, postgresql_15, run_postgresql, run_standby
 
 pytestmark = [pytest.mark.anyio, pytest.mark.server]
-PAGE = ROOT / "docs" / "postgresql.md"
+PAGE = ROOT / "docs" / "brokers/postgresql.md"
 WAITING = "FROM pg_stat_activity WHERE wait_event = 'SyncRep'"
 
 

@@ -482,7 +482,7 @@ async def test_the_plain_client_of_the_manual_and_an_application_with_its_rights
     rabbitmq: RabbitmqCluster, owner: RabbitmqOwner, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     client: dict[str, Any] = {}
-    exec(titled("rabbitmq.md", "shop_client.py"), client)  # noqa: S102  # the manual's
+    exec(titled("brokers/rabbitmq.md", "shop_client.py"), client)  # noqa: S102  # the manual's
     seen, ours = list[str](), rf"g@(reliamq\.again\.)?{owner.topic}.*|reliamq\..*"
     own, with_exchange = rf"^({ours}|amq\.default)$", rf"^({ours}|amq\.default|{owner.topic})$"
 

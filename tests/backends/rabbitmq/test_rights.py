@@ -1,4 +1,4 @@
-"""What each user needs: users with exactly the rights of docs/rabbitmq.md on the real server, and with one less."""
+"""Users with exactly the permissions in docs/brokers/rabbitmq.md work, and fail with one permission less."""
 
 from __future__ import annotations
 

@@ -180,12 +180,14 @@ async def test_the_programs_of_the_manual_work_together(
 ) -> None:
     monkeypatch.setenv("RELIAMQ_BROKER", servers.url)
     monkeypatch.setenv("RELIAMQ_DATABASE", f"sqlite:///{tmp_path}/database.db")
-    (tmp_path / "billing.py").write_text(titled("foreign.md", "billing.py").replace('"invoices"', repr(stream)))
+    (tmp_path / "billing.py").write_text(
+        titled("guides/external-topics.md", "billing.py").replace('"invoices"', repr(stream))
+    )
     billing = runpy.run_path(str(tmp_path / "billing.py"))
     url = f"redis://{USER}:{quote(PASSWORD, safe='')}@127.0.0.1:{servers.ports[servers.primary].plain}"
 
     printed = python(
-        tmp_path, "-c", titled("redis.md", "invoicing.py").replace('"invoices"', repr(stream)), REDIS_URL=url
+        tmp_path, "-c", titled("brokers/redis.md", "invoicing.py").replace('"invoices"', repr(stream)), REDIS_URL=url
     )
     async with billing["app"], working(billing["app"]):
         await eventually(lambda: "invoice 17 is booked" in capsys.readouterr().out)

@@ -43,7 +43,7 @@ from tests.support.docs import quickstart
 from tests.support.servers.redis import RedisServers
 
 pytestmark = pytest.mark.anyio
-DOCUMENTATION = ROOT / "docs" / "redis.md"
+DOCUMENTATION = ROOT / "docs" / "brokers/redis.md"
 SECOND, KEPT = timedelta(seconds=1), timedelta(milliseconds=1)
 
 

@@ -140,7 +140,7 @@ def test_the_readme_of_the_example_runs_as_it_is_written(tmp_path: Path) -> None
 
 def test_the_bridge_of_the_manual_forwards_an_order(tmp_path: Path) -> None:
     for title in ("reliamq.toml", "bridge.py"):
-        (tmp_path / title).write_text(titled("several-brokers.md", title))
+        (tmp_path / title).write_text(titled("guides/multiple-brokers.md", title))
     (tmp_path / "order").write_text('{"customer": "ada"}')
 
     def unfinished() -> dict[str, int]:

@@ -440,7 +440,7 @@ def test_what_cannot_take_batches_is_refused_with_the_reason(app: Reliamq) -> No
 
 async def test_the_batch_of_the_manual_is_booked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("shop.py", "batches.py"):
-        (tmp_path / name).write_text(titled("handlers.md", name))
+        (tmp_path / name).write_text(titled("guides/handlers.md", name))
     monkeypatch.setenv("RELIAMQ_BROKER", f"embedded:///{tmp_path}/broker.db")
     monkeypatch.setenv("RELIAMQ_DATABASE", database := f"sqlite:///{tmp_path}/database.db")
     monkeypatch.syspath_prepend(tmp_path)

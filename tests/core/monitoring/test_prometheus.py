@@ -85,7 +85,7 @@ def scraping(folder: Path, **jobs: str) -> Iterator[Prometheus]:
 def queries() -> list[str]:
     """Those of the dashboard, with what Grafana puts in place of its variables, and that of KEDA."""
     found = [target["expr"] for panel in json.loads(DASHBOARD.read_text())["panels"] for target in panel["targets"]]
-    found += re.findall("query: (.*)", (ROOT / "docs" / "kubernetes.md").read_text("utf-8"))
+    found += re.findall("query: (.*)", (ROOT / "docs" / "operations/kubernetes.md").read_text("utf-8"))
     return [re.sub(r"\$topic|\$group", ".*", one).replace("$__rate_interval", "1m") for one in found]
 
 
@@ -126,8 +126,8 @@ def test_alerts_dashboard_and_manual_name_only_metrics_that_exist() -> None:
         found = re.findall(r"\b(?:reliamq|messaging)_\w+", "".join(path.read_text("utf-8") for path in paths))
         return {name.removesuffix("_bucket") for name in found} - labels
 
-    assert named(ALERTS, DASHBOARD, ROOT / "docs" / "kubernetes.md") <= known
-    assert named(ROOT / "docs" / "watching.md") == known
+    assert named(ALERTS, DASHBOARD, ROOT / "docs" / "operations/kubernetes.md") <= known
+    assert named(ROOT / "docs" / "operations/monitoring.md") == known
 
 
 def alive(run: Running) -> list[psutil.Process]:

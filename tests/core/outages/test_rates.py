@@ -186,7 +186,7 @@ async def test_several_processes_stay_within_the_rate_and_reach_most_of_it(
 
 
 async def test_the_program_of_the_manual_outlasts_an_outage(tmp_path: Path) -> None:
-    (tmp_path / "shipping.py").write_text(titled("outages.md", "shipping.py"))
+    (tmp_path / "shipping.py").write_text(titled("guides/circuit-breaker.md", "shipping.py"))
     program, answers = runpy.run_path(str(tmp_path / "shipping.py")), list[int]()
 
     def answer(request: httpx.Request) -> httpx.Response:

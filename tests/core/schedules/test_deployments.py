@@ -111,7 +111,7 @@ async def test_the_command_says_in_one_line_that_the_table_of_schedules_is_missi
     engine: AsyncEngine, limited: str, tmp_path: Path
 ) -> None:
     await execute(engine, *DROP)
-    (tmp_path / "reminders.py").write_text(titled("later.md", "reminders.py"))
+    (tmp_path / "reminders.py").write_text(titled("guides/delayed-messages.md", "reminders.py"))
     (tmp_path / "reliamq.toml").write_text(f'broker = "embedded:///broker.db"\ndatabase = "{limited}"\n')
 
     ended = reliamq(tmp_path, "run", "reminders:app")
@@ -187,7 +187,7 @@ async def add_note(engine: AsyncEngine, notes: Topic[Note], text: str) -> None:
 
 
 def test_the_program_of_the_manual_runs_and_the_status_counts_its_reminder(tmp_path: Path) -> None:
-    (tmp_path / "reminders.py").write_text(titled("later.md", "reminders.py"))
+    (tmp_path / "reminders.py").write_text(titled("guides/delayed-messages.md", "reminders.py"))
     (tmp_path / "reliamq.toml").write_text('broker = "embedded:///broker.db"\ndatabase = "sqlite:///app.db"\n')
 
     assert python(tmp_path, "-c", NEWCOMER) == "the reminder is on its way already\n"

@@ -94,7 +94,7 @@ def test_the_commands_reach_the_tenant_that_is_named_and_show_all(tmp_path: Path
 @pytest.mark.timeout(120)
 async def test_the_program_of_the_page_books_for_each_tenant(postgresql_url: str, tmp_path: Path) -> None:
     bolt = f"sqlite:///{tmp_path}/bolt.db"
-    (tmp_path / "tenants.py").write_text(titled("tables.md", "tenants.py"))
+    (tmp_path / "tenants.py").write_text(titled("guides/multi-tenancy.md", "tenants.py"))
     (tmp_path / "reliamq.toml").write_text(f'broker = "embedded:///broker.db"\ndatabase = "{postgresql_url}"\n')
     await sql(postgresql_url, "CREATE SCHEMA acme", "SET LOCAL search_path = acme", BOOKINGS)
     await sql(bolt, BOOKINGS)

@@ -226,8 +226,8 @@ def test_a_topic_that_is_gone_is_named() -> None:
 def test_the_commands_of_the_manual_name_what_its_change_breaks(tmp_path: Path) -> None:
     """The file is UTF-16, as PowerShell writes it."""
     for name in ("before.py", "after.py"):
-        (tmp_path / name).write_text(titled("versions.md", name))
-    write, compare = commands("versions.md", "reliamq")
+        (tmp_path / name).write_text(titled("guides/schema-evolution.md", name))
+    write, compare = commands("guides/schema-evolution.md", "reliamq")
     (tmp_path / write[-1]).write_text(reliamq(tmp_path, *write[:-2]).stdout, "utf-16")
 
     changed, same = reliamq(tmp_path, *compare), reliamq(tmp_path, *write[:2], *compare[2:])

@@ -70,7 +70,7 @@ def bare(code: str) -> str:
 def test_each_line_of_code_in_the_manual_is_in_the_example_or_in_the_trials() -> None:
     files = [*EXAMPLE.rglob("*.py"), *(Path(__file__).parent / "trials").rglob("*.py")]
     code = "".join(bare(file.read_text()) for file in files)
-    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "django.md").read_text(), re.DOTALL)
+    blocks = re.findall(r"```python\n(.*?)```", (ROOT / "docs" / "guides/django.md").read_text(), re.DOTALL)
     lines = [line.partition("#")[0] for block in blocks for line in block.splitlines() if "..." not in line]
 
     assert len(lines) > 15

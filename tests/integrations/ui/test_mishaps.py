@@ -185,7 +185,11 @@ anyio.run(visit)
 
 
 def test_the_program_of_the_manual_serves_the_page_below_its_path(tmp_path: Path) -> None:
-    for page, name in (("quickstart.md", "orders.py"), ("quickstart.md", "reliamq.toml"), ("page.md", "operating.py")):
+    for page, name in (
+        ("quickstart.md", "orders.py"),
+        ("quickstart.md", "reliamq.toml"),
+        ("operations/dashboard.md", "operating.py"),
+    ):
         (tmp_path / name).write_text(titled(page, name))
 
     assert "<code>accounting</code>" in python(tmp_path, "-c", VISIT)

@@ -102,7 +102,7 @@ with TestClient(web_shop.api) as client:
 
 def test_the_programs_of_the_manual_run_and_pass_mypy_strict_as_the_example_does(folder: Path) -> None:
     for title in ("web_shop.py", "web_views.py"):
-        (folder / title).write_text(titled("web.md", title))
+        (folder / title).write_text(titled("guides/web-frameworks.md", title))
 
     assert sorted(python(folder, "-c", DRIVER).splitlines()) == [f"order {one} is billed in EUR" for one in (1, 2, 3)]
     # With the settings and the cache of "make types"

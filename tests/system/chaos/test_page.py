@@ -1,4 +1,4 @@
-"""docs/chaos.md is generated, and must match the recorded results."""
+"""docs/about/fault-injection.md is generated, and must match the recorded results."""
 
 from tests.system.chaos.publishing import page
 

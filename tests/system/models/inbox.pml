@@ -21,7 +21,7 @@
  * Assumptions:
  *   - The standby receives commits in order. The promoted server is that standby, and gets a synchronous standby of
  *     its own before it accepts a commit. The former primary accepts no more commits.
- *   - The client learns of a cancelled wait. MySQL and MariaDB do not tell it; see docs/databases.md.
+ *   - The client learns of a cancelled wait. MySQL and MariaDB do not tell it; see docs/operations/databases.md.
  *   - No processed id expires while its message can still be delivered.
  *   - A commit is visible at once, as on MariaDB. PostgreSQL hides it during the wait, which allows fewer runs.
  *

@@ -34,7 +34,7 @@
  * Configurations:
  *   POSTGRESQL  The broker is also the application's database, so a restore undoes effects together with the progress.
  *               Positions and revisions are never reused. An effect whose acknowledgement is still unconfirmed is
- *               assumed to survive; docs/databases.md states that an asynchronous failover can lose effects.
+ *               assumed to survive; docs/operations/databases.md states that an asynchronous failover can lose effects.
  *
  * Broken variants:
  *   BROKEN_NO_ROLLBACK_DETECTION  nothing_skipped  Older progress is taken for a lost reply, and no log is checked.

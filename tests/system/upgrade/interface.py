@@ -35,7 +35,7 @@ CORE_MODULES = """
     parts.paging parts.pause parts.presence parts.rules parts.settings parts.shares parts.watermark parts.window
 """
 MODULES = ("reliamq", *(f"reliamq.{name}" for name in CORE_MODULES.split()), "reliamq_postgresql.tables")
-"""Every module that docs/compatibility.md or docs/api promises. An older release lacks some of them."""
+"""Every module that the compatibility page or the API reference promises. An older release lacks some of them."""
 WITH_THEIR_MODULES = ("reliamq.spi", "reliamq.testing")
 EMBEDDED = "reliamq.embedded" if find_spec("reliamq.embedded") else "reliamq_embedded"
 """Where the embedded broker was when it was released, or where it is."""
@@ -101,7 +101,7 @@ def _own_names(module: ModuleType) -> Iterator[str]:
     """
     is_kit = module.__name__.startswith("reliamq.testing")
     for name, value in vars(module).items():
-        # Importing a submodule binds its name in the package. That does not make it public: see docs/compatibility.md.
+        # Importing a submodule binds its name in the package. That does not make it public.
         if (
             isinstance(value, ModuleType)
             and not value.__name__.startswith(WITH_THEIR_MODULES)

@@ -1,1 +1,1 @@
-"""Turns recorded results into docs/chaos.md."""
+"""Turns recorded results into docs/about/fault-injection.md."""

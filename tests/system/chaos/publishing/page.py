@@ -16,7 +16,7 @@ from tests.system.chaos.judge import FLOOD_LINES_PER_MINUTE
 from tests.system.chaos.publishing import records
 from tests.system.chaos.result import TARGET_SECONDS
 
-PAGE = ROOT / "docs" / "chaos.md"
+PAGE = ROOT / "docs" / "about/fault-injection.md"
 TEMPLATE = Path(__file__).with_name("template.md")
 
 

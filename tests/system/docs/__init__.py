@@ -1,0 +1,1 @@
+"""The programs, commands and settings of the manual run here."""

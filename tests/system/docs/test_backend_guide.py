@@ -1,0 +1,59 @@
+"""The examples in the guide for backend authors work as written."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+from datetime import timedelta
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock, call
+
+import pytest
+
+from reliamq.spi import Ack, Release, Retry
+from reliamq.testing import conformance
+from tests.support.docs import (
+    DOCS,
+    python,
+    titled,
+)
+
+
+def test_the_log_on_the_authors_page_is_found_by_its_entry_point_and_passes_the_whole_kit(tmp_path: Path) -> None:
+    (tmp_path / "my_package").mkdir()
+    for title in ("my_package/log.py", "my_package/plugin.py", "test_conformance.py"):
+        (tmp_path / title).write_text(titled("internals/writing-a-backend.md", title))
+    entry_points = tomllib.loads(titled("internals/writing-a-backend.md", "pyproject.toml"))["project"]["entry-points"]
+    (installed := tmp_path / "my_package-1.dist-info").mkdir()
+    (installed / "METADATA").write_text("Name: my_package\nVersion: 1\n")
+    module = entry_points["reliamq.backends"]["mybroker"]
+    (installed / "entry_points.txt").write_text(f"[reliamq.backends]\nmybroker = {module}\n")
+
+    said = python(tmp_path, "-m", "pytest", "test_conformance.py", "-rs", "-p", "no:cacheprovider", "--strict-markers")
+
+    assert int(re.search(r"(\d+) passed", said)[1]) > 50
+    skipped = [line for line in said.splitlines() if line.startswith("SKIPPED")]
+    assert all("has no capability" in line or "restorable_broker" in line for line in skipped)
+
+
+@pytest.mark.anyio
+async def test_the_subscription_on_the_authors_page_tells_its_client_each_settlement() -> None:
+    names: dict = {}
+    exec(titled("internals/writing-a-backend.md", "my_package/subscription.py"), names)  # noqa: S102  # the manual's own example
+    client = AsyncMock(**{"release.return_value": False})
+    client.lease.return_value = [Mock(receipt=number) for number in range(3)]
+    subscription = names["MySubscription"](client, "g", timedelta(seconds=30))
+
+    done, failed, lost = await subscription.receive(3, max_bytes=100, wait=timedelta(0))
+    assert await subscription.extend([done]) == await subscription.begin([done]) == [done]
+    assert await subscription.settle([Ack(done), Retry(failed, timedelta(0)), Release(lost)]) == [Release(lost)]
+    assert (client.delete.call_args, client.retry.call_args) == (call(0), call(1, timedelta(0), True, True))
+    assert not subscription.may_start(lost)
+
+
+def test_the_authors_page_has_a_row_for_every_promise_that_the_kit_tests() -> None:
+    tests = [one for name, one in vars(conformance).items() if name.startswith("test_")]
+    tested = {number for one in tests for mark in one.pytestmark if mark.name == "promise" for number in mark.args}
+    rows = re.findall(r"^\| ([PSC]\d.*?) \|", (DOCS / "internals/writing-a-backend.md").read_text("utf-8"), re.M)
+
+    assert set(", ".join(rows).split(", ")) == tested

@@ -1,0 +1,131 @@
+"""The settings, permissions and commands on the broker pages work as written."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import tomllib
+from pathlib import Path
+
+import pytest
+from pydantic import BaseModel, SecretStr
+
+from reliamq.backends import open_backend
+from reliamq_kafka.settings import KafkaSettings
+from reliamq_nats.settings import NatsSettings
+from reliamq_postgresql.settings import PostgresqlSettings
+from reliamq_rabbitmq.settings import RabbitmqSettings
+from reliamq_redis.settings import RedisSettings
+from tests.support.docs import (
+    DOCS,
+    commands,
+    titled,
+)
+from tests.support.servers.installing import kafka_jars, program
+from tests.support.servers.kafka import KafkaCluster
+from tests.support.servers.rabbitmq import RabbitmqCluster
+from tests.support.servers.redis import RedisServers
+
+
+def documented_fields(kind: type[BaseModel]) -> dict:
+    """The fields of a backend's settings, by the names that the manual uses."""
+    return {"partitions" if name in ("lanes", "shares") else name: field for name, field in kind.model_fields.items()}
+
+
+@pytest.mark.parametrize(
+    ("page", "kind"), [("brokers/nats.md", NatsSettings), ("brokers/postgresql.md", PostgresqlSettings)]
+)
+def test_the_pages_of_a_log_broker_name_its_settings_and_a_url_that_is_accepted(page: str, kind: type) -> None:
+    pages = (DOCS / page).read_text("utf-8") + (DOCS / "brokers/index.md").read_text("utf-8")
+    in_the_url = {"servers", "tls", "username", "password", "token"}
+
+    assert {name for name in documented_fields(kind) if f"`{name}`" not in pages} <= in_the_url
+    assert open_backend(tomllib.loads(titled(page, "reliamq.toml"))["broker"]).name == Path(page).stem
+
+
+BROKERS = {
+    "brokers/kafka.md": KafkaSettings,
+    "brokers/rabbitmq.md": RabbitmqSettings,
+    "brokers/redis.md": RedisSettings,
+}
+OF_THE_URL = {"servers", "tls", "virtual_host", "deployment", "primary"}
+
+
+@pytest.mark.parametrize("page", BROKERS)
+def test_a_brokers_page_has_its_settings_with_their_defaults_and_urls_that_are_accepted(page: str) -> None:
+    """Nothing is connected."""
+    table = (DOCS / page).read_text("utf-8").partition("## Settings")[2].partition("\n## ")[0]
+    shown = {
+        name: default.strip(" `")
+        for names, default in re.findall(r"^\| (`.+?) \| (.*?) \|", table, re.M)
+        for name in re.findall(r"`(\w+)`", names)
+    }
+    fields = documented_fields(BROKERS[page])
+
+    assert set(shown) == set(fields) - OF_THE_URL
+    for name, default in shown.items():
+        if isinstance(fields[name].default, int | float | str) and not isinstance(fields[name].default, SecretStr):
+            assert default == f"{fields[name].default:g}" if default[0].isdigit() else fields[name].default, name
+    urls = [tomllib.loads(titled(page, "reliamq.toml"))["broker"]]
+    urls += [words[1].partition("=")[2] for words in commands(page) if words[0] == "export"]
+    for url in urls:
+        assert open_backend(re.sub(r"ca_file=[^&]+", "", url).rstrip("?")).url.startswith(url.partition("://")[0])
+
+
+def test_the_rights_that_the_pages_name_are_those_that_are_tried_on_the_brokers() -> None:
+    from tests.backends.kafka.test_permissions import ROLES
+    from tests.backends.rabbitmq.test_rights import DECLARES, PUBLISHES, WORKS
+
+    rows = re.findall(
+        r"^\|[^|]*\| (.+?) \| ((?:`[A-Z]\w+`(?:, )?)+) \|$", (DOCS / "brokers/kafka.md").read_text("utf-8"), re.M
+    )
+    named = {
+        (right, f"{'group' if 'group' in kind else 'topic'} {name or 'TOPIC'}".replace("GROUP@", "mail@"))
+        for places, rights in rows
+        for kind, name in re.findall(r"(its topics|topics?|groups?|(?<=,)) ?(?:`([^`]+)`)?", places)
+        for right in re.findall(r"\w+", rights)
+    }
+    assert {right for role in ROLES.values() for right in role} <= named
+
+    patterns = re.findall(r"(configure|write|read) +(.+)", titled("brokers/rabbitmq.md", "rights"))
+    shown = [dict(patterns[first : first + 3]) for first in (0, 3, 6)]
+    shown[0] = dict.fromkeys(shown[0], shown[0]["configure"])  # where it says "the same"
+    assert shown == [DECLARES, PUBLISHES, WORKS]
+
+
+@pytest.mark.xdist_group("redis")
+def test_redis_takes_the_commands_of_its_page(redis: RedisServers) -> None:
+    with redis.client(redis.primary) as client:
+        client.xgroup_create("reliamq:{orders/0}", "accounting", mkstream=True)
+        try:
+            for arguments in commands("brokers/redis.md", "redis-cli"):
+                client.execute_command(*arguments)
+        finally:
+            client.execute_command("ACL", "DELUSER", "orders")
+            client.delete("reliamq:{orders/0}")
+
+
+@pytest.mark.slow
+@pytest.mark.xdist_group("rabbitmq")
+def test_rabbitmq_takes_the_commands_of_its_page(rabbitmq: RabbitmqCluster) -> None:
+    node = rabbitmq.nodes[0]
+    for arguments in (["add_vhost", "shop"], ["add_user", "orders", "secret"]):
+        rabbitmq.control(node, *arguments)
+    try:
+        for arguments in commands("brokers/rabbitmq.md", "rabbitmqctl"):
+            rabbitmq.control(node, *arguments)
+    finally:
+        for arguments in (["delete_vhost", "shop"], ["delete_user", "orders"]):
+            rabbitmq.control(node, *arguments)
+
+
+@pytest.mark.slow
+@pytest.mark.xdist_group("kafka")
+def test_kafka_takes_the_command_of_its_page(kafka: KafkaCluster) -> None:
+    (arguments,) = commands("brokers/kafka.md", "kafka-acls.sh")
+    here = [kafka.addresses[0] if one == "b1:9092" else one for one in arguments]
+    tool = [program("java", "default-jre-headless"), "-cp", f"{kafka_jars()}/*", "org.apache.kafka.tools.AclCommand"]
+    undo = ["--remove" if one == "--add" else one for one in here]
+    for command_line in ([*tool, *here], [*tool, *undo, "--force"]):
+        done = subprocess.run(command_line, capture_output=True, text=True, timeout=60)
+        assert done.returncode == 0, done.stdout + done.stderr
