@@ -10,7 +10,7 @@ theme:
 extra_css: [style.css]
 exclude_docs: "*.py"
 hooks: [docs/rules.py]
-markdown_extensions: [admonition, md_in_html, tables, toc: {permalink: true}, pymdownx.highlight, pymdownx.superfences]
+markdown_extensions: [admonition, attr_list, md_in_html, tables, toc: {permalink: true}, pymdownx.highlight, pymdownx.superfences]
 plugins:
   - search
   - mkdocstrings:
