@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from sqlalchemy import MetaData
 
     from reliamq import outbox as outbox
-    from reliamq.app import Reliamq as Reliamq
+    from reliamq.app import Reliamq as Reliamq, Router as Router
     from reliamq.handlers import (
         Backoff as Backoff,
         Batch as Batch,
@@ -81,6 +81,7 @@ _MODULE_BY_NAME = {
     "Reliamq": "reliamq.app",
     "ReliamqError": "reliamq.spi",
     "RetryAfter": "reliamq.handlers",
+    "Router": "reliamq.app",
     "ScheduledRun": "reliamq.schedules",
     "Settings": "reliamq.settings",
     "StorageFull": "reliamq.spi",
@@ -122,6 +123,7 @@ __all__ = [  # in the order of the table above, which a test compares
     "Reliamq",
     "ReliamqError",
     "RetryAfter",
+    "Router",
     "ScheduledRun",
     "Settings",
     "StorageFull",

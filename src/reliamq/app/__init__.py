@@ -17,8 +17,9 @@ from reliamq.app.guards import (
     THREAD_IDLE_MARGIN as THREAD_IDLE_MARGIN,
 )
 from reliamq.app.registry import Registry as Registry
+from reliamq.app.router import Router as Router
 from reliamq.app.transactions import Sessions as Sessions, sync_transaction as sync_transaction
 from reliamq.monitoring import Status as Status
 from reliamq.stores.pauses import Paused as Paused
 
-__all__ = ["Paused", "Reliamq", "Status"]
+__all__ = ["Paused", "Reliamq", "Router", "Status"]

@@ -6,7 +6,7 @@ without the required durability is rejected before it receives a message (S3). L
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import (
     AbstractAsyncContextManager,
     AsyncExitStack,
@@ -451,18 +451,30 @@ class Reliamq(Declarations):
 
     # --- consuming -------------------------------------------------------------------------------------------------
 
-    async def run_worker(self, stop: anyio.Event) -> None:
+    async def run_worker(
+        self, stop: anyio.Event, *, groups: Collection[str] = (), topics: Collection[str] = ()
+    ) -> None:
         """Handle messages until `stop` is set. Running handlers then have `worker.stop_deadline` to finish (C8).
 
         Cancellation cancels the handlers, but the threads of plain `def` handlers keep running. Their messages are
         redelivered to other workers.
+
+        Args:
+            stop: Ends the worker.
+            groups: Run only the handlers of these consumer groups. Messages for other groups stay on the broker.
+            topics: Run only the handlers of these topics. With `groups`, a handler must match both.
+
+        Raises:
+            ConfigurationError: The application has no handlers, or a group or topic selects none.
         """
         if not self._registry.handlers:
             raise ConfigurationError("there is nothing to run: the application has no handlers")
+
+        selection = self._registry.select(groups, topics)
         if isinstance(self._publisher, DeferredPublisher) and not await self._publisher.wait_until_connected(stop):
             return
 
-        registry = self._environment.registry_for_worker(self._registry)
+        registry = self._environment.registry_for_worker(selection)
         databases = databases_of(self)
         worker = Worker(
             settings=self.settings,

@@ -23,7 +23,9 @@ class ScheduleExtension(Extension):
         self._schedules = schedules
 
     def running(self, worker: WorkerContext) -> AbstractAsyncContextManager[object]:
-        return running_schedules(self._schedules.values(), worker.databases, worker.settings, worker.environment.clock)
+        # Only the workers that handle a schedule add its runs. Otherwise, missed runs would pile up on the broker
+        schedules = [schedule for group, schedule in self._schedules.items() if group in worker.pause_states]
+        return running_schedules(schedules, worker.databases, worker.settings, worker.environment.clock)
 
 
 class PauseExtension(Extension):

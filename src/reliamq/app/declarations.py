@@ -6,23 +6,25 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from datetime import timedelta
-from functools import wraps
 from typing import Any, ParamSpec, TypeAlias, TypeVar, Unpack, overload
 from zoneinfo import ZoneInfo
 
 from pydantic import BaseModel
 
+from reliamq.app.options import DEFAULT_CONCURRENCY, DEFAULT_TIMEOUT, explaining_missing_effects
 from reliamq.app.registry import Registry
+from reliamq.app.router import Router
 from reliamq.consuming import Middleware
 from reliamq.handlers import Backoff, Batch, CircuitBreaker, Effects, Handler, RateLimit
 from reliamq.handlers.functions import label_of
 from reliamq.handlers.handler import HandlerFactory
 from reliamq.schedules import Missed, Schedule, Times, effects_for, taking_the_run
 from reliamq.spi import ConfigurationError, Durability, GroupSpec
+from reliamq.spi.arguments import need
 from reliamq.topics import DEFAULT_MAX_MESSAGE_BYTES, DEFAULT_RETENTION, CloudEvents, Plain, Topic, Unknown
 from reliamq.topics.typed import A, B, C, D, E, Key, TopicOptions
 
-__all__ = ["DEFAULT_TIMEOUT", "Declarations"]
+__all__ = ["Declarations"]
 
 M = TypeVar("M", bound=BaseModel)
 P = ParamSpec("P")
@@ -30,23 +32,6 @@ R = TypeVar("R")
 T = TypeVar("T")
 Entered: TypeAlias = AbstractAsyncContextManager[T] | AbstractContextManager[T]
 Provided: TypeAlias = T | Entered[T] | Callable[[], T | Awaitable[T] | Entered[T]]
-
-DEFAULT_TIMEOUT = timedelta(seconds=60)
-
-
-def _explaining_missing_effects(method: Callable[P, R]) -> Callable[P, R]:
-    """Raise a TypeError that lists the choices if `effects` is missing. Type checkers still require it."""
-
-    @wraps(method)
-    def checked(*arguments: P.args, **options: P.kwargs) -> R:
-        if "effects" not in options:
-            raise TypeError(
-                'handler() needs effects=, which decides how duplicates are prevented: "transaction" if the handler '
-                'writes to the database, "lease" if it calls an external system, or "repeatable" if it is idempotent'
-            )
-        return method(*arguments, **options)
-
-    return checked
 
 
 class Declarations(ABC):
@@ -139,14 +124,25 @@ class Declarations(ABC):
         for topic in topics:
             self._bind(topic)
 
-    @_explaining_missing_effects
+    def include_router(self, router: Router) -> None:
+        """Add the handlers and schedules of a router, and their topics. Call `provide` first.
+
+        Raises:
+            HandlerSignatureError: One of its functions cannot be a handler.
+            ConfigurationError: An option is invalid.
+            DuplicateHandler: A group already has a handler for one of its message types.
+        """
+        need(isinstance(router, Router), "include_router: router", "a Router", router)
+        router._register_with(self)
+
+    @explaining_missing_effects
     def handler(
         self,
         topic: Topic[Any],
         *,
         group: str,
         effects: Effects,
-        concurrency: int = 16,
+        concurrency: int = DEFAULT_CONCURRENCY,
         timeout: timedelta = DEFAULT_TIMEOUT,
         retry: Backoff | None = None,
         batch: Batch | None = None,

@@ -36,7 +36,7 @@ class WorkerContext:
         settings: The application's settings.
         environment: Where the application runs. Use its clock, which tests can control.
         databases: The application's database, or those of its tenants. `for_each` works with both.
-        pause_states: Whether each group is paused, by group name.
+        pause_states: Whether each group that the worker runs is paused, by group name.
         database_monitor: Whether the database in the settings is reachable.
     """
 

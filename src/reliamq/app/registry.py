@@ -5,8 +5,9 @@ A declaration that conflicts with an earlier one raises an error immediately.
 
 from __future__ import annotations
 
+import copy
 import inspect
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, AsyncExitStack, asynccontextmanager
 from typing import Any
 
@@ -61,6 +62,28 @@ class Registry:
     def all_handlers(self) -> Sequence[Handler]:
         return [handler for handlers in self.handlers.values() for handler in handlers]
 
+    def select(self, groups: Collection[str], topics: Collection[str]) -> Registry:
+        """Return a registry with only the handlers of these groups and topics. An empty collection selects all.
+
+        Raises:
+            ConfigurationError: One of the names selects no handler.
+        """
+        _check_names("group", groups, {group for _, group in self.handlers})
+        _check_names("topic", topics, {topic for topic, _ in self.handlers})
+
+        selection = copy.copy(self)
+        selection.handlers = {
+            (topic, group): handlers
+            for (topic, group), handlers in self.handlers.items()
+            if (not groups or group in groups) and (not topics or topic in topics)
+        }
+
+        if idle := sorted(set(groups) - {group for _, group in selection.handlers}):
+            raise ConfigurationError(f"group '{idle[0]}' has no handler for the selected topics: {', '.join(topics)}")
+        if idle := sorted(set(topics) - {topic for topic, _ in selection.handlers}):
+            raise ConfigurationError(f"topic '{idle[0]}' has no handler in the selected groups: {', '.join(groups)}")
+        return selection
+
     def add_middleware(self, middleware: Middleware) -> None:
         """Add a middleware. Raises ConfigurationError unless it is an `async def` with two parameters."""
         call = middleware if inspect.isroutine(middleware) else getattr(middleware, "__call__", None)  # noqa: B004
@@ -92,6 +115,18 @@ class Registry:
         """Create the provided values, and yield them by type."""
         async with AsyncExitStack() as stack:
             yield {kind: await _resolve(provider, kind, stack) for kind, provider in self.providers.items()}
+
+
+def _check_names(kind: str, names: Collection[str], known: Collection[str]) -> None:
+    is_collection = isinstance(names, Collection) and not isinstance(names, str)
+    need(is_collection, f"run_worker: {kind}s", "a list of names", names)
+
+    for name in names:
+        if name not in known:
+            choices = ", ".join(sorted(known)) or "none"
+            raise ConfigurationError(
+                f"the application has no handler for {kind} {name!r}; {kind}s with handlers: {choices}"
+            )
 
 
 async def _resolve(provider: object, kind: type, stack: AsyncExitStack) -> object:

@@ -480,7 +480,10 @@ class Topic(Generic[M]):
             ConfigurationError: The topic is bound to another application.
         """
         if self._publish is not None and self._publish != publish:
-            raise ConfigurationError(f"topic '{self.name}' belongs to another application already")
+            raise ConfigurationError(
+                f"topic '{self.name}' belongs to another application already; share the models between applications, "
+                "and create a topic with the same name in each"
+            )
 
         self._publish = publish
         self.home = home

@@ -1,0 +1,31 @@
+"""The defaults and checks that the decorators of an application and of a router share."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import timedelta
+from functools import wraps
+from typing import ParamSpec, TypeVar
+
+__all__ = ["DEFAULT_CONCURRENCY", "DEFAULT_TIMEOUT", "explaining_missing_effects"]
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+DEFAULT_CONCURRENCY = 16
+DEFAULT_TIMEOUT = timedelta(seconds=60)
+
+
+def explaining_missing_effects(method: Callable[P, R]) -> Callable[P, R]:
+    """Raise a TypeError that lists the choices if `effects` is missing. Type checkers still require it."""
+
+    @wraps(method)
+    def checked(*arguments: P.args, **options: P.kwargs) -> R:
+        if "effects" not in options:
+            raise TypeError(
+                'handler() needs effects=, which decides how duplicates are prevented: "transaction" if the handler '
+                'writes to the database, "lease" if it calls an external system, or "repeatable" if it is idempotent'
+            )
+        return method(*arguments, **options)
+
+    return checked
