@@ -6,7 +6,6 @@ application.
 
 from __future__ import annotations
 
-import uuid
 from collections.abc import AsyncIterator, Hashable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
@@ -45,10 +44,10 @@ class StagedBackend:
         letters: The dead-letter queue, which is kept in memory.
     """
 
-    def __init__(self, real: Backend, ledger: Ledger) -> None:
+    def __init__(self, real: Backend, ledger: Ledger, prefix: str) -> None:
         self._real = real
         self._ledger = ledger
-        self._prefix = f"test-{uuid.uuid4().hex[:12]}-"
+        self._prefix = prefix
         self.name = real.name
         self.url = real.url
         self.letters = _DeadLetters()

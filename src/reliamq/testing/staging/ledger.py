@@ -44,18 +44,24 @@ class Ledger:
         clock: The test's clock.
 
     Attributes:
+        groups: The consumer groups that have handlers, by topic.
         published: The confirmed messages.
         retried: The retries that counted as an attempt.
         changed: Set after each publishing outcome and each settlement.
     """
 
     def __init__(self, groups: Mapping[str, Sequence[str]], clock: Clock) -> None:
-        self._groups = groups
+        self.groups = dict(groups)
         self._clock = clock
         self._unfinished: dict[tuple[str, str, str], Unfinished] = {}  # by topic, group and id
         self.published: list[Message] = []
         self.retried: list[Retry] = []
         self.changed = asyncio.Event()
+
+    def add_groups(self, groups: Mapping[str, Sequence[str]]) -> None:
+        """Track the messages that are sent from now on for these consumer groups too."""
+        for topic, names in groups.items():
+            self.groups[topic] = [*self.groups.get(topic, ()), *names]
 
     def sending(self, message: Message) -> None:
         """Start tracking a message. A worker may receive it before the publisher receives the confirmation."""
@@ -108,7 +114,7 @@ class Ledger:
         return (entry for entry in self._unfinished.values() if entry.due > self._clock.now())
 
     def _keys_of(self, message: Message) -> list[tuple[str, str, str]]:
-        groups = self._groups.get(message.topic, ())
+        groups = self.groups.get(message.topic, ())
         return [(message.topic, group, message.id) for group in groups if message.only_group in (None, group)]
 
     def _finish(self, key: tuple[str, str, str]) -> None:

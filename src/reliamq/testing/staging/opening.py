@@ -7,7 +7,7 @@ import time
 import uuid
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import Any, TypedDict, Unpack
 
@@ -25,7 +25,8 @@ from reliamq.testing.staging.clock import StageClock, check_time_runs
 from reliamq.testing.staging.database import check_is_for_tests, create_all, new_database
 from reliamq.testing.staging.ledger import Ledger
 from reliamq.testing.staging.outbox import StagedOutbox
-from reliamq.testing.staging.stage import Stage
+from reliamq.testing.staging.shared import Service, SharedBroker, groups_by_topic
+from reliamq.testing.staging.stage import AddApplication, Stage
 from reliamq.testing.staging.surroundings import StagedSurroundings
 from reliamq.testing.staging.worker import StagedWorker
 
@@ -107,13 +108,36 @@ class Plan:
     async def staged(self, prepare: Callable[[StagedSurroundings], None] | None = None) -> AsyncIterator[Stage]:
         """Yield a new harness. `prepare` may modify its environment before the application opens."""
         check_time_runs()
-        app = self.app
         clock = StageClock(time.time() if self.start is None else self.start.timestamp())
+        url = self.broker or os.environ.get(BROKER) or f"memory://{uuid.uuid4().hex}"
+        broker = SharedBroker(url, clock, Ledger({}, clock))
+        services: list[Service] = []
 
         async with AsyncExitStack() as stack:
-            settings = await self._test_settings(stack)
-            ledger = Ledger(_groups_by_topic(app), clock)
-            backend = StagedBackend(open_backend(str(settings.broker), settings.backends), ledger)
+
+            async def add(app: Reliamq, metadata: MetaData | None, deliver_twice: bool) -> Stage:
+                plan = replace(self, app=app, metadata=metadata, deliver_twice=deliver_twice)
+                return await stack.enter_async_context(plan._join(broker, services, add))
+
+            yield await stack.enter_async_context(self._join(broker, services, add, prepare))
+
+    @asynccontextmanager
+    async def _join(
+        self,
+        broker: SharedBroker,
+        services: list[Service],
+        add: AddApplication,
+        prepare: Callable[[StagedSurroundings], None] | None = None,
+    ) -> AsyncIterator[Stage]:
+        """Open the application on the test's broker, and append it to `services`."""
+        app = self.app
+        clock = broker.clock
+        ledger = broker.ledger
+        broker.check_may_join(app)
+
+        async with AsyncExitStack() as stack:
+            settings = await self._test_settings(stack, broker.url)
+            backend = StagedBackend(open_backend(broker.url, settings.backends), ledger, broker.prefix)
 
             sandbox = TenantSandbox(app, str(settings.database), self._server, self.metadata)
             stack.push_async_callback(sandbox.aclose)
@@ -124,6 +148,7 @@ class Plan:
             if prepare is not None:
                 prepare(environment)
             stack.enter_context(app.running_in(environment))
+            ledger.add_groups(groups_by_topic(app))
 
             outbox: StagedOutbox | TenantOutboxes | None
             if app.tenants is None:
@@ -132,14 +157,15 @@ class Plan:
                 outbox = await self._open_with_tenants(stack, clock, sandbox)
 
             worker = await stack.enter_async_context(aclosing(StagedWorker(app, ledger.changed)))
-            yield Stage(app, environment, backend, clock, ledger, worker, outbox)
+            services.append(Service(environment, worker, outbox))
+            yield Stage(app, environment, backend, clock, ledger, worker, outbox, services=services, add=add)
 
-    async def _test_settings(self, stack: AsyncExitStack) -> Settings:
+    async def _test_settings(self, stack: AsyncExitStack, broker: str) -> Settings:
         """Return the application's settings, with the test's broker and database in place of all configured ones."""
         own = self.app.settings
         database = await stack.enter_async_context(new_database(self._server))
         changes = {
-            "broker": self.broker or os.environ.get(BROKER) or f"memory://{uuid.uuid4().hex}",
+            "broker": broker,
             "database": database,
             "leases": None,
             "durability": Durability.DEVELOPMENT,
@@ -184,9 +210,3 @@ class Plan:
         """Open the relay's publisher, which reports to the application's metrics and listeners."""
         backend = self.app.backend
         return self.app._instrument(await stack.enter_async_context(backend.publisher()), backend.name)
-
-
-def _groups_by_topic(app: Reliamq) -> dict[str, list[str]]:
-    return {
-        name: sorted({handler.group for handler in app.handlers if handler.topic.name == name}) for name in app.topics
-    }

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, TypedDict, TypeVar, Unpack
 
 from pydantic import BaseModel
+from sqlalchemy import MetaData
 
 from reliamq.app import Reliamq
-from reliamq.spi import Confirmation, DeadLetterRecord, Message, NotSupported, Retry
+from reliamq.spi import ConfigurationError, Confirmation, DeadLetterRecord, Message, NotSupported, Retry
 from reliamq.spi.arguments import check_time, need
 from reliamq.spi.messages import NO_HEADERS
 from reliamq.testing.staging._tenants import TenantOutboxes
@@ -18,6 +19,7 @@ from reliamq.testing.staging.broker import StagedBackend
 from reliamq.testing.staging.clock import StageClock, check_time_runs
 from reliamq.testing.staging.ledger import Ledger
 from reliamq.testing.staging.outbox import StagedOutbox
+from reliamq.testing.staging.shared import Service, is_retry_of
 from reliamq.testing.staging.surroundings import StagedSurroundings
 from reliamq.testing.staging.worker import StagedWorker
 from reliamq.topics import Topic
@@ -25,6 +27,7 @@ from reliamq.topics import Topic
 __all__ = ["Stage"]
 
 M = TypeVar("M", bound=BaseModel)
+AddApplication = Callable[[Reliamq, MetaData | None, bool], Awaitable["Stage"]]
 MAX_CLOCK_STEPS = 1000
 MAX_REPORTED_MESSAGES = 5
 
@@ -55,6 +58,9 @@ class Stage:
         ledger: Ledger,
         worker: StagedWorker,
         outbox: StagedOutbox | TenantOutboxes | None,
+        *,
+        services: Sequence[Service] = (),
+        add: AddApplication | None = None,
     ) -> None:
         self.app = app
         self.patience = timedelta(seconds=60 if backend.capabilities.networked else 30)
@@ -64,8 +70,29 @@ class Stage:
         self._ledger = ledger
         self._worker = worker
         self._outbox = outbox
+        self._services = services or [Service(surroundings, worker, outbox)]  # grows when an application is added
+        self._add = add
 
     # --- setup -----------------------------------------------------------------------------------------------------
+
+    async def add(self, app: Reliamq, *, metadata: MetaData | None = None) -> Stage:
+        """Run another application on the same broker and clock, with its own database, until the test ends.
+
+        `settled` and `advance` of either harness then drive both applications.
+
+        Args:
+            app: The other application, which must be closed.
+            metadata: Its own tables, which are created in its database.
+
+        Returns:
+            The harness of the other application. It starts with the same `deliver_twice` as this one.
+
+        Raises:
+            ConfigurationError: A message was already published, or both applications consume a topic as the same group.
+        """
+        if self._add is None:
+            raise ConfigurationError("only a harness from reliamq.testing.run or fixture can add an application")
+        return await self._add(app, metadata, self.deliver_twice)
 
     def replace(self, kind: type, value: object) -> None:
         """Override a dependency that was registered with `app.provide`.
@@ -116,7 +143,8 @@ class Stage:
             TimeoutError: Messages are still pending after `patience`. The error names them.
         """
         check_time_runs()
-        await self._worker.start()
+        for service in self._services:
+            await service.worker.start()
 
         try:
             async with asyncio.timeout(self.patience.total_seconds()) as limit:
@@ -130,13 +158,25 @@ class Stage:
     async def _run_round(self) -> bool:
         """Wait for the handlers, and then relay the outbox. Return whether there may be more work."""
         while self._ledger.busy():
-            self._worker.check()
+            self._check_workers()
             self._ledger.changed.clear()
             await self._ledger.changed.wait()
-        self._worker.check()
+        self._check_workers()
 
-        has_sent = self._outbox is not None and await self._outbox.send(self._environment.registry)
+        has_sent = False
+        for service in self._services:
+            if service.outbox is not None and await service.outbox.send(service.environment.registry):
+                has_sent = True
+
         return has_sent or bool(self._ledger.busy())
+
+    def _check_workers(self) -> None:
+        for service in self._services:
+            service.worker.check()
+
+    @property
+    def _outboxes(self) -> list[StagedOutbox | TenantOutboxes]:
+        return [service.outbox for service in self._services if service.outbox is not None]
 
     def _describe_pending(self) -> str:
         pending = self._ledger.busy()
@@ -178,8 +218,8 @@ class Stage:
 
     async def _advance_to(self, goal: float) -> None:
         while self._clock.now() < goal:
-            next_run = None if self._outbox is None else self._outbox.next_run
-            self._clock.move_past(min(due for due in (goal, self._next_due(), next_run) if due is not None))
+            next_runs = [outbox.next_run for outbox in self._outboxes]
+            self._clock.move_past(min(due for due in (goal, self._next_due(), *next_runs) if due is not None))
             await self.settled()
 
     async def _advance_to_the_end(self) -> None:
@@ -194,8 +234,8 @@ class Stage:
         )
 
     def _next_due(self) -> float | None:
-        later = None if self._outbox is None else self._outbox.next_later
-        return min((due for due in (self._ledger.next_due(), later) if due is not None), default=None)
+        delayed = [outbox.next_later for outbox in self._outboxes]
+        return min((due for due in (self._ledger.next_due(), *delayed) if due is not None), default=None)
 
     # --- inspection ------------------------------------------------------------------------------------------------
 
@@ -213,12 +253,12 @@ class Stage:
 
     @property
     def retried(self) -> Sequence[Retry]:
-        """The retries that followed failed attempts, each with its `reason`, `delay` and `delivery`."""
-        return list(self._ledger.retried)
+        """This application's retries after failed attempts, each with its `reason`, `delay` and `delivery`."""
+        return [retry for retry in self._ledger.retried if is_retry_of(self.app, retry)]
 
     @property
     def dead_letters(self) -> Sequence[DeadLetterRecord]:
-        """The dead-lettered messages, oldest first."""
+        """This application's dead-lettered messages, oldest first."""
         return list(self._backend.letters.records)
 
     @property
