@@ -32,7 +32,7 @@ class Adopting(Protocol):
         ...
 
 
-def adopt(target: Target, topic: Annotated[str, typer.Argument(help="Name of the topic.")]) -> None:
+def adopt(target: Target, topic: Annotated[str, typer.Argument(metavar="TOPIC", help="Name of the topic.")]) -> None:
     """Let reliamq delete consumed messages from a topic that it did not create.
 
     By default, reliamq deletes nothing from such a topic, because external systems may need the messages. After

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from enum import StrEnum
-from typing import Annotated
+from typing import Annotated, Any
 
 import typer
+
+from reliamq.cli.target import APP_METAVAR, TARGET_HELP, ApplicationCommand
 
 __all__ = [
     "App",
@@ -18,6 +20,7 @@ __all__ = [
     "LogFormatOption",
     "LogLevel",
     "LogLevelOption",
+    "MessageId",
     "MetricsPort",
     "Reveal",
     "Target",
@@ -43,7 +46,10 @@ class LogFormat(StrEnum):
     JSON = "json"
 
 
-Target = Annotated[str, typer.Argument(metavar="MODULE:APP", help="The application to load, such as orders:app.")]
+Target = Annotated[str, typer.Argument(metavar=APP_METAVAR, help=TARGET_HELP)]
+"""The application: the first argument, or the setting `app`. `ApplicationCommand` always supplies a value."""
+App = Annotated[str, typer.Option(metavar=APP_METAVAR, help=TARGET_HELP)]
+"""Like `Target`, for the commands that also accept `--app`."""
 LogLevelOption = Annotated[
     LogLevel | None,
     typer.Option(
@@ -69,18 +75,27 @@ HealthPort = Annotated[
 HealthFile = Annotated[
     str | None, typer.Option(metavar="FILE", help="Write the health to this file, for 'reliamq health'.")
 ]
-App = Annotated[str, typer.Option(metavar="MODULE:APP", help="The application to load, such as orders:app.")]
 Ids = Annotated[
-    list[str] | None, typer.Argument(metavar="[MESSAGE_ID]...", help="Message ids. All of them must exist.")
+    list[str] | None,
+    typer.Argument(
+        metavar="MESSAGE_ID", help="Message ids. All of them must exist. With --app, every argument is an id."
+    ),
 ]
+MessageId = Annotated[str, typer.Argument(metavar="MESSAGE_ID", help="Id of the message.")]
 Json = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 Limit = Annotated[int, typer.Option(min=1, help="Maximum number of results.")]
 TenantName = Annotated[str | None, typer.Option("--tenant", help="The tenant, if the application has tenants.")]
 Yes = Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")]
 
 
+class _CommandGroup(typer.Typer):
+    def command(self, name: str | None = None, **options: Any) -> Any:
+        return super().command(name, cls=ApplicationCommand, **options)
+
+
 def command_group(help: str | None = None) -> typer.Typer:
-    return typer.Typer(
+    """Return a group whose commands find their application as the module `target` describes."""
+    return _CommandGroup(
         help=help,
         no_args_is_help=True,
         add_completion=False,

@@ -14,6 +14,7 @@ import typer
 from reliamq.app import Reliamq
 from reliamq.cli.application import load_app
 from reliamq.cli.runner import run_async
+from reliamq.cli.target import APP_METAVAR, configured_target
 from reliamq.cli.terminal import escape_controls, fail
 from reliamq.operations.audit import audit_all, audit_databases
 from reliamq.settings import load_settings
@@ -26,7 +27,12 @@ COLORS = {Severity.LOSES: "red", Severity.RISKS: "yellow", Severity.UNSEEN: "mag
 
 def audit(
     target: Annotated[
-        str | None, typer.Argument(metavar="[MODULE:APP]", help="The application whose topics are audited too.")
+        str | None,
+        typer.Argument(
+            metavar=APP_METAVAR,
+            help="The application whose topics are audited too. "
+            "Default: the setting 'app', unless --broker or --database is given.",
+        ),
     ] = None,
     broker: Annotated[str | None, typer.Option(help="Audit this broker instead of the configured one.")] = None,
     database: Annotated[str | None, typer.Option(help="Audit this database instead of the configured one.")] = None,
@@ -38,6 +44,8 @@ def audit(
     """
     if target is not None and (broker or database):
         fail("give either MODULE:APP or --broker and --database, not both")
+    if target is None and broker is None and database is None:
+        target = configured_target()
 
     loaded = None if target is None else load_app(target)
     findings = run_async(lambda: _run_audit(loaded, broker, database))

@@ -14,11 +14,12 @@ import typer
 
 from reliamq.app import Reliamq
 from reliamq.cli.application import check_topic, load_shared_app
-from reliamq.cli.arguments import App, Ids, Json, Limit, Reveal, Yes, command_group
+from reliamq.cli.arguments import App, Ids, Json, Limit, MessageId, Reveal, Yes, command_group
 from reliamq.cli.runner import run_async
 from reliamq.cli.terminal import (
     confirm,
     fail,
+    fail_unknown_ids,
     message_fields,
     print_message,
     print_notice,
@@ -55,7 +56,7 @@ def list_(
 
 
 @commands.command()
-def show(message_id: str, app: App, reveal: Reveal = False) -> None:
+def show(message_id: MessageId, app: App, reveal: Reveal = False) -> None:
     """Show a dead letter: its body, its headers, and the error in each group where it failed."""
     application = load_shared_app(app)
     for record in run_async(lambda: _select(application, None, None, [message_id])):
@@ -147,7 +148,7 @@ def _check_matches(
     found_ids = {record.message.id for record in matches.records}
     missing = [message_id for message_id in ids or () if message_id not in found_ids]
     if missing:
-        fail(f"there is no dead letter with id {', '.join(missing)}; nothing was done")
+        fail_unknown_ids("dead letter", missing)
 
     if not matches.records and not matches.skipped:  # a misspelled name must not look like an empty queue
         _check_names(app, topic, group)

@@ -7,20 +7,21 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Annotated, NoReturn
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from pydantic import TypeAdapter
 
 from reliamq.app import Reliamq, databases_of
 from reliamq.cli.application import check_topic, load_app
-from reliamq.cli.arguments import App, Ids, Json, Limit, Reveal, TenantName, Yes, command_group
+from reliamq.cli.arguments import App, Ids, Json, Limit, MessageId, Reveal, TenantName, Yes, command_group
 from reliamq.cli.runner import run_async
 from reliamq.cli.terminal import (
     EXIT_ERROR,
     confirm,
     escape_controls,
     fail,
+    fail_unknown_ids,
     message_fields,
     print_message,
     print_notice,
@@ -133,12 +134,12 @@ def requeue(app: App, ids: Ids = None, select_all: SelectAll = False, tenant: Te
 
 
 @commands.command()
-def show(message_id: str, app: App, tenant: TenantName = None, reveal: Reveal = False) -> None:
+def show(message_id: MessageId, app: App, tenant: TenantName = None, reveal: Reveal = False) -> None:
     """Show a parked row: its body, its headers, and the reason why the broker rejected it."""
     application = load_app(app)
     rows = run_async(lambda: ParkedMessages(application, tenant).find(message_id))
     if not rows:
-        _fail_not_parked([message_id])
+        fail_unknown_ids("parked row", [message_id])
 
     for parked_row in rows:
         fields = message_fields(parked_row.row.message, application.topics, reveal=reveal)
@@ -164,7 +165,7 @@ def _select(outbox: ParkedMessages, ids: Sequence[str] | None) -> Selection:
     """Select parked rows, and report the skipped ones. Exit with code 2 if an id has no parked row."""
     selection, skipped = run_async(lambda: outbox.select(ids))
     if selection.missing:
-        _fail_not_parked(selection.missing)
+        fail_unknown_ids("parked row", selection.missing)
 
     if skipped:
         topics = ", ".join(skipped)
@@ -172,10 +173,6 @@ def _select(outbox: ParkedMessages, ids: Sequence[str] | None) -> Selection:
             f"skipped {skipped.total()} in topics that this application does not declare ({topics}); select by id"
         )
     return selection
-
-
-def _fail_not_parked(ids: Sequence[str]) -> NoReturn:
-    fail(f"there is no parked row with id {', '.join(ids)}; nothing was done")
 
 
 def _summary(parked_row: ParkedRow) -> dict[str, object]:

@@ -29,7 +29,7 @@ from pydantic import RootModel
 from reliamq.app import Reliamq, databases_of
 from reliamq.brokers import brokers_of
 from reliamq.cli.application import check_topic, load_shared_app
-from reliamq.cli.arguments import TenantName
+from reliamq.cli.arguments import App, TenantName
 from reliamq.cli.line_checks import parse_line
 from reliamq.cli.runner import report_periodically, run_async
 from reliamq.cli.terminal import EXIT_ERROR, fail, print_notice
@@ -63,9 +63,9 @@ OTHER_FORMATS = (
 
 
 def publish(
-    topic: Annotated[str, typer.Argument(help="Name of the topic.")],
+    topic: Annotated[str, typer.Argument(metavar="TOPIC", help="Name of the topic.")],
     file: Annotated[Path, typer.Option(help="One JSON object per line; '-' for standard input.", allow_dash=True)],
-    app: Annotated[str, typer.Option(metavar="MODULE:APP", help="The application that declares the topic.")],
+    app: App,
     message_type: Annotated[
         str | None, typer.Option("--type", help="The message type, if the topic has several.")
     ] = None,
@@ -147,7 +147,7 @@ def _check_format(topic: Topic[Any], file: Path, lines: BufferedReader, target: 
     for pattern, format_name, command in OTHER_FORMATS:
         if re.match(pattern, start, re.DOTALL):
             convert = command.removesuffix(" <") if file == STDIN else f"{command} {quote(str(file))}"
-            suggestion = f"{convert} | reliamq publish {topic.name} --app {target} --file -"
+            suggestion = f"{convert} | reliamq publish {target} {topic.name} --file -"
             fail(f"--file {file}: contains {format_name}, not one JSON object per line; try {suggestion}")
 
 

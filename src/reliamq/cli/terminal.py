@@ -21,6 +21,7 @@ __all__ = [
     "confirm",
     "escape_controls",
     "fail",
+    "fail_unknown_ids",
     "message_fields",
     "print_message",
     "print_notice",
@@ -43,6 +44,16 @@ def fail(text: str, code: int = EXIT_ERROR) -> NoReturn:
     """Print an error message, and exit with `code`."""
     print_notice(text)
     raise typer.Exit(code)
+
+
+def fail_unknown_ids(kind: str, ids: Sequence[str]) -> NoReturn:
+    """Exit with code 2 because no `kind` of record, such as a dead letter, has these message ids."""
+    from reliamq.settings.app_path import is_app_path  # imported here, because the package loads pydantic
+
+    text = f"there is no {kind} with id {', '.join(ids)}; nothing was done"
+    if is_app_path(ids[0]):
+        text += f". If {ids[0]} is meant as the application, check its spelling, and name the application only once"
+    fail(text)
 
 
 def confirm(question: str, yes: bool, *, interactive_only: bool = False) -> None:

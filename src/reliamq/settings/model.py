@@ -33,6 +33,7 @@ from pydantic_settings import (
 
 from reliamq.parts.settings import refuse_boolean_as_number
 from reliamq.runtime.masking import masked
+from reliamq.settings.app_path import is_app_path
 from reliamq.settings.brokers import DEFAULT_BROKER, BrokerUrl, check_broker_names
 from reliamq.settings.durations import Duration
 from reliamq.settings.errors import ENV_FILE, ENVIRONMENT, PYPROJECT, SETTINGS_FILE, translate_errors
@@ -241,6 +242,8 @@ class Settings(BaseSettings):
     """All settings of an application. Arguments override environment variables, which override files.
 
     Attributes:
+        app: The application that commands load if their command line names none, as `MODULE:APP`, such as `shop:app`.
+            Commands read it before they import the application, so setting it in code has no effect.
         broker: The URL of the broker. It has no default, because an unconfigured application would otherwise relay
             its outbox to a broker that has no consumers.
         brokers: The URLs of additional brokers, by the name that topics pass as `broker=`.
@@ -273,6 +276,7 @@ class Settings(BaseSettings):
         hide_input_in_errors=True,
     )
 
+    app: str | None = None
     broker: str | None = Field(default=None, repr=False)
     brokers: Annotated[dict[str, BrokerUrl], BeforeValidator(check_broker_names)] = Field(default={}, repr=False)
     database: str | None = Field(default=None, repr=False)
@@ -302,6 +306,13 @@ class Settings(BaseSettings):
         """The URLs of all brokers by name. The setting `broker` is listed as `default`."""
         return self.brokers if self.broker is None else {DEFAULT_BROKER: self.broker, **self.brokers}
 
+    @field_validator("app")
+    @classmethod
+    def _check_app(cls, value: str | None) -> str | None:
+        if value is not None and not is_app_path(value):
+            raise ValueError("is not MODULE:APP; write a module and the name of the application in it, like shop:app")
+        return value
+
     @field_validator("durability", mode="before")
     @classmethod
     def _parse_durability(cls, value: object) -> object:
@@ -310,7 +321,7 @@ class Settings(BaseSettings):
         except ConfigurationError as error:
             raise ValueError(str(error).removeprefix("durability ")) from None
 
-    @field_validator("broker", "leases", "database", mode="before")
+    @field_validator("app", "broker", "leases", "database", mode="before")
     @classmethod
     def _strip_whitespace(cls, value: object) -> object:
         # A secret that is mounted as a file ends with a line break

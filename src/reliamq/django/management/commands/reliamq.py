@@ -16,6 +16,7 @@ from django.core.management.base import BaseCommand, DjangoHelpFormatter, System
 
 from reliamq.cli.commands import COMMANDS, command
 from reliamq.cli.supervisor import worker_program
+from reliamq.cli.target import APP_METAVAR
 from reliamq.cli.terminal import EXIT_ERROR
 from reliamq.spi import WORKER_NUMBER
 
@@ -102,7 +103,7 @@ def _run_worker(arguments: Sequence[str]) -> None:
 def _bind_application(program: Any) -> None:
     """Remove the `MODULE:APP` parameter from a command and its subcommands, and pass the project's application."""
     for parameter in list(program.params):
-        if "MODULE:APP" in (parameter.metavar or ""):
+        if APP_METAVAR in (parameter.metavar or ""):
             program.params.remove(parameter)
             program.callback = partial(program.callback, **{parameter.name: APPLICATION})
 
