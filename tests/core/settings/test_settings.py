@@ -69,7 +69,10 @@ def test_a_backends_section_is_kept_for_the_backend(folder: Path) -> None:
     [
         ("broker = [", "reliamq.toml: not valid TOML"),
         ('brokr = "memory://a"', "setting 'brokr' in reliamq.toml is unknown; did you mean broker?"),
-        ('colour = "red"', "setting 'colour' in reliamq.toml is unknown; valid names are backends, broker, brokers, "),
+        (
+            'colour = "red"',
+            "setting 'colour' in reliamq.toml is unknown; valid names are app, backends, broker, brokers, ",
+        ),
         (
             'broker = "localhost"',
             "setting 'broker' in reliamq.toml is not a URL; write something like embedded:///app.db",
@@ -118,7 +121,7 @@ def test_a_wrong_setting_names_its_field_or_file(folder: Path, text: str, said: 
             "RELIAMQ_WORKER_LEASE in {} is not a setting; did you mean RELIAMQ_WORKER__LEASE?",
         ),
         ("reliamq_worker__leese", "9s", "RELIAMQ_WORKER__LEESE in {} is not a setting; did you mean RELIAMQ_WORKER__L"),
-        ("RELIAMQ_XYZ", "9", "RELIAMQ_XYZ in {} is not a setting; valid names are RELIAMQ_BACKENDS, "),
+        ("RELIAMQ_XYZ", "9", "RELIAMQ_XYZ in {} is not a setting; valid names are RELIAMQ_APP, RELIAMQ_BACKENDS, "),
         (
             "RELIAMQ_WORKER",
             "x",
