@@ -13,6 +13,7 @@ from reliamq.cli.arguments import command_group
 __all__ = ["COMMANDS", "all_commands", "command"]
 
 COMMANDS = {
+    "dev": ("reliamq.cli.dev:dev", "Run worker, relay and dashboard; reload on changes."),
     "run": ("reliamq.cli.run:run", "Run the application's handlers in worker processes."),
     "relay": ("reliamq.cli.relay:relay", "Relay messages from the outbox to the broker."),
     "publish": ("reliamq.cli.publish:publish", "Publish each line of a file as a message."),

@@ -1,0 +1,70 @@
+"""Serves the dashboard in the event loop of the application process."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+
+import uvicorn
+from pydantic import SecretStr
+
+from reliamq.app import Reliamq
+from reliamq.ui import Page
+
+__all__ = ["Dashboard"]
+
+SHUTDOWN_TIMEOUT_SECONDS = 1
+"""How long a reload waits for open requests."""
+
+
+class Dashboard:
+    """The dashboard, with the access rules of `reliamq ui`.
+
+    Args:
+        app: The application.
+        listener: The listening socket.
+        password: Permits changes if the settings have no login.
+
+    Attributes:
+        uses_password: Whether `password` is accepted.
+    """
+
+    def __init__(self, app: Reliamq, listener: socket.socket, password: str) -> None:
+        settings = app.settings.ui
+        open_on_loopback = not settings.has_login
+        self.uses_password = not settings.has_login and not settings.read_only
+        if self.uses_password:
+            settings = settings.model_copy(update={"password": SecretStr(password)})
+
+        self._page = Page(app, settings, open_on_loopback=open_on_loopback)
+        config = uvicorn.Config(
+            self._page,
+            lifespan="off",  # polling starts at the first request, and not before the tables are created
+            log_config=None,
+            access_log=False,
+            proxy_headers=False,  # the user header is trusted by the proxy's own address, not by the client's
+            server_header=False,
+            timeout_graceful_shutdown=SHUTDOWN_TIMEOUT_SECONDS,
+        )
+        self._server = _Server(config)
+        self._listener = listener
+
+    @asynccontextmanager
+    async def serving(self) -> AsyncIterator[None]:
+        """Serve requests during the block."""
+        task = asyncio.create_task(self._server.serve([self._listener]), name="dashboard")
+        try:
+            yield
+        finally:
+            self._server.should_exit = True
+            await task
+            await self._page.aclose()
+
+
+class _Server(uvicorn.Server):
+    @contextmanager
+    def capture_signals(self) -> Iterator[None]:
+        """Leave the signals to the worker."""
+        yield

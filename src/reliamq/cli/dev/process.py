@@ -1,0 +1,184 @@
+"""The application process that `reliamq dev` starts: `python -m reliamq.cli.dev.process MODULE:APP`."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import signal
+import socket
+import threading
+import time
+from contextlib import AbstractAsyncContextManager, nullcontext, suppress
+from functools import partial
+from importlib.util import find_spec
+from typing import Annotated
+
+import anyio
+import typer
+
+from reliamq.app import Reliamq
+from reliamq.app.application import databases_of
+from reliamq.brokers import brokers_of
+from reliamq.cli.application import load_app, log_to_stderr
+from reliamq.cli.arguments import LogLevelOption
+from reliamq.cli.dev.channel import EXIT_REFUSED, Loaded, receive_password, send_loaded
+from reliamq.cli.dev.message_log import MessageLog
+from reliamq.cli.errors import describe_transient_error
+from reliamq.cli.runner import run_async, serve
+from reliamq.cli.terminal import EXIT_ERROR, fail, print_notice
+from reliamq.cli.worker_process import _exit_despite_threads, _NonBlockingExecutor
+from reliamq.settings import masked
+from reliamq.spi import ReliamqError
+
+STOP_MARGIN_SECONDS = 15.0
+"""The time that a shutdown gets after `worker.stop_deadline`, to settle messages and close connections."""
+
+logger = logging.getLogger("reliamq.cli")
+
+
+def main(
+    target: str,
+    channel: Annotated[int, typer.Option()],
+    listener: int | None = None,
+    log_level: LogLevelOption = None,
+) -> None:
+    """Run the worker, the relay and the dashboard until a signal stops them.
+
+    Args:
+        target: The application, as `MODULE:APP`.
+        channel: The file descriptor of the socket to the reloader.
+        listener: The file descriptor of the dashboard's socket, if there is one.
+        log_level: As for `reliamq dev`.
+    """
+    reloader = _inherited_socket(channel)
+    dashboard_socket = None if listener is None else _inherited_socket(listener)
+    password = receive_password(reloader)
+    orphan_guard = _OrphanGuard(reloader)
+    orphan_guard.start()
+
+    app = _load(target)
+    log_to_stderr(target, log_level, None)
+    for handler in logging.getLogger().handlers:
+        if type(handler) is logging.StreamHandler:  # the terminal; log files stay complete
+            handler.addFilter(_adds_information)
+    app._add_extension(MessageLog(app))
+
+    serving: AbstractAsyncContextManager[None] = nullcontext()
+    uses_password = False
+    if dashboard_socket is not None:
+        from reliamq.cli.dev.dashboard import Dashboard  # it needs the extra
+
+        dashboard = Dashboard(app, dashboard_socket, password)
+        serving = dashboard.serving()
+        uses_password = dashboard.uses_password
+
+    orphan_guard.stop_seconds += app.settings.worker.stop_deadline.total_seconds()
+    with suppress(BrokenPipeError):  # the guard stops this process
+        send_loaded(reloader, Loaded(orphan_guard.stop_seconds, uses_password))
+
+    code = _run(app, serving)
+    _exit_despite_threads(code)
+    raise typer.Exit(code)
+
+
+def _inherited_socket(descriptor: int) -> socket.socket:
+    os.set_inheritable(descriptor, False)
+    return socket.socket(fileno=descriptor)
+
+
+def _adds_information(record: logging.LogRecord) -> bool:
+    """Return False for a log record that only repeats a line of `MessageLog` or of the reloader."""
+    if (record.name, record.module) == ("reliamq.consuming", "failure_log") and record.funcName == "write":
+        return record.levelno > logging.WARNING or bool(record.exc_info or record.exc_text)
+    return (record.name, record.module, record.levelno) != ("reliamq.cli", "runner", logging.INFO)
+
+
+def _load(target: str) -> Reliamq:
+    """Import the application and check its settings. On failure, print the cause and exit."""
+    try:
+        app = load_app(target)
+    except typer.Exit:
+        if _is_mistyped(target):
+            raise typer.Exit(EXIT_REFUSED) from None
+        raise
+
+    try:
+        backends = brokers_of(app.backend).backends()
+    except ReliamqError as error:
+        fail(str(error))
+
+    for backend in backends:
+        if not backend.capabilities.shared_between_processes:
+            fail(
+                f"{masked(backend.url)} keeps its messages in memory, so every reload would lose them; "
+                "use embedded:///broker.db or a networked broker",
+                EXIT_REFUSED,
+            )
+    return app
+
+
+def _is_mistyped(target: str) -> bool:
+    """Return whether the target is malformed or its package is missing, so that editing a file will not help."""
+    module, _, attribute = target.partition(":")
+    is_well_formed = all(part.isidentifier() for part in f"{module}.{attribute}".split("."))
+    return not is_well_formed or module.endswith(".py") or find_spec(module.partition(".")[0]) is None
+
+
+def _run(app: Reliamq, dashboard: AbstractAsyncContextManager[None]) -> int:
+    """Run the application, and return the exit code."""
+
+    async def serve_all() -> None:
+        asyncio.get_running_loop().set_default_executor(_NonBlockingExecutor())
+        async with dashboard:  # it also runs while the broker is down
+            await serve(app, partial(_work, app), describe_transient_error)
+
+    try:
+        run_async(serve_all, uvloop=app.settings.uvloop)
+    except typer.Exit as failure:
+        return failure.exit_code
+    except KeyboardInterrupt:  # the second signal arrived after the worker had stopped
+        return 0
+    except Exception:
+        logger.exception("the application failed")
+        return EXIT_ERROR
+    return 0
+
+
+async def _work(app: Reliamq, stop: anyio.Event) -> None:
+    has_outbox = databases_of(app).has_outbox
+    worker = "the worker" if app.handlers else "no worker (the application has no handlers)"
+    relay = "the relay" if has_outbox else "no relay (the application has no database)"
+    print_notice(f"running {worker} and {relay}")
+
+    async with anyio.create_task_group() as tasks:
+        if app.handlers:
+            tasks.start_soon(app.run_worker, stop)
+        if has_outbox:
+            tasks.start_soon(app.run_relay, stop)
+        await stop.wait()
+
+
+class _OrphanGuard(threading.Thread):
+    """Stops this process if the reloader dies.
+
+    Attributes:
+        stop_seconds: How long the graceful shutdown may take before the process is killed.
+    """
+
+    def __init__(self, reloader: socket.socket) -> None:
+        super().__init__(name="orphan guard", daemon=True)
+        self._reloader = reloader
+        self.stop_seconds = STOP_MARGIN_SECONDS
+
+    def run(self) -> None:
+        with suppress(ConnectionResetError):  # the reloader died before it read the report
+            self._reloader.recv(1)
+
+        os.kill(os.getpid(), signal.SIGTERM)
+        time.sleep(self.stop_seconds)
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+if __name__ == "__main__":
+    typer.run(main)
