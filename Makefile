@@ -4,11 +4,11 @@ PYTHON ?= $(shell for p in python3.13 python3.12 python3.11 python3; do \
 	$$p -c 'import sys; sys.exit(sys.version_info < (3, 11))' 2>/dev/null && { echo $$p; break; }; done)
 VENV := .venv
 BIN := $(VENV)/bin
-CODE := src tests benchmarks examples/bridge examples/django examples/fastapi docs/*.py
+CODE := src tests benchmarks examples/bridge examples/django examples/fastapi docs/tools
 # Compiled code is kept whatever the machine has by itself: the tests start a thousand processes of half a second each.
 export PYTHONDONTWRITEBYTECODE =
 
-.PHONY: demo check test checks lint types imports docs browser unit chaos chaos-page chaos-regressions soak oldest interpreter servers servers-stop format bench bench-short clean
+.PHONY: demo check test checks lint types imports docs reference browser unit chaos chaos-page chaos-regressions soak oldest interpreter servers servers-stop format bench bench-short clean
 
 demo: $(VENV)/.installed
 	$(BIN)/reliamq prove
@@ -86,8 +86,12 @@ servers: $(VENV)/.installed-dev
 servers-stop: $(VENV)/.installed-dev
 	$(BIN)/python -m tests.support.servers stop
 
+# Rewrites the generated parts of docs/reference from the code.
+reference: $(VENV)/.installed-dev
+	$(BIN)/python -m docs.tools
+
 docs: $(VENV)/.installed-dev
-	$(BIN)/mkdocs build --strict --quiet --site-dir build/site
+	$(BIN)/python -m mkdocs build --strict --quiet --site-dir build/site
 
 # Beside bare clients and peers, which have an environment of their own; writes docs/about/performance.md.  The servers are
 # started anew, because what tests leave there slows them down.  It takes half an hour, most of it for the million.

@@ -1,15 +1,15 @@
 site_name: reliamq
-site_description: Every message from a committed business transaction to a finished effect; none lost, none applied twice.
+site_description: A transactional outbox and inbox for Python, with exactly-once effects on at-least-once delivery.
 theme:
   name: material
   font: false # nothing is loaded from elsewhere
-  features: [navigation.sections, navigation.top, content.code.copy]
+  features: [navigation.tabs, navigation.sections, navigation.footer, navigation.top, content.code.copy, search.highlight]
   palette:
     - {media: "(prefers-color-scheme: light)", scheme: default, toggle: {icon: material/weather-night, name: Dark}}
     - {media: "(prefers-color-scheme: dark)", scheme: slate, toggle: {icon: material/weather-sunny, name: Light}}
 extra_css: [style.css]
-exclude_docs: "*.py"
-hooks: [docs/rules.py]
+exclude_docs: /tools/
+hooks: [docs/tools/site_hooks.py]
 markdown_extensions: [admonition, attr_list, md_in_html, tables, toc: {permalink: true}, pymdownx.highlight, pymdownx.superfences]
 plugins:
   - search
@@ -19,6 +19,7 @@ plugins:
           paths: [src]
           options:
             docstring_style: google
+            extensions: [docs/tools/default_values.py]
             heading_level: 3
             members_order: source
             merge_init_into_class: true
@@ -30,59 +31,103 @@ plugins:
             show_source: false
 validation: {links: {not_found: warn, anchors: warn, absolute_links: warn, unrecognized_links: warn}}
 nav:
-  - Start: index.md
-  - Install: quickstart.md
-  - Publish:
-      - Publish a message: guides/publishing.md
-      - Later, and on a schedule: guides/delayed-messages.md
-  - Handle:
-      - Handle a message: guides/handlers.md
-      - What ends a delivery: guides/retries.md
-      - Outages and rates: guides/circuit-breaker.md
-      - Change a message: guides/schema-evolution.md
-  - Fit it in:
-      - Messages of other programs: guides/external-topics.md
-      - Tables and tenants: guides/multi-tenancy.md
-      - Web frameworks: guides/web-frameworks.md
-      - Django: guides/django.md
-      - Several brokers: guides/multiple-brokers.md
-  - Test: guides/testing.md
-  - Deploy:
-      - Processes: operations/deployment.md
-      - Kubernetes: operations/kubernetes.md
-      - Database connections: operations/databases.md
-  - Watch it run: operations/monitoring.md
-  - Look at what failed:
-      - The dashboard: operations/dashboard.md
-      - With commands: operations/dead-letters.md
-  - Choose a broker:
-      - Which one: brokers/index.md
-      - Kafka: brokers/kafka.md
-      - RabbitMQ: brokers/rabbitmq.md
-      - Redis and Valkey: brokers/redis.md
-      - NATS: brokers/nats.md
-      - PostgreSQL: brokers/postgresql.md
-  - Write a backend: internals/writing-a-backend.md
-  - Look up:
-      - Settings: reference/settings.md
-      - Commands: reference/commands.md
-      - Compatibility: reference/compatibility.md
-      - Glossary: reference/glossary.md
-      - API:
-          - Applications: reference/api/application.md
-          - Web frameworks: reference/api/web.md
-          - Django: reference/api/django.md
-          - Contracts of a backend: reference/api/spi.md
-          - Brokers that keep logs: reference/api/logkit.md
-          - Parts of backends: reference/api/parts.md
-          - Testing: reference/api/testing.md
-      - What the audit checks: reference/audit.md
-  - Background:
-      - Promises: reference/promises.md
-      - Prove it: about/prove.md
-      - Fault injection: about/fault-injection.md
-      - Beside others: about/comparison.md
+  - Home:
+      - Overview: index.md
+      - Quickstart: quickstart.md
+      - Comparison: about/comparison.md
       - Performance: about/performance.md
-      - Reasons: about/design-decisions.md
-      - Architecture: internals/architecture.md
-      - Life of a message: internals/life-of-a-message.md
+      - Fault injection: about/fault-injection.md
+      - Verify your setup: about/prove.md
+      - Design decisions: about/design-decisions.md
+  - Tutorial:
+      - tutorial/first-message.md
+      - tutorial/outbox.md
+      - tutorial/retries.md
+      - tutorial/testing.md
+      - tutorial/second-service.md
+      - tutorial/real-broker.md
+      - tutorial/production.md
+  - Concepts:
+      - concepts/delivery-guarantees.md
+      - concepts/outbox-and-inbox.md
+      - concepts/ordering.md
+      - concepts/durability.md
+  - Guides:
+      - Publish and consume:
+          - guides/publishing.md
+          - guides/handlers.md
+          - guides/retries.md
+          - guides/idempotency.md
+          - guides/batches.md
+          - guides/delayed-messages.md
+          - guides/cron.md
+          - guides/publishing-a-file.md
+      - Call other systems:
+          - guides/http-api.md
+          - guides/circuit-breaker.md
+          - guides/rate-limit.md
+          - guides/locks.md
+      - Develop:
+          - guides/development.md
+          - guides/testing.md
+          - guides/routers.md
+          - guides/sharing-topics.md
+          - guides/schema-evolution.md
+      - Integrate:
+          - guides/web-frameworks.md
+          - guides/django.md
+          - guides/sentry.md
+          - guides/tables.md
+          - guides/multi-tenancy.md
+          - guides/external-topics.md
+          - guides/multiple-brokers.md
+      - Migrate:
+          - guides/celery.md
+          - guides/faststream.md
+  - Operations:
+      - Deploy:
+          - operations/checklist.md
+          - operations/deployment.md
+          - operations/kubernetes.md
+          - operations/databases.md
+          - operations/personal-data.md
+      - Observe:
+          - operations/consumer-lag.md
+          - operations/monitoring.md
+          - operations/health-checks.md
+          - operations/tracing.md
+          - operations/dashboard.md
+      - Repair:
+          - operations/dead-letters.md
+          - operations/pausing.md
+          - operations/recovery.md
+          - operations/troubleshooting.md
+  - Brokers:
+      - brokers/index.md
+      - brokers/local.md
+      - brokers/kafka.md
+      - brokers/rabbitmq.md
+      - brokers/redis.md
+      - brokers/nats.md
+      - brokers/postgresql.md
+  - Reference:
+      - reference/options.md
+      - reference/settings.md
+      - reference/commands.md
+      - reference/metrics.md
+      - reference/audit.md
+      - reference/promises.md
+      - reference/compatibility.md
+      - reference/glossary.md
+      - Python API:
+          - reference/api/application.md
+          - reference/api/web.md
+          - reference/api/django.md
+          - reference/api/testing.md
+  - Internals:
+      - internals/architecture.md
+      - internals/life-of-a-message.md
+      - internals/writing-a-backend.md
+      - reference/api/spi.md
+      - reference/api/logkit.md
+      - reference/api/parts.md

@@ -2,23 +2,68 @@
 
 from __future__ import annotations
 
+import json
+import re
+import subprocess
 import tomllib
 
-from pydantic import BaseModel, TypeAdapter
+from pydantic import BaseModel
 
-from reliamq.settings import Settings
-from tests.support.docs import (
-    titled,
-)
+from docs.tools.pages import current_pages
+from reliamq.settings import Settings, load_settings
+from reliamq.telemetry.names import METRICS
+from tests.support.docs import BLOCKS, COMMAND, DOCS, commands, reliamq, titled
 
 
-def test_the_settings_page_has_every_setting_with_its_default() -> None:
-    examples = {"broker", "database", "leases", "durability", "backends", "brokers"}
-    shown = tomllib.loads(titled("reference/settings.md", "reliamq.toml"))
+def read(page):
+    return (DOCS / "reference" / page).read_text("utf-8")
 
+
+def test_the_generated_pages_are_current() -> None:
+    pages = current_pages()
+    outdated = [path.name for path, text in pages.items() if path.read_text("utf-8") != text]
+
+    assert len(pages) == 5
+    assert outdated == [], "run: make reference"
+
+
+def test_every_setting_is_listed_with_a_default_that_can_be_pasted() -> None:
+    rows = dict(re.findall(r"^\| `([\w.]+)` \| (.+?) \|", read("settings.md"), re.MULTILINE))
+    pasted = tomllib.loads("\n".join(f"{name} = {text.strip('`')}" for name, text in rows.items() if text != "not set"))
+
+    names = set()
     for name, field in Settings.model_fields.items():
-        if isinstance(field.default, BaseModel):
-            assert set(shown[name]) == set(type(field.default).model_fields)
-            assert type(field.default)(**shown[name]) == field.default
-        elif name not in examples:
-            assert TypeAdapter(field.rebuild_annotation()).validate_python(shown[name]) == field.default, name
+        is_section = isinstance(field.default, BaseModel)
+        names |= {f"{name}.{key}" for key in type(field.default).model_fields} if is_section else {name}
+
+    assert set(rows) == names
+    assert load_settings(**pasted) == Settings()
+    assert load_settings(**tomllib.loads(titled("reference/settings.md", "reliamq.toml"))).app == "shop:app"
+
+
+def test_every_metric_is_listed_and_no_other_is_mentioned() -> None:
+    mentioned = set(re.findall(r"`((?:reliamq|messaging)_\w+[a-z])`", read("metrics.md")))
+    labels = {"messaging_destination_name", "messaging_consumer_group_name", "reliamq_message_type", "reliamq_outcome"}
+
+    assert mentioned - labels == {metric.in_prometheus for metric in METRICS.values()}
+
+
+def test_defaults_are_values_and_not_names_of_constants() -> None:
+    defaults = re.findall(r"^\| `\w+` \| (.+?) \|", read("options.md"), re.MULTILINE)
+
+    assert len(defaults) > 50
+    assert [default for default in defaults if re.search(r"[A-Z_]{4}|<", default)] == []
+
+
+def test_a_file_is_published_as_its_guide_says(tmp_path) -> None:
+    page = "guides/publishing-a-file.md"
+    for title in ("orders.py", "reliamq.toml"):
+        (tmp_path / title).write_text(titled("quickstart.md", title))
+    (console,) = (block.text for block in BLOCKS if block.page == page)
+    subprocess.run(["/bin/bash", "-c", COMMAND.findall(console)[0]], cwd=tmp_path, check=True)
+
+    done = reliamq(tmp_path, *commands(page, "reliamq")[0])
+    status = json.loads(reliamq(tmp_path, "status", "orders:app", "--json").stdout)
+
+    assert done.returncode == 0, done.stderr
+    assert [group["unfinished"] for group in status["groups"]] == [1]

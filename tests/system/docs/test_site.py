@@ -1,0 +1,91 @@
+"""The built site, and its search in a real Chromium."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+import threading
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+
+import pytest
+from playwright.async_api import expect
+
+from tests import ROOT
+from tests.integrations.ui.conftest import browser as browser
+from tests.support.docs import DOCS
+
+pytestmark = [pytest.mark.anyio, pytest.mark.server, pytest.mark.timeout(600)]
+
+FIRST_RESULTS = {
+    "at-least-once": "concepts/delivery-guarantees",
+    "exactly-once": "concepts/delivery-guarantees",
+    "idempotency": "guides/idempotency",
+    "inbox": "concepts/outbox-and-inbox",
+    "DLQ": "operations/dead-letters",
+    "retry": "guides/retries",
+    "backoff": "guides/retries",
+    "circuit breaker": "guides/circuit-breaker",
+    "rate limit": "guides/rate-limit",
+    "cron": "guides/cron",
+    "delayed message": "guides/delayed-messages",
+    "partition": "concepts/ordering",
+    "consumer lag": "operations/consumer-lag",
+    "schema evolution": "guides/schema-evolution",
+    "multi-tenancy": "guides/multi-tenancy",
+    "Sentry": "guides/sentry",
+    "Celery": "guides/celery",
+}
+
+
+class QuietHandler(SimpleHTTPRequestHandler):
+    def log_message(self, *arguments): ...
+
+
+@pytest.fixture
+def site(tmp_path):
+    """The URL of the site, which is built into `tmp_path`."""
+    command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--quiet", "--site-dir", str(tmp_path)]
+    built = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+    assert built.returncode == 0, built.stderr
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(QuietHandler, directory=tmp_path)) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield f"http://127.0.0.1:{server.server_port}/"
+        server.shutdown()
+
+
+async def first_result(tab, site, term):
+    field = tab.get_by_role("textbox", name="Search")
+    results = tab.locator(".md-search-result__link")
+
+    await field.fill("")
+    await field.press("Shift")  # the theme reads the field after each key
+    await expect(results).to_have_count(0, timeout=120_000)
+
+    await field.fill(term)
+    await field.press("Shift")
+    link = await results.first.get_attribute("href", timeout=120_000)
+    return re.split(r"/?[?#]", link.removeprefix(site))[0]
+
+
+async def test_search_finds_the_right_page_first_and_the_api_reference_is_resolved(site, browser, tmp_path):
+    """One test, because the site takes a while to build."""
+    tab = await browser.new_page(viewport={"width": 1400, "height": 900})
+    await tab.goto(site)
+    await expect(tab.locator(".md-search-result__meta")).to_contain_text("Type to start", timeout=120_000)
+
+    found = {term: await first_result(tab, site, term) for term in FIRST_RESULTS}
+    await tab.close()
+
+    api = (tmp_path / "reference/api/application/index.html").read_text("utf-8")
+    assert found == FIRST_RESULTS
+    assert 'promises/#c7">C7</a>' in api
+    assert "DEFAULT_" not in api
+
+
+def test_every_page_is_in_the_navigation():
+    listed = set(re.findall(r"[\w/-]+\.md", (ROOT / "mkdocs.yml").read_text("utf-8")))
+
+    assert listed == {page.relative_to(DOCS).as_posix() for page in DOCS.rglob("*.md")}
