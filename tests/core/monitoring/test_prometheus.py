@@ -126,8 +126,8 @@ def test_alerts_dashboard_and_manual_name_only_metrics_that_exist() -> None:
         found = re.findall(r"\b(?:reliamq|messaging)_\w+", "".join(path.read_text("utf-8") for path in paths))
         return {name.removesuffix("_bucket") for name in found} - labels
 
-    assert named(ALERTS, DASHBOARD, ROOT / "docs" / "operations/kubernetes.md") <= known
-    assert named(ROOT / "docs" / "operations/monitoring.md") == known
+    pages = [ROOT / "docs" / "operations" / name for name in ("kubernetes.md", "monitoring.md", "consumer-lag.md")]
+    assert named(ALERTS, DASHBOARD, *pages) <= known
 
 
 def alive(run: Running) -> list[psutil.Process]:

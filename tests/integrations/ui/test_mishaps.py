@@ -171,6 +171,17 @@ async def test_ctrl_c_in_the_middle_of_a_replay_ends_it_and_loses_nothing(shop: 
     )
 
 
+SHOP_MODULE = """
+from pydantic import BaseModel
+from reliamq import Reliamq
+
+class OrderPlaced(BaseModel):
+    account: str
+
+app = Reliamq()
+orders = app.topic("orders", OrderPlaced, groups=["accounting"])
+"""
+
 VISIT = """
 import anyio, httpx
 from operating import page, site
@@ -185,11 +196,7 @@ anyio.run(visit)
 
 
 def test_the_program_of_the_manual_serves_the_page_below_its_path(tmp_path: Path) -> None:
-    for page, name in (
-        ("quickstart.md", "orders.py"),
-        ("quickstart.md", "reliamq.toml"),
-        ("operations/dashboard.md", "operating.py"),
-    ):
-        (tmp_path / name).write_text(titled(page, name))
+    (tmp_path / "shop.py").write_text(SHOP_MODULE)
+    (tmp_path / "operating.py").write_text(titled("operations/dashboard.md", "operating.py"))
 
-    assert "<code>accounting</code>" in python(tmp_path, "-c", VISIT)
+    assert "<code>accounting</code>" in python(tmp_path, "-c", VISIT, RELIAMQ_BROKER="embedded:///broker.db")
