@@ -62,7 +62,7 @@ async def test_the_stream_of_an_external_topic_is_not_touched(servers: RedisServ
 
 
 async def test_the_documented_permissions_of_a_worker_suffice(servers: RedisServers, topic: str) -> None:
-    with user(servers, [*RIGHTS["every one"], *RIGHTS["work"]]) as settings:
+    with user(servers, [*RIGHTS["all tasks"], *RIGHTS["consume"]]) as settings:
         async with open_checkpoints(settings) as checkpoints:
             await checkpoints.write([(topic, "g")], 7)
             assert await checkpoints.read([(topic, "g")]) == [7]
