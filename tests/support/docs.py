@@ -5,11 +5,12 @@ from __future__ import annotations
 import os
 import re
 import shlex
+import sqlite3
 import subprocess
 import sys
 import textwrap
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from signal import SIGTERM
@@ -116,6 +117,15 @@ def running(folder: Path, *arguments: str) -> Iterator[Path]:
 
 
 def quickstart() -> str:
-    """Return the program in the README."""
-    (block,) = re.findall(r"```python\n(.*?)```", (ROOT / "README.md").read_text(encoding="utf-8"), re.DOTALL)
-    return block
+    """Return the application of the README and the quickstart."""
+    return titled("quickstart.md", "orders.py")
+
+
+PAYMENTS_TABLE = "CREATE TABLE IF NOT EXISTS payments (account TEXT, amount INT)"
+"""The table that the quickstart's handler writes to. Its ``place.py`` creates it."""
+
+
+def payments(folder: Path) -> list[tuple[str, int]]:
+    """Return the rows that the quickstart's handler has written to the SQLite database in a folder."""
+    with closing(sqlite3.connect(folder / "orders.db", timeout=60)) as connection:
+        return connection.execute("SELECT account, amount FROM payments").fetchall()

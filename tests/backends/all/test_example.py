@@ -19,7 +19,7 @@ import pytest
 from tests import ROOT
 from tests.integrations.cli import RELIAMQ
 from tests.support.broker_app import Broker, wait_until
-from tests.support.docs import titled
+from tests.support.docs import payments, titled
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -102,7 +102,7 @@ def test_the_application_of_the_readme_runs_with_another_url(broker: Broker, top
 
     with running(tmp_path, *RELIAMQ, "run", "orders:app"), running(tmp_path, *RELIAMQ, "relay", "orders:app"):
         subprocess.run([sys.executable, "place.py"], cwd=tmp_path, check=True, timeout=60)
-        wait_until(lambda: "ada pays 5" in (tmp_path / "log").read_text())
+        wait_until(lambda: payments(tmp_path) == [("ada", 5)])
 
 
 @pytest.mark.slow  # the tests of the manual run it in a shorter form

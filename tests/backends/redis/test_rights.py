@@ -39,7 +39,7 @@ from tests import ROOT
 from tests.backends.redis.steps import LEASE, declare, message, record_of, soon
 from tests.integrations.cli import RELIAMQ
 from tests.integrations.cli.test_run import log_of, running_worker, wait_until
-from tests.support.docs import quickstart
+from tests.support.docs import PAYMENTS_TABLE, payments, quickstart
 from tests.support.servers.redis import RedisServers
 
 pytestmark = pytest.mark.anyio
@@ -145,11 +145,11 @@ async def tell_status(settings: RedisSettings, topic: str) -> None:
 
 Task = Callable[[RedisSettings, str], Awaitable[None]]
 TASKS: Mapping[str, Task] = {
-    "every one": start_again,
+    "all tasks": start_again,
     "declare topics and groups": declare_anew,
     "publish, relay": publish,
-    "work": work,
-    "keep leases and locks": keep_a_lock,
+    "consume": work,
+    "use leases and locks": keep_a_lock,
     "list, replay and drop dead letters": see_to_dead_letters,
     "status, gauges": tell_status,
     "audit": audit,
@@ -180,7 +180,7 @@ async def test_the_rights_that_are_documented_for_a_task_are_enough(
     servers: RedisServers, settings: RedisSettings, task: str
 ) -> None:
     async with filled(settings) as topic:
-        with user(servers, [*RIGHTS["every one"], *RIGHTS[task]]) as theirs:
+        with user(servers, [*RIGHTS["all tasks"], *RIGHTS[task]]) as theirs:
             await TASKS[task](theirs, topic)
 
 
@@ -204,7 +204,7 @@ async def test_a_right_that_is_missing_for_a_task_is_named_at_once(
     tried -= {"+xinfo|stream"} if task == "status, gauges" else set()  # needed where Redis does not know a group's lag
     async with filled(settings) as topic:
         for right in sorted(tried, reverse=True):  # without 'del' a dead letter is half removed
-            with user(servers, [*{*RIGHTS["every one"], *RIGHTS[task]} - {right}]) as theirs:
+            with user(servers, [*{*RIGHTS["all tasks"], *RIGHTS[task]} - {right}]) as theirs:
                 said[right] = await refusal(TASKS[task](theirs, topic))
     unnamed = {right: words for right, words in said.items() if right[1:] not in words}
     assert {right for right, words in unnamed.items() if "user_script" not in words} == set()  # so says Redis 7.0
@@ -223,7 +223,7 @@ async def test_a_message_is_not_to_blame_for_a_right_that_was_taken_from_whoever
     servers: RedisServers, settings: RedisSettings, topic: str
 ) -> None:
     """O5: else a relay would park its row."""
-    with user(servers, [*RIGHTS["every one"], *RIGHTS["publish, relay"]]) as theirs:
+    with user(servers, [*RIGHTS["all tasks"], *RIGHTS["publish, relay"]]) as theirs:
         async with open_publisher(theirs) as publisher:
             for right, came in (("-xadd", Rejection), ("+xadd", Confirmation)):
                 with servers.client(servers.primary) as primary:
@@ -237,8 +237,9 @@ async def test_a_message_is_not_to_blame_for_a_right_that_was_taken_from_whoever
 # --- whole applications -------------------------------------------------------------------------------------------
 
 
-PLACE = """
+PLACE = f"""
 import asyncio
+from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 from reliamq.database import open_engine
 from orders import OrderPlaced, app, place_order
@@ -246,11 +247,12 @@ from orders import OrderPlaced, app, place_order
 async def main():
     await app.create_tables()
     async with open_engine(app.settings.database) as engine, AsyncSession(engine) as session, session.begin():
+        await session.execute(text("{PAYMENTS_TABLE}"))
         await place_order(session, OrderPlaced(order=1, account="relayed", amount=1))
 
 asyncio.run(main())
 """
-APPLICATION = ("every one", "publish, relay", "work", "audit")
+APPLICATION = ("all tasks", "publish, relay", "consume", "audit")
 
 
 def configure(folder: Path, settings: RedisSettings, topic: str) -> None:
@@ -277,7 +279,7 @@ async def test_the_application_of_the_readme_runs_as_a_user_who_may_declare_noth
             line = '{"order": 2, "account": "published", "amount": 1}'
             done = command(tmp_path, *RELIAMQ, "publish", topic, "--file", "-", "--app", "orders:app", text=line)
             assert "1 confirmed, 0 not" in done.stdout, done.stderr
-            wait_until(lambda: {"relayed pays 1", "published pays 1"} <= {*log_of(tmp_path).splitlines()})
+            wait_until(lambda: sorted(payments(tmp_path)) == [("published", 1), ("relayed", 1)])
         assert "could-not-be-seen" not in log_of(tmp_path)
 
 

@@ -6,17 +6,20 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.docs import quickstart
+from tests.support.docs import PAYMENTS_TABLE, quickstart
 
 DRIVER = """
 import sys
 
 import anyio
 import orders
+from sqlalchemy import inspect, text
 from sqlalchemy.ext.asyncio import AsyncSession
 from reliamq.database import open_engine
 
-COUNT, ACCOUNTS = int(sys.argv[1]), 4
+COUNT = int(sys.argv[1])
+CREATE_TABLE = sys.argv[2]
+ACCOUNTS = 4
 
 async def add(engine, account):
     for number in range(COUNT // ACCOUNTS):
@@ -24,20 +27,39 @@ async def add(engine, account):
             order = orders.OrderPlaced(order=number, account=f"account {account}", amount=number)
             await orders.place_order(session, order)
 
+async def prepare(engine):
+    async with engine.begin() as connection:
+        if not await connection.run_sync(lambda plain: inspect(plain).has_table("payments")):
+            await connection.execute(text(CREATE_TABLE))
+        await connection.execute(text("DELETE FROM payments"))
+
+async def payments(engine):
+    async with engine.connect() as connection:
+        return (await connection.execute(text("SELECT account, amount FROM payments"))).all()
+
+handled = []
+
+@orders.app.middleware
+async def record(delivery, call_next):
+    await call_next()
+    handled.append(orders.OrderPlaced.model_validate_json(delivery.message.body))
+
 async def main():
-    stop, lines = anyio.Event(), []
-    orders.print = lines.append
+    stop = anyio.Event()
     async with orders.app as app, open_engine(app.settings.database) as engine:
+        await prepare(engine)
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(app.run_relay, stop)
             tasks.start_soon(app.run_worker, stop)
             async with anyio.create_task_group() as writers:
                 for account in range(ACCOUNTS):
                     writers.start_soon(add, engine, account)
-            while len(lines) < COUNT:
+            while len(handled) < COUNT:
                 await anyio.sleep(0.02)
             stop.set()
-    print(*lines, sep="\\n")
+        assert sorted(await payments(engine)) == sorted((order.account, order.amount) for order in handled)
+    for order in handled:
+        print(order.account, "pays", order.amount)
 
 anyio.run(main)
 """
@@ -53,7 +75,7 @@ def run_readme(folder: Path, url: str, *, orders: int = 40) -> None:
     """Run it once.  Each order is handled once, and those of an account are handled in their order."""
     configure(folder, url)
     (folder / "driver.py").write_text(DRIVER)
-    command = [sys.executable, "driver.py", str(orders)]
+    command = [sys.executable, "driver.py", str(orders), PAYMENTS_TABLE]
     done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
     handled = done.stdout.splitlines()

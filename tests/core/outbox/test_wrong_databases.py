@@ -18,6 +18,7 @@ from reliamq import ConfigurationError, idempotency, outbox
 from reliamq.database import open_engine, open_sync_engine
 from tests.core.outbox.readme import configure, run_readme
 from tests.integrations.cli import RELIAMQ
+from tests.support.docs import PAYMENTS_TABLE
 from tests.support.servers.cluster import certificate_with_key, free_ports
 from tests.support.servers.postgresql import PostgresqlServer, postgresql_15, run_postgresql
 
@@ -135,6 +136,7 @@ def clerk(postgresql_url: str) -> Iterator[str]:
     with open_sync_engine(postgresql_url) as engine:
         outbox.create_tables(engine)
         idempotency.create_tables(engine)
+        execute(engine, PAYMENTS_TABLE)
         given = [f"GRANT {rights} IN SCHEMA public TO {role}" for rights in RIGHTS]
         execute(engine, f"CREATE ROLE {role} LOGIN", *given)
         yield postgresql_url.replace("postgres@", f"{role}@")

@@ -36,8 +36,10 @@ def test_every_reliamq_command_of_the_manual_is_one() -> None:
 
 
 def test_every_program_of_the_manual_passes_mypy_strict(tmp_path: Path) -> None:
-    # The author's page leaves out the broker's client, and Django has no types
-    programs = [one for one in BLOCKS if one.title.endswith(".py") and one.page not in UNTYPED_PAGES]
+    # The author's page leaves out the broker's client, and Django has no types. The tutorial has several versions of a
+    # file, and a test of its own.
+    excluded = (*UNTYPED_PAGES, "tutorial/")
+    programs = [one for one in BLOCKS if one.title.endswith(".py") and not one.page.startswith(excluded)]
     for block in programs:
         (tmp_path / block.title).write_text(block.text)
     assert len(list(tmp_path.iterdir())) == len(programs) > 15

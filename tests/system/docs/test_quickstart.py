@@ -2,55 +2,78 @@
 
 from __future__ import annotations
 
+import os
+import re
+import shutil
 import subprocess
+import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from tests import ROOT
-from tests.support.broker_app import wait_until
-from tests.support.docs import (
-    BLOCK,
-    BLOCKS,
-    COMMAND,
-    commands,
-    folder as folder,
-    python,
-    quickstart,
-    running,
-    titled,
-    untitled,
-)
+from tests.support.docs import BLOCK, BLOCKS, PAYMENTS_TABLE, titled, untitled
+from tests.support.servers.cluster import free_ports
+from tests.support.terminals import Step, Terminal, steps
+
+README = (ROOT / "README.md").read_text("utf-8")
+README_BLOCKS = [found["text"] for found in BLOCK.finditer(README)]
+FILES = ("orders.py", "reliamq.toml", "place.py")
 
 
-def test_the_quickstart_sends_its_first_message(folder: Path) -> None:
-    run, relay = commands("quickstart.md", "reliamq")
-    with running(folder, *run) as printed, running(folder, *relay):
-        python(folder, *commands("quickstart.md", "python")[0])
-        wait_until(lambda: "ada pays 5" in printed.read_text())
+@pytest.mark.timeout(600)
+def test_the_quickstart_writes_one_row(tmp_path: Path) -> None:
+    folder = tmp_path / "quickstart"
+    folder.mkdir()
+    for name in FILES:
+        (folder / name).write_text(titled("quickstart.md", name))
+    place, dev = steps(untitled("quickstart.md", "console", "$ python place.py"))
+    (query,) = steps(untitled("quickstart.md", "console", "$ python -c"))
+    (port,) = free_ports(1, range(11_000, 12_000))
+    environment = os.environ | {"PATH": str(Path(sys.executable).parent)}
 
-    assert printed.read_text().count("ada pays 5") == 1
+    with closing(Terminal(folder, environment, tmp_path / "terminal.log")) as terminal:
+        terminal.run(place)
+        terminal.start(f"{dev.command} --port {port}")
+        terminal.expect(dev.output)
+        terminal.interrupt()
+        terminal.run(query)
+
+    assert query.output == ["('ada', 5)"]
 
 
-def test_the_readme_and_the_quickstart_have_one_program() -> None:
-    assert quickstart() == titled("quickstart.md", "orders.py")
+def test_the_readme_has_the_blocks_of_the_quickstart() -> None:
+    install, *others = (block.text for block in BLOCKS if block.page == "quickstart.md")
+
+    assert README_BLOCKS[0].startswith(install)
+    assert README_BLOCKS[1:] == ["$ make test\n", *others]
 
 
-def test_the_readme_has_the_lines_that_install() -> None:
-    """Whether they do is another test's."""
-    consoles = [found["text"] for found in BLOCK.finditer((ROOT / "README.md").read_text("utf-8"))]
+def test_the_first_page_shows_the_same_code_and_commands() -> None:
+    assert titled("quickstart.md", "orders.py").endswith(untitled("index.md", "python", ""))
+    assert untitled("index.md", "console", "") == README_BLOCKS[0]
 
-    assert consoles[0] == untitled("index.md", "console", "$ git clone")
+
+def test_other_tests_create_the_table_of_the_quickstart() -> None:
+    assert PAYMENTS_TABLE in titled("quickstart.md", "place.py")
+
+
+def test_the_links_of_the_readme_lead_to_files() -> None:
+    targets = re.findall(r"\]\(([^)#]+)", README)
+
+    assert [target for target in targets if not (ROOT / target).exists()] == []
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", ["index.md", "quickstart.md"])
-def test_the_lines_that_install_do(page: str, tmp_path: Path) -> None:
-    """From this repository."""
-    consoles = [block.text for block in BLOCKS if (block.page, block.language) == (page, "console")]
-    lines = [line.replace("URL-OF-THIS-REPOSITORY", ROOT.as_uri()) for line in COMMAND.findall(consoles[0])]
-    script = "\n".join(["set -e", "python3 -m venv .venv", ". .venv/bin/activate", *lines, "reliamq --version"])
+@pytest.mark.timeout(3600)
+def test_the_first_commands_of_the_readme_work_in_a_clone(tmp_path: Path) -> None:
+    clone = tmp_path / "reliamq"
+    subprocess.run([shutil.which("git") or "git", "clone", "--quiet", ROOT, clone], check=True)
+    *install, prove = steps(README_BLOCKS[0])
+    (verdict,) = re.findall(r"`(lost 0 .+?)`", README)
 
-    done = subprocess.run(["/bin/bash", "-c", script], cwd=tmp_path, capture_output=True, text=True, timeout=600)
-
-    assert done.stdout.splitlines()[-1].startswith("reliamq "), done.stderr
+    with closing(Terminal(clone, os.environ, tmp_path / "terminal.log")) as terminal:
+        for step in install:
+            terminal.run(step)
+        terminal.run(Step(prove.command, [f"...{verdict}..."]))
