@@ -11,9 +11,11 @@ from tests import ROOT
 
 KIT = ROOT / "src" / "reliamq" / "testing"
 NUMBERS = re.compile(r"\b([PSCOI])(\d{1,2})(?:\s*[–-]\s*(?:[PSCOI])?(\d{1,2}))?\b")  # C1, O2–O5
-PROMISE = re.compile(r"^- \*\*(\w+)\*\* .*?Test: \*(.+?)\*$", re.MULTILINE | re.DOTALL)
-PROMISES: Mapping[str, str] = dict(PROMISE.findall((ROOT / "docs" / "reference/promises.md").read_text("utf-8")))
-"""Each with the name of its test, in words."""
+PAGE = (ROOT / "docs" / "reference" / "promises.md").read_text("utf-8")
+ANCHORS: Mapping[str, str] = dict(re.findall(r"^- \*\*(\w+)\*\*\{#(\w+)\} ", PAGE, re.MULTILINE))
+"""The anchor of each promise that the page states."""
+PROMISES: Mapping[str, str] = dict(re.findall(r"^\| \[(\w+)\]\(#\w+\) \| `(test_\w+)` \|$", PAGE, re.MULTILINE))
+"""The test that the page names for each promise."""
 
 
 def numbers_in(text: str) -> Iterator[str]:
@@ -47,7 +49,9 @@ def test_the_page_has_every_promise_that_source_and_tests_name() -> None:
 def test_the_test_that_a_promise_names_is_there_and_checks_it() -> None:
     checks = checks_by_promise()
 
-    lost = {
-        promise: name for promise, name in PROMISES.items() if f"test_{name.replace(' ', '_')}" not in checks[promise]
-    }
+    lost = {promise: name for promise, name in PROMISES.items() if name not in checks[promise]}
     assert lost == {}
+
+
+def test_every_promise_is_stated_under_an_anchor_with_its_number() -> None:
+    assert {promise: promise.lower() for promise in PROMISES} == ANCHORS

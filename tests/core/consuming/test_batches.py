@@ -5,7 +5,6 @@ from __future__ import annotations
 import logging
 import random
 import runpy
-import sys
 import threading
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import timedelta
@@ -439,14 +438,10 @@ def test_what_cannot_take_batches_is_refused_with_the_reason(app: Reliamq) -> No
 
 
 async def test_the_batch_of_the_manual_is_booked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("shop.py", "batches.py"):
-        (tmp_path / name).write_text(titled("guides/handlers.md", name))
+    (tmp_path / "sales_report.py").write_text(titled("guides/batches.md", "sales_report.py"))
     monkeypatch.setenv("RELIAMQ_BROKER", f"embedded:///{tmp_path}/broker.db")
     monkeypatch.setenv("RELIAMQ_DATABASE", database := f"sqlite:///{tmp_path}/database.db")
-    monkeypatch.syspath_prepend(tmp_path)
-    monkeypatch.delitem(sys.modules, "shop", raising=False)
-    program = runpy.run_path(str(tmp_path / "batches.py"))
-    del sys.modules["shop"]
+    program = runpy.run_path(str(tmp_path / "sales_report.py"))
     await sql(database, "CREATE TABLE sales (account, amount)")
 
     async with working(program["app"]):

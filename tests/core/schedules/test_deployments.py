@@ -111,10 +111,10 @@ async def test_the_command_says_in_one_line_that_the_table_of_schedules_is_missi
     engine: AsyncEngine, limited: str, tmp_path: Path
 ) -> None:
     await execute(engine, *DROP)
-    (tmp_path / "reminders.py").write_text(titled("guides/delayed-messages.md", "reminders.py"))
+    (tmp_path / "nightly_close.py").write_text(titled("guides/cron.md", "nightly_close.py"))
     (tmp_path / "reliamq.toml").write_text(f'broker = "embedded:///broker.db"\ndatabase = "{limited}"\n')
 
-    ended = reliamq(tmp_path, "run", "reminders:app")
+    ended = reliamq(tmp_path, "run", "nightly_close:app")
 
     assert ended.returncode == 2
     assert "the database has no table reliamq_outbox_schedule" in ended.stderr.splitlines()[-1]
@@ -190,6 +190,6 @@ def test_the_program_of_the_manual_runs_and_the_status_counts_its_reminder(tmp_p
     (tmp_path / "reminders.py").write_text(titled("guides/delayed-messages.md", "reminders.py"))
     (tmp_path / "reliamq.toml").write_text('broker = "embedded:///broker.db"\ndatabase = "sqlite:///app.db"\n')
 
-    assert python(tmp_path, "-c", NEWCOMER) == "the reminder is on its way already\n"
+    assert python(tmp_path, "-c", NEWCOMER) == "too late to cancel the reminder\n"
     assert reliamq(tmp_path, "outbox", "status", "--app", "reminders:app").stdout == "0 pending; 1 delayed; 0 parked\n"
     assert json.loads(reliamq(tmp_path, "outbox", "status", "--app", "reminders:app", "--json").stdout)["later"] == 1

@@ -2,171 +2,369 @@
 
 from __future__ import annotations
 
-import json
-import re
-import shlex
-import subprocess
+import importlib
+import sys
 import textwrap
 import tomllib
+from collections.abc import Callable, Iterator
+from datetime import UTC, datetime, timedelta
+from email.utils import format_datetime
 from pathlib import Path
+from typing import Any
 
-from sqlalchemy import text
-
-from reliamq import idempotency, outbox
-from reliamq.database import open_sync_engine
-from reliamq.settings import load_settings
-from tests.support.docs import (
-    BLOCKS,
-    COMMAND,
-    commands,
-    folder as folder,
-    python,
-    reliamq,
-    titled,
-    untitled,
-)
-
-
-def test_a_message_and_a_file_are_published_as_the_pages_say(folder: Path) -> None:
-    assert python(folder, "announce.py") == "stored\n"
-
-    (console,) = (block.text for block in BLOCKS if block.page == "reference/commands.md")
-    write, publish = COMMAND.findall(console)
-    subprocess.run(["/bin/bash", "-c", write], cwd=folder, check=True)
-    done = reliamq(folder, *shlex.split(publish)[1:])
-    assert (done.returncode, "1" in done.stdout + done.stderr) == (0, True), done
-
-
-DRIVER = """
-    from datetime import timedelta
-    import anyio
-    import shop
-    from shop import OrderCancelled, OrderPlaced, app, orders
-
-    said = []
-    shop.print = lambda line: (print(line), said.append(line))
-
-    async def main():
-        stop = anyio.Event()
-        async with app:
-            LOCK
-            await orders.publish(OrderPlaced(order=1, account="ada", amount=5))
-            await orders.publish(OrderCancelled(order=2, account="ada"))
-            for number in (3, 4):
-                await orders.publish(OrderPlaced(order=number, account="eve", amount=-1), id=f"order-{number}")
-            async with anyio.create_task_group() as tasks:
-                tasks.start_soon(app.run_worker, stop)
-                tasks.start_soon(app.run_relay, stop)
-                async with app.dead_letters() as desk:
-                    while len(said) < 6 or len(await desk.list()) < 2:
-                        await anyio.sleep(0.05)
-                stop.set()
-
-    anyio.run(main)
-"""
-PARK = """
-    import anyio
-    from pydantic import BaseModel
-    from sqlalchemy import update
-    from sqlalchemy.ext.asyncio import AsyncSession
-    from reliamq import outbox
-    from reliamq.outbox import OutboxMessage
-    from reliamq.database import now_seconds, open_engine
-    from shop import OrderPlaced, app, orders
-
-    async def main():
-        async with open_engine(app.settings.database) as engine, AsyncSession(engine) as session, session.begin():
-            for number in (5, 6):
-                outbox.add(session, orders, OrderPlaced(order=number, account="eve", amount=1), id=f"order-{number}")
-            await session.flush()
-            await session.execute(update(OutboxMessage).values(parked_at=now_seconds(), attempts=10, error="refused"))
-
-    anyio.run(main)
-"""
-
-
-def test_the_shop_does_its_work_and_what_failed_there_is_found_and_sent_again(folder: Path) -> None:
-    """With the settings of their page."""
-    keep = untitled("operations/dead-letters.md", "toml", "[outbox]").splitlines()[1]
-    settings = re.sub(r'^keep = "0s"', keep, titled("reference/settings.md", "reliamq.toml"), flags=re.M)
-    (folder / "reliamq.toml").write_text(settings)
-    lock = textwrap.indent(untitled("guides/handlers.md", "python", "async with app.lock"), " " * 12).strip()
-    (folder / "driver.py").write_text(textwrap.dedent(DRIVER.replace("LOCK", lock)))
-    (folder / "park.py").write_text(textwrap.dedent(PARK))
-
-    said = re.sub(r"mail \d+", "mail TOKEN", python(folder, "driver.py"))
-    assert sorted(said.splitlines()) == sorted(
-        [
-            *("opening", "nobody else writes it now", "OrderPlaced done, attempt 1", "order 2 is cancelled"),
-            *("OrderCancelled done, attempt 1", "mail TOKEN: ada: -5", "BalanceChanged done, attempt 1", "closing"),
-        ]
-    )
-    python(folder, "park.py")
-    for arguments in commands("operations/dead-letters.md", "reliamq"):
-        done = reliamq(folder, *arguments)
-        assert done.returncode == 0, (arguments, done.stderr)
-    left = reliamq(folder, "dead-letters", "list", "--app", "shop:app", "--json")
-    assert json.loads(left.stdout) == []
-    status = reliamq(folder, "outbox", "status", "--app", "shop:app", "--json")
-    assert [json.loads(status.stdout)[name] for name in ("parked", "waiting")] == [0, 2]  # requeued, and replayed
-
-
-def test_parts_of_programs_run(tmp_path: Path) -> None:
-    parts = [
-        "from reliamq import Backoff\n",
-        untitled("guides/retries.md", "python", "patient"),
-        titled("guides/schema-evolution.md", "before.py"),
-        "print(patient.attempts, orders.message(OrderPlaced(order=1)).type)\n",
-    ]
-
-    assert python(tmp_path, "-c", "".join(parts)) == "20 order-placed\n"
-
-
-def test_a_message_is_added_beside_rows_of_the_caller(folder: Path) -> None:
-    part = textwrap.indent(untitled("guides/publishing.md", "python", "async with session.begin()"), " " * 8)
-    program = f"""
-import anyio
+import httpx
+import pytest
+from pydantic import BaseModel
+from sqlalchemy import BigInteger, Column, Integer, MetaData, String, Table, text
 from sqlalchemy.ext.asyncio import AsyncSession
-from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
-from orders import OrderPlaced, app, orders
-from reliamq import outbox
+from sqlalchemy.orm import registry
+
+from reliamq import Backoff, Delivery, Durability, Reliamq, outbox
 from reliamq.database import open_engine
+from reliamq.settings import load_settings
+from reliamq.testing import run
+from tests.support.docs import BLOCKS, python, titled, untitled
 
-class Base(DeclarativeBase): ...
+pytestmark = pytest.mark.anyio
 
-class Order(Base):
-    __tablename__ = "orders"
-    number: Mapped[int] = mapped_column(primary_key=True)
+GUIDES = (
+    "publishing",
+    "handlers",
+    "batches",
+    "idempotency",
+    "retries",
+    "http-api",
+    "rate-limit",
+    "cron",
+    "locks",
+)
+PAGES = {f"guides/{name}.md" for name in GUIDES}
+PROGRAMS = {block.title: block.text for block in BLOCKS if block.page in PAGES and block.title.endswith(".py")}
+
+TABLES = MetaData()
+Table("accounts", TABLES, Column("name", String(50)), Column("balance", Integer))
+Table("sales", TABLES, Column("account", String(50)), Column("amount", Integer))
+Table("ledger", TABLES, Column("account", String(50)), Column("amount", Integer))
+Table("report", TABLES, Column("body", String(50)), Column("token", BigInteger))
+ORDERS = Table("orders", TABLES, Column("number", Integer, primary_key=True))
+
+Load = Callable[[str], Any]
+
+
+class Trigger(BaseModel):
+    """Starts a handler that a test adds."""
+
+
+@pytest.fixture
+def folder(tmp_path: Path) -> Path:
+    """A folder with the programs of the guides and the settings of the quickstart."""
+    for title, program in PROGRAMS.items():
+        (tmp_path / title).write_text(program)
+    (tmp_path / "reliamq.toml").write_text(titled("quickstart.md", "reliamq.toml"))
+    return tmp_path
+
+
+@pytest.fixture
+def load(folder: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Load]:
+    """Import a program of the guides. Each test gets new modules."""
+    monkeypatch.syspath_prepend(folder)
+    yield importlib.import_module
+
+    for title in PROGRAMS:
+        sys.modules.pop(title.removesuffix(".py"), None)
+
+
+async def run_snippet(page: str, beginning: str, **names: object) -> None:
+    """Run an untitled block as the body of an async function, with these global names."""
+    body = textwrap.indent(untitled(page, "python", beginning), "    ")
+    namespace: dict[str, Any] = {"outbox": outbox, **names}
+    exec(f"async def snippet():\n{body}", namespace)  # noqa: S102  # the code is from the manual
+    await namespace["snippet"]()
+
+
+async def column(app: Reliamq, query: str) -> list[Any]:
+    async with app.transaction() as session:
+        return list(await session.scalars(text(query)))
+
+
+# --- publishing ------------------------------------------------------------------------------------------------------
+
+CONSUME_BOTH = """
+import anyio
+import print_orders
 
 async def main():
-    order, placed = Order(number=1), OrderPlaced(order=1, account="ada", amount=5)
-    await app.create_tables()
-    async with open_engine(app.settings.database) as engine, AsyncSession(engine) as session:
-        async with engine.begin() as connection:
-            await connection.run_sync(Base.metadata.create_all)
-{part}
-        async with app.outbox_store() as store:
-            print((await store.status()).waiting)
+    stop = anyio.Event()
+    lines = []
+
+    def record(line):
+        print(line)
+        lines.append(line)
+        if len(lines) == 2:
+            stop.set()
+
+    print_orders.print = record
+    async with print_orders.app as app, anyio.create_task_group() as tasks:
+        tasks.start_soon(app.run_worker, stop)
+        tasks.start_soon(app.run_relay, stop)
 
 anyio.run(main)
 """
-    (folder / "add.py").write_text(program)
-
-    assert python(folder, "add.py") == "1\n"
 
 
-def test_what_a_page_sets_is_a_setting() -> None:
-    leases = tomllib.loads(untitled("guides/retries.md", "toml", "leases"))
+def test_both_ways_to_publish_reach_the_first_handler(folder: Path) -> None:
+    python(folder, "publish_order.py")
+    assert python(folder, "publish_directly.py") == "stored\n"
+
+    assert sorted(python(folder, "-c", CONSUME_BOTH).splitlines()) == ["ada pays 5", "eve pays 7"]
+
+
+async def test_a_message_commits_with_the_rows_of_the_caller(load: Load) -> None:
+    class Order: ...
+
+    registry().map_imperatively(Order, ORDERS)
+    program = load("publish_order")
+    placed = program.OrderPlaced(order=1, account="ada", amount=5)
+
+    async with run(program.app, metadata=TABLES) as stage:
+        async with open_engine(program.app.settings.database) as engine, AsyncSession(engine) as session:
+            names = {"session": session, "order": Order(), "orders": program.orders, "placed": placed}
+            await run_snippet("guides/publishing.md", "async with session.begin()", **names)
+        await stage.settled()
+
+        assert stage.published(program.orders) == [placed]
+        assert await column(program.app, "SELECT number FROM orders") == [1]
+
+
+# --- handlers --------------------------------------------------------------------------------------------------------
+
+
+async def test_dependencies_and_middleware_are_used(load: Load, capsys: pytest.CaptureFixture[str]) -> None:
+    program = load("order_mail")
+    load("order_middleware")
+
+    async with run(program.app) as stage:
+        await stage.publish(program.orders, program.OrderPlaced(order=1, account="ada", amount=5))
+        await stage.settled()
+
+    printed = capsys.readouterr().out
+    assert "to ada: we have received order 1" in printed
+    assert printed.count("OrderPlaced done, attempt 1") == 2
+
+
+async def test_each_message_type_reaches_its_handler(load: Load, capsys: pytest.CaptureFixture[str]) -> None:
+    program = load("warehouse_handlers")
+
+    async with run(program.app) as stage:
+        await stage.publish(program.orders, program.OrderPlaced(order=1))
+        await stage.publish(program.orders, program.OrderCancelled(order=1))
+        await stage.settled()
+
+    assert capsys.readouterr().out == "reserve order 1\nrelease order 1\n"
+
+
+async def test_the_lifespan_surrounds_the_application(load: Load, capsys: pytest.CaptureFixture[str]) -> None:
+    async with run(load("app_lifespan").app):
+        assert capsys.readouterr().out == "starting\n"
+
+    assert capsys.readouterr().out == "stopped\n"
+
+
+async def test_both_kinds_of_batch_write_their_rows(load: Load) -> None:
+    program = load("sales_ledger")
+
+    async with run(program.app, metadata=TABLES) as stage:
+        for amount in (5, 7):
+            await stage.publish(program.orders, program.OrderPlaced(order=amount, account="ada", amount=amount))
+        await stage.settled()
+
+        assert await column(program.app, "SELECT amount FROM sales") == [5, 7]
+        assert await column(program.app, "SELECT amount FROM ledger") == [5, 7]
+
+
+# --- idempotency and locks -------------------------------------------------------------------------------------------
+
+
+async def test_a_deposit_that_is_delivered_twice_is_credited_once(load: Load) -> None:
+    program = load("apply_deposits")
+
+    async with run(program.app, metadata=TABLES, deliver_twice=True) as stage:
+        async with program.app.transaction() as session:
+            await session.execute(text("INSERT INTO accounts VALUES ('ada', 0)"))
+        await stage.publish(program.deposits, program.Deposit(account="ada", amount=5))
+        await stage.settled()
+
+        assert await column(program.app, "SELECT balance FROM accounts") == [5]
+
+
+@pytest.mark.parametrize("beginning", ["await receipts.publish", "async with app.transaction()"])
+async def test_a_message_with_a_derived_id_takes_effect_once(load: Load, beginning: str) -> None:
+    program = load("apply_deposits")
+    app = Reliamq()
+    triggers = app.topic("triggers", Trigger)
+    receipts = app.topic("receipts", program.Deposit)
+    deposit = program.Deposit(account="ada", amount=5)
+    app.handler(receipts, group="balances", effects="transaction")(program.credit)
+
+    @app.handler(triggers, group="receipts", effects="lease")
+    async def publish_and_fail_once(trigger: Trigger, delivery: Delivery) -> None:
+        names = {"app": app, "receipts": receipts, "receipt": deposit, "delivery": delivery}
+        await run_snippet("guides/idempotency.md", beginning, **names)
+        if delivery.attempt == 1:
+            raise ConnectionError
+
+    async with run(app, metadata=TABLES) as stage:
+        async with app.transaction() as session:
+            await session.execute(text("INSERT INTO accounts VALUES ('ada', 0)"))
+        await stage.publish(triggers, Trigger())
+        await stage.advance()
+
+        assert len(stage.retried) == 1
+        assert await column(app, "SELECT balance FROM accounts") == [5]
+
+
+def test_the_lock_is_taken(folder: Path) -> None:
+    assert python(folder, "locked_report.py") == "writing the report\n"
+
+
+async def test_a_write_with_an_older_fencing_token_changes_nothing() -> None:
+    app = Reliamq()
+
+    async with run(app, metadata=TABLES):
+        async with app.transaction() as session:
+            await session.execute(
+                text("INSERT INTO report VALUES ('older holder', 0), ('newer holder', :token)"), {"token": 2**62}
+            )
+        await run_snippet("guides/locks.md", "async with app.lock", app=app, text=text, body="written")
+
+        assert await column(app, "SELECT body FROM report ORDER BY token") == ["written", "newer holder"]
+
+
+def test_the_settings_of_the_pages_exist() -> None:
+    leases = tomllib.loads(untitled("guides/idempotency.md", "toml", "leases"))
+    durability = tomllib.loads(untitled("concepts/durability.md", "toml", "durability"))
 
     assert load_settings(**leases).leases == "redis://r1"
+    assert load_settings(**durability).durability is Durability.DEVELOPMENT
 
 
-def test_postgresql_takes_what_the_outbox_page_says_of_autovacuum(postgresql_url: str) -> None:
-    with open_sync_engine(postgresql_url) as engine:
-        outbox.create_tables(engine)
-        idempotency.create_tables(engine)
-        for table in ("reliamq_outbox", "reliamq_processed"):
-            with engine.begin() as connection:
-                connection.execute(
-                    text(untitled("guides/publishing.md", "sql", "ALTER").replace("reliamq_outbox", table))
-                )
+# --- retries, rate limits and schedules ------------------------------------------------------------------------------
+
+
+async def test_a_transient_error_is_retried(load: Load, capsys: pytest.CaptureFixture[str]) -> None:
+    program = load("retry_policy")
+
+    async with run(program.app) as stage:
+        await stage.publish(program.exports, program.Export(report=1))
+        await stage.advance()
+
+    assert capsys.readouterr().out == "exported report 1 in attempt 3\n"
+
+
+async def test_a_handler_chooses_a_delay_or_a_dead_letter(load: Load, capsys: pytest.CaptureFixture[str]) -> None:
+    program = load("retry_signals")
+
+    async with run(program.app) as stage:
+        for report in (-1, 1):
+            await stage.publish(program.exports, program.Export(report=report))
+        await stage.settled()
+        program.finished_reports.add(1)
+
+        await stage.advance(minutes=9)
+        assert "archived" not in capsys.readouterr().out
+        await stage.advance(minutes=2)
+        assert "archived report 1" in capsys.readouterr().out
+        assert [(letter.group, letter.attempts) for letter in stage.dead_letters] == [("archive", 1)]
+
+
+async def test_the_policy_for_specific_exceptions_is_valid() -> None:
+    await run_snippet("guides/retries.md", "policy", Backoff=Backoff)
+
+
+async def test_the_rate_limit_spreads_the_calls(load: Load, capsys: pytest.CaptureFixture[str]) -> None:
+    program = load("send_texts")
+
+    async with run(program.app) as stage:
+        for phone in "abc":
+            await stage.publish(program.texts, program.TextMessage(phone=phone))
+        await stage.advance()
+
+        assert sorted(capsys.readouterr().out.splitlines()) == ["texting a", "texting b", "texting c"]
+        assert stage.retried == []
+
+
+async def test_the_schedule_runs_every_night(load: Load, capsys: pytest.CaptureFixture[str]) -> None:
+    async with run(load("nightly_close").app) as stage:
+        await stage.advance(hours=26)  # a day can have 25 hours
+
+    assert capsys.readouterr().out.startswith("closing ")
+
+
+# --- calling an HTTP API ---------------------------------------------------------------------------------------------
+
+
+async def test_the_test_of_the_http_guide_passes(load: Load) -> None:
+    await load("test_charge_resilient").test_every_attempt_sends_the_same_key()
+
+
+@pytest.mark.parametrize(
+    ("module", "answers", "counted", "dead_letters"),
+    [
+        ("charge_basic", [500, 201], 1, 0),
+        ("charge_resilient", [None, 503, None, 503, 201], 0, 0),
+        ("charge_resilient", [429, 401, 201], 2, 0),
+        ("charge_resilient", [402], 0, 1),
+    ],
+)
+async def test_each_answer_of_the_provider_has_the_documented_result(
+    load: Load, module: str, answers: list[int | None], counted: int, dead_letters: int
+) -> None:
+    """None stands for a connection error."""
+    program = load(module)
+    keys: list[str] = []
+
+    def provider(request: httpx.Request) -> httpx.Response:
+        status = answers[len(keys)]
+        keys.append(request.headers["Idempotency-Key"])
+        if status is None:
+            raise httpx.ConnectError("refused")
+        return httpx.Response(status)
+
+    client = httpx.AsyncClient(transport=httpx.MockTransport(provider), base_url="https://mock")
+    async with client, run(program.app, deliver_twice=True) as stage:
+        stage.replace(httpx.AsyncClient, client)
+        await stage.publish(program.charges, program.Charge(account="ada", cents=500), id="charge-1")
+        await stage.advance()
+
+        assert keys == ["charge-1"] * len(answers)
+        assert (len(stage.retried), len(stage.dead_letters)) == (counted, dead_letters)
+
+
+async def test_a_worker_opens_the_shared_client_and_closes_it(load: Load) -> None:
+    program = load("charge_basic")
+    triggers = program.app.topic("triggers", Trigger)
+    clients: list[httpx.AsyncClient] = []
+
+    @program.app.handler(triggers, group="probe", effects="repeatable")
+    async def remember(trigger: Trigger, client: httpx.AsyncClient) -> None:  # makes no request
+        clients.append(client)
+
+    async with run(program.app) as stage:
+        await stage.publish(triggers, Trigger())
+        await stage.settled()
+        assert [client.is_closed for client in clients] == [False]
+
+    assert clients[0].is_closed
+
+
+def test_retry_after_is_read_as_seconds_or_as_a_date(load: Load) -> None:
+    retry_delay = load("charge_resilient").retry_delay
+
+    def seconds(value: str) -> Any:
+        return retry_delay(httpx.Response(429, headers={"Retry-After": value})).total_seconds()
+
+    tomorrow = format_datetime(datetime.now(UTC) + timedelta(days=1), usegmt=True)
+    assert seconds(tomorrow) == pytest.approx(86_400, rel=0.01)
+    assert seconds("120") == 120
+    assert seconds("Wed, 21 Oct 2015 07:28:00 GMT") == 0
+    assert [seconds(malformed) for malformed in ("", "soon", "-5")] == [10, 10, 10]
