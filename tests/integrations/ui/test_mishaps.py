@@ -171,7 +171,7 @@ async def test_ctrl_c_in_the_middle_of_a_replay_ends_it_and_loses_nothing(shop: 
     )
 
 
-SHOP_MODULE = """
+ORDERS_MODULE = """
 from pydantic import BaseModel
 from reliamq import Reliamq
 
@@ -196,7 +196,7 @@ anyio.run(visit)
 
 
 def test_the_program_of_the_manual_serves_the_page_below_its_path(tmp_path: Path) -> None:
-    (tmp_path / "shop.py").write_text(SHOP_MODULE)
+    (tmp_path / "orders.py").write_text(ORDERS_MODULE)
     (tmp_path / "operating.py").write_text(titled("operations/dashboard.md", "operating.py"))
 
     assert "<code>accounting</code>" in python(tmp_path, "-c", VISIT, RELIAMQ_BROKER="embedded:///broker.db")

@@ -142,6 +142,7 @@ def test_the_commands_for_dead_letters_and_recovery_send_messages_again(shop: Pa
 
 
 def test_the_programs_replay_and_erase_only_the_selected_dead_letters(shop: Path) -> None:
+    (shop / "orders.py").write_text("from shop import app")
     python(shop, "-c", CREATE_FAILURES)
 
     assert python(shop, "-c", titled("operations/dead-letters.md", "replay_timeouts.py")) == "1 replayed\n"
