@@ -43,6 +43,7 @@ class Reloader:
     def __init__(self, command: Sequence[str], listener: socket.socket | None) -> None:
         self._command = command
         self._listener = listener
+        self._roots = source_roots()
         self._password = secrets.token_urlsafe(12)
         self._initial_env_file = _read_env_file()
         self._backoff = RetryDelay(**RESTART_BACKOFF)
@@ -61,9 +62,8 @@ class Reloader:
         for number in (signal.SIGTERM, signal.SIGINT):
             signal.signal(number, self._on_signal)
 
-        roots = source_roots()
-        with closing(Watcher(roots)) as watcher:
-            print_notice(f"watching {', '.join(map(str, roots))} for changes; press Ctrl-C to stop")
+        with closing(Watcher(self._roots)) as watcher:
+            print_notice(f"watching {', '.join(map(str, self._roots))} for changes; press Ctrl-C to stop")
 
             while self._child is not None or not (self._signals_received or self._is_refused):
                 if self._child is not None:
@@ -102,7 +102,7 @@ class Reloader:
     def _reload(self, changed: Collection[Path]) -> None:
         if not self._changed:
             others = f" and {len(changed) - 1} more" if len(changed) > 1 else ""
-            print_notice(f"{visible(os.path.relpath(min(changed)))}{others} changed; reloading")
+            print_notice(f"{visible(os.path.relpath(min(changed), self._roots[0]))}{others} changed; reloading")
 
         self._changed.update(changed)
         self._start_at = 0.0

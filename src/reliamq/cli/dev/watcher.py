@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import sys
 import sysconfig
+import time
 from collections.abc import Generator, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -26,9 +27,11 @@ IGNORED_DIRECTORIES = ("__pycache__", "node_modules", "site-packages", "dist-pac
 ENVIRONMENT_MARKERS = ("pyvenv.cfg", "conda-meta")
 POLL_MILLISECONDS = 100
 DEBOUNCE_MILLISECONDS = 300
+COMPARE_SECONDS = 1.5
+"""How long files are compared after an event. Where watchfiles polls, it misses a second edit in the same second."""
 
 Events = Generator[set[tuple[watchfiles.Change, str]], None, None]
-Version = tuple[int, int]  # modification time, size
+Version = tuple[int, int, int]  # modification time, status change time, size
 
 
 def source_roots() -> list[Path]:
@@ -54,12 +57,19 @@ class Watcher:
         self._force_polling: bool | None = None
         self._directories: set[Path] = set()
         self._files: dict[Path, Version] = {}
+        self._compare_until = 0.0
         self._refresh()
 
     def poll(self) -> set[Path]:
         """Wait for about a tenth of a second, and return the files that were changed, created or deleted."""
-        paths = {Path(path) for _, path in next(self._events or iter([set()]))}
-        if not any(_is_source(path.name) or path in self._directories or path.is_dir() for path in paths):
+        if self._events is None:  # every directory was deleted
+            time.sleep(POLL_MILLISECONDS / 1000)
+            return set()
+
+        paths = {Path(path) for _, path in next(self._events)}
+        if any(_is_source(path.name) or path in self._directories or os.path.isdir(path) for path in paths):
+            self._compare_until = time.monotonic() + COMPARE_SECONDS
+        elif time.monotonic() > self._compare_until:
             return set()
 
         # Comparing also finds the files in a directory that was created, moved or deleted
@@ -133,7 +143,7 @@ def _scan(roots: Sequence[Path]) -> tuple[set[Path], dict[Path, Version]]:
             for name in filter(_is_source, names):
                 with suppress(OSError):  # just deleted, or a broken link
                     status = (directory / name).stat()
-                    files[directory / name] = (status.st_mtime_ns, status.st_size)
+                    files[directory / name] = (status.st_mtime_ns, status.st_ctime_ns, status.st_size)
 
     return directories, files
 

@@ -9,6 +9,7 @@ from argparse import REMAINDER, ArgumentParser, RawDescriptionHelpFormatter
 from collections.abc import Sequence
 from contextvars import copy_context
 from functools import partial
+from importlib import import_module
 from typing import Any
 
 import typer.main
@@ -24,7 +25,7 @@ __all__ = ["Command"]
 
 APPLICATION = "reliamq.django.entry:app"
 AS_WORKER = "--as-worker"
-"""Makes `manage.py reliamq run` act as a worker process. The worker's arguments follow this flag."""
+"""Makes `manage.py reliamq run` or `dev` act as a worker process. The worker's arguments follow this flag."""
 
 
 class _HelpFormatter(DjangoHelpFormatter, RawDescriptionHelpFormatter):
@@ -45,7 +46,8 @@ class Command(BaseCommand):
 
     def run_from_argv(self, argv: list[str]) -> None:
         if AS_WORKER in argv:
-            _run_worker(argv[argv.index(AS_WORKER) + 1 :])
+            name = self.create_parser(*argv[:2]).parse_args(argv[2:]).name
+            _run_worker(name, argv[argv.index(AS_WORKER) + 1 :])
             return
 
         context = copy_context()
@@ -92,11 +94,11 @@ def _script_arguments(argv: Sequence[str]) -> list[str] | None:
     return None if script is None else [script]
 
 
-def _run_worker(arguments: Sequence[str]) -> None:
-    from reliamq.cli import worker_process
+def _run_worker(name: str, arguments: Sequence[str]) -> None:
+    module = import_module("reliamq.cli.dev.process" if name == "dev" else "reliamq.cli.worker_process")
 
     program = typer.Typer(add_completion=False)
-    program.command()(worker_process.main)
+    program.command()(module.main)
     program(arguments)
 
 

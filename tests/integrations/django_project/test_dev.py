@@ -1,0 +1,53 @@
+"""`manage.py reliamq dev`, as a real process."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests.integrations.cli import RELIAMQ
+from tests.integrations.django_project.project import Project
+from tests.integrations.django_project.test_startup import ADD
+from tests.support.dev_command import READY, WAITING, replace_in, running_dev, wait_until
+
+
+@pytest.mark.timeout(300)
+def test_manage_py_reloads_and_survives_a_syntax_error(project: Project) -> None:
+    handlers = project.folder / "shop" / "handlers.py"
+    setup = "print('set up in', os.getpid(), flush=True)"
+    replace_in(project.folder / "manage.py", "    execute_from", f"    {setup}\n    execute_from")
+    project.manage("migrate")
+    project.manage("shell", "-c", ADD)
+
+    command = [project.python, project.folder / "manage.py", "reliamq", "dev", "--port", "0"]
+    with running_dev(command, project.folder, project.environment) as dev:
+        wait_until(lambda: dev.lines("handled"))
+        assert f"set up in {dev.child().pid}" in dev.output
+
+        replace_in(handlers, "+ placed.amount", "+ 100 placed.amount")
+        dev.wait_for(WAITING)
+        assert re.search(r'handlers\.py", line \d+\n(.*\n)+SyntaxError', dev.output)
+
+        replace_in(handlers, "100 placed", "100 * placed")
+        project.manage("shell", "-c", ADD)
+        wait_until(lambda: len(dev.lines("handled")) == 2)
+        assert dev.stop() == 0
+
+    assert project.rows("SELECT charged FROM shop_account") == [(505,)]
+
+
+@pytest.mark.slow
+def test_without_manage_py_the_command_also_survives_a_syntax_error_at_the_start(project: Project) -> None:
+    handlers = project.folder / "shop" / "handlers.py"
+    project.manage("migrate")
+    replace_in(handlers, "def charge(", "def charge((")
+
+    command = [*RELIAMQ, "dev", "reliamq.django.entry:app", "--no-ui"]
+    with running_dev(command, project.folder, project.environment) as dev:
+        dev.wait_for(WAITING)
+        assert re.search(r"SyntaxError.*handlers\.py:\d+", dev.output)
+
+        replace_in(handlers, "def charge((", "def charge(")
+        dev.wait_for(READY)
+        assert dev.stop() == 0
