@@ -43,7 +43,7 @@ def match_lines(expected: Sequence[str], actual: Sequence[str]) -> int | None:
     `...` matches any text, and differences in white space are ignored.
     """
     position = 0
-    for line in expected:
+    for line in filter(str.strip, expected):
         parts = [r"\s+".join(map(re.escape, part.split())) for part in line.split("...")]
         pattern = re.compile(".*".join(parts))
         matching = (number for number in range(position, len(actual)) if pattern.fullmatch(actual[number].strip()))
