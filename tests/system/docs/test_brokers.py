@@ -5,10 +5,9 @@ from __future__ import annotations
 import re
 import subprocess
 import tomllib
-from pathlib import Path
 
 import pytest
-from pydantic import BaseModel, SecretStr
+from pydantic import BaseModel
 
 from reliamq.backends import open_backend
 from reliamq_kafka.settings import KafkaSettings
@@ -32,23 +31,31 @@ def documented_fields(kind: type[BaseModel]) -> dict:
     return {"partitions" if name in ("lanes", "shares") else name: field for name, field in kind.model_fields.items()}
 
 
-@pytest.mark.parametrize(
-    ("page", "kind"), [("brokers/nats.md", NatsSettings), ("brokers/postgresql.md", PostgresqlSettings)]
-)
-def test_the_pages_of_a_log_broker_name_its_settings_and_a_url_that_is_accepted(page: str, kind: type) -> None:
-    pages = (DOCS / page).read_text("utf-8") + (DOCS / "brokers/index.md").read_text("utf-8")
-    in_the_url = {"servers", "tls", "username", "password", "token"}
-
-    assert {name for name in documented_fields(kind) if f"`{name}`" not in pages} <= in_the_url
-    assert open_backend(tomllib.loads(titled(page, "reliamq.toml"))["broker"]).name == Path(page).stem
-
-
 BROKERS = {
     "brokers/kafka.md": KafkaSettings,
     "brokers/rabbitmq.md": RabbitmqSettings,
     "brokers/redis.md": RedisSettings,
+    "brokers/nats.md": NatsSettings,
+    "brokers/postgresql.md": PostgresqlSettings,
 }
 OF_THE_URL = {"servers", "tls", "virtual_host", "deployment", "primary"}
+SECTIONS = [
+    "Connect",
+    "Settings",
+    "Authentication and TLS",
+    "Permissions",
+    "Durability",
+    "Failover",
+    "Common problems",
+    "External topics",
+    "Limits",
+    "How it works",
+]
+
+
+@pytest.mark.parametrize("page", BROKERS)
+def test_every_broker_page_has_the_same_sections(page: str) -> None:
+    assert re.findall(r"^## (.+)", (DOCS / page).read_text("utf-8"), re.M) == SECTIONS
 
 
 @pytest.mark.parametrize("page", BROKERS)
@@ -64,8 +71,9 @@ def test_a_brokers_page_has_its_settings_with_their_defaults_and_urls_that_are_a
 
     assert set(shown) == set(fields) - OF_THE_URL
     for name, default in shown.items():
-        if isinstance(fields[name].default, int | float | str) and not isinstance(fields[name].default, SecretStr):
-            assert default == f"{fields[name].default:g}" if default[0].isdigit() else fields[name].default, name
+        actual = fields[name].default
+        if isinstance(actual, int | float | str):
+            assert default == (actual if isinstance(actual, str) else f"{actual:g}"), name
     urls = [tomllib.loads(titled(page, "reliamq.toml"))["broker"]]
     urls += [words[1].partition("=")[2] for words in commands(page) if words[0] == "export"]
     for url in urls:
@@ -82,14 +90,13 @@ def test_the_rights_that_the_pages_name_are_those_that_are_tried_on_the_brokers(
     named = {
         (right, f"{'group' if 'group' in kind else 'topic'} {name or 'TOPIC'}".replace("GROUP@", "mail@"))
         for places, rights in rows
-        for kind, name in re.findall(r"(its topics|topics?|groups?|(?<=,)) ?(?:`([^`]+)`)?", places)
+        for kind, name in re.findall(r"(Your topics|topics?|groups?|(?<=,)) ?(?:`([^`]+)`)?", places)
         for right in re.findall(r"\w+", rights)
     }
     assert {right for role in ROLES.values() for right in role} <= named
 
-    patterns = re.findall(r"(configure|write|read) +(.+)", titled("brokers/rabbitmq.md", "rights"))
+    patterns = re.findall(r"(configure|write|read) +(.+)", titled("brokers/rabbitmq.md", "permissions"))
     shown = [dict(patterns[first : first + 3]) for first in (0, 3, 6)]
-    shown[0] = dict.fromkeys(shown[0], shown[0]["configure"])  # where it says "the same"
     assert shown == [DECLARES, PUBLISHES, WORKS]
 
 
