@@ -54,6 +54,6 @@ async def test_the_subscription_on_the_authors_page_tells_its_client_each_settle
 def test_the_authors_page_has_a_row_for_every_promise_that_the_kit_tests() -> None:
     tests = [one for name, one in vars(conformance).items() if name.startswith("test_")]
     tested = {number for one in tests for mark in one.pytestmark if mark.name == "promise" for number in mark.args}
-    rows = re.findall(r"^\| ([PSC]\d.*?) \|", (DOCS / "internals/writing-a-backend.md").read_text("utf-8"), re.M)
+    table = (DOCS / "internals/writing-a-backend.md").read_text("utf-8").partition("| Promise |")[2]
 
-    assert set(", ".join(rows).split(", ")) == tested
+    assert set(re.findall(r"\[([PSC]\d+)\]", table)) == tested
