@@ -52,12 +52,12 @@ class Bar:
 
     @property
     def verdict(self) -> str:
-        """A bar holds only if every one of its cases was measured."""
+        """A target is met only if all its cases were measured."""
         medians = self.medians
         short = [case for case, median in medians.items() if not self.compare(median, self.cases[case][1])]
         if short:
-            return "**does not hold**" + (f": {', '.join(short)}" if len(short) < len(self.cases) else "")
-        return "holds" if len(medians) == len(self.cases) else "not measured in full" if medians else "not measured"
+            return "**not met**" + (f": {', '.join(short)}" if len(short) < len(self.cases) else "")
+        return "met" if len(medians) == len(self.cases) else "not measured in full" if medians else "not measured"
 
 
 def bars(results: Results) -> list[Bar]:
@@ -71,19 +71,19 @@ def _beside_others(results: Results) -> Iterator[Bar]:
     def everywhere(work: str, limit: float) -> dict[str, tuple[list[float], float]]:
         return cases(work, "FastStream", **dict.fromkeys(WITH_FASTSTREAM, limit))
 
-    yield Bar("publish, of the bare client", operator.ge, cases("publish", "bare", kafka=1, rabbitmq=1.2, redis=1.5))
-    yield Bar("publish, of FastStream", operator.ge, everywhere("publish", 1.5))
-    yield Bar("consume, of the bare client", operator.ge, cases("consume", "bare", kafka=0.7, rabbitmq=1, redis=0.7))
-    yield Bar("consume, of FastStream's safe setting", operator.ge, everywhere("consume", 10))
-    yield Bar("consume, of its unsafe setting", operator.gt, cases("consume", "FastStream, unsafe", kafka=1))
+    yield Bar("publish vs. bare client", operator.ge, cases("publish", "bare", kafka=1, rabbitmq=1.2, redis=1.5))
+    yield Bar("publish vs. FastStream", operator.ge, everywhere("publish", 1.5))
+    yield Bar("consume vs. bare client", operator.ge, cases("consume", "bare", kafka=0.7, rabbitmq=1, redis=0.7))
+    yield Bar("consume vs. FastStream's safe setting", operator.ge, everywhere("consume", 10))
+    yield Bar("consume vs. FastStream's default", operator.gt, cases("consume", "FastStream, unsafe", kafka=1))
 
 
 def _of_the_core(results: Results) -> Iterator[Bar]:
     core = results["core"].figures
     publish = {"": (core.get("publish: µs, times model_dump_json", []), 6)}
     consume = {kind: (core.get(f"consume, {kind}: µs, times model_validate_json", []), 8) for kind in EFFECTS}
-    yield Bar("the core's time to publish, of `model_dump_json`", operator.le, publish)
-    yield Bar("the core's time to consume, of `model_validate_json`", operator.le, consume)
+    yield Bar("core time to publish vs. `model_dump_json`", operator.le, publish)
+    yield Bar("core time to consume vs. `model_validate_json`", operator.le, consume)
 
 
 def _of_whole_ways(results: Results) -> Iterator[Bar]:
@@ -91,8 +91,8 @@ def _of_whole_ways(results: Results) -> Iterator[Bar]:
     batches = {
         how: (transactions.get(f"batch=Batch(), {how}: times by hand", []), 5) for how in ("a call each", "a list")
     }
-    yield Bar('`effects="transaction"` in batches, of one commit a message by hand', operator.ge, batches)
-    yield Bar("the pipeline on SQLite, of `sqlite3` with one commit an order", operator.ge, {"": (plain, 0.5)})
+    yield Bar('`effects="transaction"` in batches vs. one commit per message by hand', operator.ge, batches)
+    yield Bar("pipeline on SQLite vs. `sqlite3` with one commit per order", operator.ge, {"": (plain, 0.5)})
     latency, limits = results["latency"].figures, {"embedded": 10, "Redis": 10, "Kafka": 20, "RabbitMQ": 20}
     idle = {title: (latency.get(f"{title}: {IDLE}", []), limit) for title, limit in limits.items()}
     yield Bar("commit to effect when idle, ms", operator.lt, idle)
@@ -107,6 +107,6 @@ def _of_backlogs(results: Results) -> Iterator[Bar]:
         ratios = {title: figures.ratios(f"{title}: {what}, large", f"{title}: {what}, small") for title in reached}
         return {title: (ratios.get(title, []), limit) for title in TITLES.values()}
 
-    yield Bar("publish with a backlog of a million, of ten thousand", operator.ge, cases("publish", 0.8))
-    yield Bar("consume, the same", operator.ge, cases("consume", 0.8))
-    yield Bar("memory, the same", operator.le, cases("MiB", 1.2))
+    yield Bar("publish, backlog of a million vs. ten thousand", operator.ge, cases("publish", 0.8))
+    yield Bar("consume, backlog of a million vs. ten thousand", operator.ge, cases("consume", 0.8))
+    yield Bar("memory, backlog of a million vs. ten thousand", operator.le, cases("MiB", 1.2))

@@ -1,8 +1,8 @@
 """What reliamq's core costs for each message, as a multiple of what pydantic costs for the same model.
 
-Broker, store of leases and guard of transactions answer at once with objects that were made before, so only the core
-and the event loop work.  256 callers publish a model of four fields, and a worker with the default settings consumes
-it, over 1,000 keys.  Processor time is taken in turns with pydantic's, and callgrind counts the instructions.
+The broker, the lease store and the transaction guard are stubs that immediately return prebuilt objects, so only the
+core and the event loop do any work. 256 callers publish a model with four fields, and a worker with default settings
+consumes it, across 1,000 keys. CPU time is measured alternately with pydantic's, and callgrind counts the instructions.
 
     python -m benchmarks.core [--quick]
 """

@@ -1,11 +1,11 @@
 """From the commit of an order to the commit of its effect, on each broker: ``python -m benchmarks.latency [BROKER…]``.
 
 One process with default settings places orders through the outbox, relays them, and handles them with
-``effects="transaction"``; the database is SQLite beside the embedded broker, and else PostgreSQL, and every commit
-waits for the disk.  Idle, orders are at least a tenth of a second apart, and the time runs from the return of the
-order's commit until the handler starts, and until the commit of its effect returns.  At half of the rate that the same
-pipeline reaches, orders are due on a fixed schedule, and the time runs from when an order was due until its effect is
-committed, so that no stall is hidden.
+``effects="transaction"``. The database is SQLite with the embedded broker and PostgreSQL otherwise, and every commit
+waits for the disk. For the idle latency, orders are at least a tenth of a second apart. It is measured from the return
+of the order's commit until the handler starts, and until the commit of its effect returns. For the latency under load,
+orders are due on a fixed schedule, at half of the same pipeline's maximum rate. It is measured from the time an order
+was due until its effect is committed, so that no stall is hidden.
 """
 
 from __future__ import annotations

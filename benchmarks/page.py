@@ -13,24 +13,26 @@ from benchmarks.figures import CPU, OURS, Figures, rounded, spread
 from benchmarks.results import Result, Results
 
 PAGE, PICTURE, COLUMNS = "about/performance.md", "pictures/performance.svg", 100
-INTRODUCTION = """`make bench` wrote this page on {days}, on {machines}, shared by clients and servers, with Python
-{pythons}. Contestants take turns, and ratios are taken within a round: they say more than rates do. A figure is the
-median of the rounds, with the lowest and the highest in brackets. The event loop is asyncio's; only the commands in the
-pipeline take uvloop, as they do wherever it is installed."""
-MACHINE = """Rates and milliseconds change severalfold with what else runs on the machine's host. To compare your own
-machine: `model_dump_json` of a model of four fields took {microseconds} µs in this run."""
+INTRODUCTION = """`make bench` generated this page on {days}, with Python {pythons}. Clients and servers shared one
+machine: {machines}. The libraries run alternately, and ratios are computed within each round, so ratios are more
+meaningful than absolute rates. Each figure is the median of all rounds, with the minimum and maximum in parentheses.
+The event loop is asyncio's. Only the commands in the pipeline benchmark use uvloop, as they do wherever it is
+installed."""
+MACHINE = """Rates and latencies vary severalfold with other load on the host. To compare your own machine:
+`model_dump_json` of a model with four fields took {microseconds} µs in this run."""
 CONTEST = """256 callers publish a model of 250 bytes, and each waits for its confirmation. One worker with default
-settings and `effects="repeatable"` consumes it. The *bare client* writes the same bytes and headers, ready-made, just
-as safely; on SQLite and PostgreSQL its callers share a commit. It acknowledges in batches, after it has read them, and
-decodes nothing. The *second* one validates the model, which every handler needs; to publish on Redis, it lets all
-callers share one pipeline and one `WAIT`. FastStream has its safest setting, which on Redis waits for no replica.
-On RabbitMQ everybody has one queue; reliamq has four by default. The others publish straight to their queue. reliamq
-publishes through the exchanges that bring a message to every group, and the nodes' routing then limits its rate."""
+settings and `effects="repeatable"` consumes the messages. The *bare client* writes the same bytes and headers, already
+serialized, with the same durability; on SQLite and PostgreSQL, its callers share a commit. It acknowledges in batches
+after reading, and decodes nothing. The *second baseline* also validates the model, as every handler must; when
+publishing to Redis, all its callers share one pipeline and one `WAIT`. FastStream uses its safest setting, which on
+Redis waits for no replica. On RabbitMQ, every library uses one queue, although reliamq's default is four. The other
+libraries publish directly to their queue. reliamq publishes through the exchanges that deliver a message to every
+group, so routing on the nodes limits its rate."""
 LATENCY = {
     "idle, to the handler, ms": "idle, median from commit to the handler's start, ms",
     "idle, to the effect, ms": IDLE,
-    "highest rate a second": "highest rate, orders a second",
-    "99 % at half of it, ms": "at half of that rate, 99th percentile to the committed effect, ms",
+    "maximum rate per second": "highest rate, orders a second",
+    "p99 at half that rate, ms": "at half of that rate, 99th percentile to the committed effect, ms",
 }
 """The labels of the part ``latency``, by the heads of their columns."""
 
@@ -55,7 +57,7 @@ def _head(results: Results) -> Iterator[str]:
     if dumps := results["core"].values.get("model_dump_json: µs"):
         yield _prose(MACHINE.format(microseconds=_median(dumps)))
     rows = [(bar.what, bar.limits, bar.measured, bar.verdict) for bar in bars(results)]
-    yield _table(("what we ask of reliamq", "bar", "measured", "verdict"), rows)
+    yield _table(("measurement", "target", "measured", "result"), rows)
 
 
 def _brokers(results: Results) -> Iterator[str]:
@@ -63,7 +65,7 @@ def _brokers(results: Results) -> Iterator[str]:
     yield f"![Rates of reliamq, bare client and FastStream on each broker](../{PICTURE})"
     yield _prose(CONTEST)
     rows = [row for part, title in TITLES.items() for row in _contest_rows(title, results[part].figures)]
-    head = ("", "reliamq, a second", "of the bare client", "of the second one", "of FastStream")
+    head = ("", "reliamq, per second", "vs. bare client", "vs. second baseline", "vs. FastStream")
     yield _table(head, sorted(rows, key=lambda row: row[0].startswith("consume")))
 
 
@@ -73,7 +75,7 @@ def _contest_rows(title: str, figures: Figures) -> Iterator[Sequence[str]]:
         second = "bare, validating" if work == "consume" else "bare, gathering"
         others = ("bare", second, "FastStream", "FastStream, unsafe")
         *ratios, peer, unsafe = (spread(figures.ratios(label, f"{work}: {other}")) for other in others)
-        peer += "" if unsafe == "–" else f"; of its unsafe default {unsafe}"
+        peer += "" if unsafe == "–" else f"; vs. its unsafe default {unsafe}"
         yield f"{work}, {title}{variant}", spread(figures[label]), *ratios, peer
 
 
@@ -85,7 +87,7 @@ def _other_work(results: Results) -> Iterator[str]:
         *_transactions(results["transactions"].figures),
         _pipeline(results["pipeline"].figures),
     ]
-    yield _table(("", "reliamq, a second", "as a multiple of"), rows)
+    yield _table(("", "reliamq, per second", "relative to"), rows)
     parts = [part for part in ("relay", "tasks", "transactions", "pipeline") if part in results]
     yield "\n".join(_prose(f"- **{part.title()}.** {results[part].method}", indent="  ") for part in parts)
 
@@ -93,7 +95,7 @@ def _other_work(results: Results) -> Iterator[str]:
 def _beside(what: str, figures: Figures, work: str) -> Sequence[str]:
     others = [label.partition(": ")[2] for label in figures if not label.endswith((CPU, OURS))]
     ratios = [
-        f"{'a bare one' if other == 'bare' else other}: {spread(figures.beside(work, other))}" for other in others
+        f"{'bare relay' if other == 'bare' else other}: {spread(figures.beside(work, other))}" for other in others
     ]
     return what, spread(figures.get(f"{work}: {OURS}", [])), "<br>".join(ratios)
 
@@ -124,14 +126,14 @@ def _latency(results: Results) -> Iterator[str]:
     rows = [
         (one, *(spread(figures.get(f"{one}: {label}", [])) for label in LATENCY.values())) for one in TITLES.values()
     ]
-    yield from _section("From a commit to its effect", results["latency"], _table(("", *LATENCY), rows))
+    yield from _section("End-to-end latency", results["latency"], _table(("", *LATENCY), rows))
 
 
 def _backlogs(results: Results) -> Iterator[str]:
     figures = results["million"].figures
     rows = [_backlog_row(title, figures) for title in TITLES.values() if f"{title}: backlog" in figures]
-    head = ("", "backlog", "publish, a second", "consume, a second", "memory, MiB")
-    yield from _section("From ten thousand messages to a million", results["million"], _table(head, rows))
+    head = ("", "backlog", "publish, per second", "consume, per second", "memory, MiB")
+    yield from _section("Large backlogs", results["million"], _table(head, rows))
 
 
 def _backlog_row(title: str, figures: Figures) -> Sequence[str]:
@@ -144,8 +146,8 @@ def _backlog_row(title: str, figures: Figures) -> Sequence[str]:
 
 def _core(results: Results) -> Iterator[str]:
     rows = [row for part, result in results.items() if part.startswith("core") for row in _core_rows(result)]
-    head = ("a message costs", "publish", *(f"consume, {kind}" for kind in EFFECTS))
-    yield from _section("The core's own cost", results["core"], _table(head, rows))
+    head = ("cost per message", "publish", *(f"consume, {kind}" for kind in EFFECTS))
+    yield from _section("Overhead of the core", results["core"], _table(head, rows))
     if "switches" in results:
         yield _prose(results["switches"].method)
         yield _switches(results["switches"].figures)
@@ -167,7 +169,7 @@ def _switches(figures: Figures) -> str:
     rows = [
         (one, *(spread(figures.ratios(f"{work}: {one}", f"{work}: {plain}")) for work in works)) for one in switches
     ]
-    return _table(("the speed with", *works), rows)
+    return _table(("relative throughput with", *works), rows)
 
 
 def _versions(results: Results) -> Iterator[str]:
@@ -182,7 +184,7 @@ def _versions(results: Results) -> Iterator[str]:
 
 
 def _section(title: str, result: Result, table: str) -> Sequence[str]:
-    return (f"## {title}", _prose(result.method), table) if result.values else (f"## {title}", "It was not measured.")
+    return (f"## {title}", _prose(result.method), table) if result.values else (f"## {title}", "Not measured.")
 
 
 def _prose(text: str, indent: str = "") -> str:

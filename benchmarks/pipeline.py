@@ -1,9 +1,9 @@
 """The quickstart's pipeline on SQLite (order, outbox, relay, worker, effect) beside the same statements in plain SQL.
 
-One process commits one order after another, `reliamq relay` and `reliamq run` are processes of their own, and the time
-runs from the first order to the last effect.  The plain programs insert the order and its outbox row, move that row to
-a table of messages, and insert the processed id and the effect, in one connection with WAL and `synchronous=FULL`.
-They commit once for each order, or once for each of these three steps, and take turns with the pipeline.
+One process commits orders sequentially, while `reliamq relay` and `reliamq run` run as separate processes. The time
+runs from the first order to the last effect. The baselines insert the order and its outbox row, move that row to a
+table of messages, and insert the processed id and the effect, on one connection with WAL and `synchronous=FULL`. They
+commit once per order, or once for each of these three steps, and alternate with the pipeline.
 
     python -m benchmarks.pipeline [--quick]
 """

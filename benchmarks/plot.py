@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from benchmarks.figures import OURS, Figures
 
 WIDTH, LEFT, PANEL, GAP, TOP, ROW = 850, 96, 330, 56, 62, 44
-CAPTION = "messages a second, on a logarithmic axis: the median, and a line from the lowest to the highest"
+CAPTION = "messages per second, on a logarithmic axis: the median, and a line from minimum to maximum"
 MARKS = {
     OURS: ("reliamq", "#0072b2", "M-5 0a5 5 0 1 0 10 0a5 5 0 1 0 -10 0"),
     "bare": ("bare client", "#555555", "M-4 -4h8v8h-8z"),

@@ -1,7 +1,7 @@
 """The outbox relay from PostgreSQL to Kafka, beside a relay written by hand, faststream-outbox and omni-box.
 
-The time runs until no row waits.  Two of reliamq's relays run in one process, and so do two bare ones, which lock
-2,000 rows, send them with the same headers, and delete them.  Only reliamq and omni-box keep the order of each key.
+The time runs until the outbox is empty. Two reliamq relays run in one process, and so do two bare relays, which lock
+2,000 rows, send them with the same headers, and delete them. Only reliamq and omni-box preserve per-key order.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """What uvloop, metrics and traces change, on the embedded broker and on Redis.
 
-uvloop, ``--metrics`` and traces that are sampled at 1 % each run in a process of their own, in turns with one that
-has none of them.  The handler does nothing, so a real application notices less.
+uvloop, ``--metrics`` and traces sampled at 1% each run in a separate process, alternating with a process that uses none
+of them. The handler does nothing, so the effect on a real application is smaller.
 """
 
 from __future__ import annotations

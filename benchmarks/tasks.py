@@ -1,6 +1,6 @@
 """Tasks on Redis: one process of reliamq beside one of Celery and one of dramatiq.
 
-One process works off tasks that only validate an order, and acknowledges them late.
+One process runs tasks that only validate an order, and acknowledges each task after it has run.
 """
 
 from __future__ import annotations

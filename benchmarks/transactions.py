@@ -1,8 +1,9 @@
 """``effects="transaction"`` on PostgreSQL, beside one commit for each message by hand.
 
-Each message inserts its id and one row, through SQLAlchemy's async session and asyncpg, on a server that waits for its
-disk.  By hand, the models are in memory already, and one task commits each, or 16 tasks do.  reliamq consumes a backlog
-from the embedded broker, with its default settings, and its time runs until the last commit.
+Each message inserts its id and one row, through SQLAlchemy's async session and asyncpg, on a server with `fsync` on. In
+the baselines without reliamq ("by hand"), the models are already in memory, and either one task or 16 tasks commit once
+per message. reliamq consumes a backlog from the embedded broker with its default settings, and the time runs until the
+last commit.
 
     python -m benchmarks.transactions [--quick]
 """

@@ -43,18 +43,18 @@ def test_a_bar_is_judged_by_the_median_of_the_ratios_within_rounds(tmp_path: Pat
 
     text = written(tmp_path, kafka=behind_in_two_rounds, rabbitmq=fast, redis=fast)
 
-    assert verdict(text, "publish, of the bare client") == "**does not hold**: Kafka"
+    assert verdict(text, "publish vs. bare client") == "**not met**: Kafka"
 
 
 def test_a_bar_holds_only_when_all_its_parts_are_there_and_earlier_parts_stay(tmp_path: Path) -> None:
     fast = published([200], [100])
 
-    assert verdict(written(tmp_path, kafka=fast, redis=fast), "publish, of the bare client") == "not measured in full"
-    assert verdict(written(tmp_path, rabbitmq=fast), "publish, of the bare client") == "holds"
+    assert verdict(written(tmp_path, kafka=fast, redis=fast), "publish vs. bare client") == "not measured in full"
+    assert verdict(written(tmp_path, rabbitmq=fast), "publish vs. bare client") == "met"
 
 
 def test_a_backlog_that_stayed_below_a_million_does_not_count_as_one(tmp_path: Path) -> None:
-    assert verdict(written(tmp_path, million=backlogs()), "memory") == "holds"
+    assert verdict(written(tmp_path, million=backlogs()), "memory") == "met"
     assert verdict(written(tmp_path, million=backlogs(NATS=400_000)), "memory") == "not measured in full"
 
 
