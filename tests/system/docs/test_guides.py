@@ -341,15 +341,15 @@ async def test_each_answer_of_the_provider_has_the_documented_result(
 
 
 async def test_a_worker_opens_the_shared_client_and_closes_it(load: Load) -> None:
-    program = load("charge_basic")
-    triggers = program.app.topic("triggers", Trigger)
+    app: Reliamq = load("charge_basic").app
+    triggers = app.topic("triggers", Trigger)
     clients: list[httpx.AsyncClient] = []
 
-    @program.app.handler(triggers, group="probe", effects="repeatable")
+    @app.handler(triggers, group="probe", effects="repeatable")
     async def remember(trigger: Trigger, client: httpx.AsyncClient) -> None:  # makes no request
         clients.append(client)
 
-    async with run(program.app) as stage:
+    async with run(app) as stage:
         await stage.publish(triggers, Trigger())
         await stage.settled()
         assert [client.is_closed for client in clients] == [False]
