@@ -140,9 +140,9 @@ async def test_a_story_that_runs_no_handler_is_refused() -> None:
 
 
 def test_the_manuals_story_fails_as_its_page_says(tmp_path: Path) -> None:
-    for page, name in (("quickstart.md", "orders.py"), ("guides/testing.md", "test_crashes.py")):
-        (tmp_path / name).write_text(titled(page, name))
-    command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "test_crashes.py"]
+    for name in ("wallet.py", "test_wallet_crashes.py"):
+        (tmp_path / name).write_text(titled("guides/testing.md", name))
+    command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "test_wallet_crashes.py"]
 
     said = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=100).stdout
 

@@ -5,15 +5,20 @@ from __future__ import annotations
 from pathlib import Path
 
 from reliamq.testing.staging import opening
-from tests.support.docs import (
-    commands,
-    folder as folder,
-    python,
-)
+from tests.support.docs import commands, python, titled
+
+PAGE = "guides/testing.md"
 
 
-def test_the_test_of_an_application_passes_and_its_variables_are_those_that_the_stage_reads(folder: Path) -> None:
-    (exported, run) = commands("guides/testing.md")
+def test_the_tests_of_the_guide_pass(tmp_path: Path) -> None:
+    for title in ("wallet.py", "test_wallet.py"):
+        (tmp_path / title).write_text(titled(PAGE, title))
+    arguments = commands(PAGE, "pytest")[0]
 
-    assert "1 passed" in python(folder, "-m", *run, "-p", "no:cacheprovider")
-    assert [one.partition("=")[0] for one in exported[1:]] == [opening.BROKER, opening.DATABASE]
+    assert "2 passed" in python(tmp_path, "-m", "pytest", *arguments, "-p", "no:cacheprovider")
+
+
+def test_the_guide_exports_the_variables_that_the_harness_reads() -> None:
+    names = [assignment.partition("=")[0] for (assignment,) in commands(PAGE, "export")]
+
+    assert names == [opening.BROKER, opening.DATABASE]
