@@ -1,4 +1,4 @@
-"""A bridge: each order that arrives on the old broker is published on the new one, in the order of its customer."""
+"""Forwards orders from the old broker to the new one, preserving their sequence for each customer."""
 
 from pydantic import BaseModel
 from sqlalchemy.ext.asyncio import AsyncSession
@@ -18,5 +18,5 @@ orders = app.topic("orders", Order, key=lambda order: order.customer, groups=["s
 
 @app.handler(old_orders, group="bridge", effects="transaction")
 async def forward(order: Order, session: AsyncSession) -> None:
-    """The new message commits with the id of the old one, so a second delivery adds nothing."""
+    """Forward the order. The outbox row commits with the incoming message's id, so a redelivery adds nothing."""
     outbox.add(session, orders, order)

@@ -1,4 +1,4 @@
-"""Stands in for the services of other companies: one sends mails, and a warehouse refuses each parcel at first."""
+"""Fake partner APIs: a mail service, and a warehouse that fails the first request for each parcel."""
 
 from fastapi import FastAPI, HTTPException
 
@@ -22,5 +22,5 @@ async def parcel(order: int) -> None:
 
 
 @api.get("/done")
-async def what_is_done() -> dict[str, list[int]]:
+async def list_done() -> dict[str, list[int]]:
     return done

@@ -1,4 +1,4 @@
-"""A shop: an endpoint takes orders, and three handlers charge the account, send a receipt and ask for a parcel."""
+"""A shop: an endpoint takes orders, and three handlers charge the account, send a receipt and ship a parcel."""
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -59,8 +59,9 @@ attach(api, app, worker="here")
 
 @api.post("/orders")
 async def place(new: NewOrder, session: Session, outbox: Outbox) -> dict[str, int]:
-    """The order and its message commit together, before the client gets the answer."""
-    session.add(order := Order(account=new.account, amount=new.amount))
+    """The order and its message commit together, before the client gets the response."""
+    order = Order(account=new.account, amount=new.amount)
+    session.add(order)
     await session.flush()
     outbox.add(orders, OrderPlaced(order=order.number, account=new.account, amount=new.amount))
     return {"order": order.number}
@@ -73,18 +74,18 @@ async def account(name: str, session: Session) -> dict[str, int]:
 
 @app.handler(orders, group="billing", effects="transaction")
 async def charge(placed: OrderPlaced, session: Session) -> None:
-    """The charge commits together with the id of the message, so it is made once."""
+    """The charge commits together with the id of the message, so it is applied once."""
     session.add(Charge(account=placed.account, amount=placed.amount))
 
 
 @app.handler(orders, group="mail", effects="lease")
 async def send_receipt(placed: OrderPlaced, delivery: Delivery, http: httpx.AsyncClient) -> None:
-    """A lease keeps other workers away.  After a crash the call may be repeated, which the key tells the partner."""
+    """A lease excludes other workers. If a crash repeats the call, the partner deduplicates it by the key."""
     key = {"Idempotency-Key": delivery.message.id}
     (await http.post("/mails", json=placed.model_dump(), headers=key)).raise_for_status()
 
 
 @app.handler(orders, group="shipping", effects="repeatable", retry=Backoff(attempts=5, first=timedelta(seconds=1)))
 async def ship(placed: OrderPlaced, http: httpx.AsyncClient) -> None:
-    """A PUT may be repeated.  If the warehouse fails, the message comes again later."""
+    """The PUT is idempotent. If the warehouse fails, the message is retried with backoff."""
     (await http.put(f"/parcels/{placed.order}")).raise_for_status()

@@ -1,4 +1,4 @@
-"""Place so many orders: ``python place.py 100``."""
+"""Places the given number of orders: `python place.py 100`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from reliamq.database import open_engine
 
 
 async def main(count: int) -> None:
-    """Five customers, one transaction each."""
+    """Place orders for five customers, with one transaction per order."""
     async with app, open_engine(app.settings.database or "") as engine:
         async with engine.begin() as connection:
             await connection.run_sync(Base.metadata.create_all)

@@ -1,10 +1,10 @@
-"""A shop: an order is placed in one transaction; the accounts are charged once, and a parcel is packed.
+"""A shop: each order is placed in one transaction, charged once and packed once.
 
-    reliamq run shop:app --workers 2    handles
-    reliamq relay shop:app              sends what was placed
+    reliamq run shop:app --workers 2    runs the handlers
+    reliamq relay shop:app              sends the outbox to the broker
     python place.py 100                 places orders
 
-Which broker carries it is one line of ``reliamq.toml``.
+To use another broker, change one line of `reliamq.toml`.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Parcel(Base):
 
 
 class OrderPlaced(BaseModel):
-    """What the rest of the shop hears."""
+    """The event that is published for each order."""
 
     number: int
     customer: str
@@ -60,18 +60,18 @@ orders = app.topic("shop-orders", OrderPlaced, key=lambda order: order.customer)
 
 
 async def place(session: AsyncSession, order: OrderPlaced) -> None:
-    """The order and its message: one transaction, both or neither."""
+    """Add the order and its message to one transaction, so that both commit or neither does."""
     session.add(Order(number=order.number, customer=order.customer, amount=order.amount))
     outbox.add(session, orders, order)
 
 
 @app.handler(orders, group="accounting", effects="transaction")
 async def charge(order: OrderPlaced, session: AsyncSession) -> None:
-    """Commits with the message's id: however often it is delivered, it is charged once."""
+    """Charge the order. The charge commits with the message's id, so a redelivery is skipped."""
     session.add(Charge(order=order.number, customer=order.customer, amount=order.amount))
 
 
 @app.handler(orders, group="warehouse", effects="transaction", retry=Backoff(attempts=5, first=timedelta(seconds=0.1)))
 async def pack(order: OrderPlaced, session: AsyncSession) -> None:
-    """The other group has every order too, and its own pace."""
+    """Pack the order. This consumer group also receives every order, independently of the first."""
     session.add(Parcel(order=order.number))

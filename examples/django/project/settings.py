@@ -1,4 +1,4 @@
-"""The settings of the example.  They are for a developer's machine: the key is no secret, and DEBUG is on."""
+"""Settings for local development only: the secret key is public, and DEBUG is on."""
 
 from pathlib import Path
 
@@ -29,9 +29,9 @@ if django.VERSION >= (6, 0):
         "default": {"BACKEND": "reliamq.django.task_backend.OutboxBackend", "OPTIONS": {"effects": "transaction"}},
     }
 
-# Nothing below is about reliamq
+# The remaining settings are unrelated to reliamq
 DEBUG = True
-SECRET_KEY = "an example"  # noqa: S105  # as said above
+SECRET_KEY = "an example"  # noqa: S105  # for local development only
 ROOT_URLCONF = "project.urls"
 STATIC_URL = "static/"
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"

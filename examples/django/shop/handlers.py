@@ -1,4 +1,4 @@
-"""What follows an order.  reliamq imports the module ``handlers`` of each installed app."""
+"""The shop's message handlers. reliamq imports the module ``handlers`` of each installed app."""
 
 from django.db.models import F
 
@@ -10,7 +10,7 @@ from shop.topics import OrderPlaced, orders
 
 @app.handler(orders, group="accounting", effects="transaction")
 def charge(placed: OrderPlaced) -> None:
-    """Charge the account.  The change commits together with the message's id, so it happens once."""
+    """Charge the account. The change commits together with the message's id, so it is applied once."""
     if placed.amount < 0:
         raise DeadLetter("the amount is negative")
     Account.objects.get_or_create(name=placed.account)

@@ -1,4 +1,4 @@
-"""The messages of the shop.  reliamq imports the module ``topics`` of each installed app."""
+"""The messages of the shop. reliamq imports the module ``topics`` of each installed app."""
 
 from pydantic import BaseModel
 

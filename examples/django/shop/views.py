@@ -1,4 +1,4 @@
-"""Takes orders, and shows what an account was charged."""
+"""Views that place an order and show an account's total charges."""
 
 from django.db import transaction
 from django.forms import modelform_factory
@@ -13,7 +13,7 @@ from shop.topics import OrderPlaced, orders
 OrderForm = modelform_factory(Order, fields=["account", "amount"])
 
 
-@csrf_exempt  # programs call it, without a session
+@csrf_exempt  # API clients call this without a browser session
 @require_POST
 def place_order(request: HttpRequest) -> JsonResponse:
     form = OrderForm(request.POST)
