@@ -22,7 +22,7 @@ from reliamq.settings import masked
 from reliamq.spi import OutboxClaims, OutboxRow, Rejection
 from reliamq.telemetry.health import Health
 
-__all__ = ["relay"]
+__all__ = ["relay", "relay_health", "run_relay"]
 
 logger = logging.getLogger("reliamq.relay")
 
@@ -43,22 +43,24 @@ def relay(
     log_to_stderr(target, log_level, log_format)
     if app.settings.brokers and not app.topics:
         fail(f"there are several brokers, but {target} declares no topics to route the rows by; include its topics")
-    is_monitored = start_monitoring(partial(_health, app), metrics, health, health_file)
+    is_monitored = start_monitoring(partial(relay_health, app), metrics, health, health_file)
 
     async def serve_and_monitor() -> None:
         # The broker and the outbox are monitored even while the relay cannot start
         async with background_tasks(app.watch()) if is_monitored else nullcontext():
-            await serve(app, partial(_relay, app), describe_transient_error)
+            await serve(app, partial(run_relay, app), describe_transient_error)
 
     run_async(serve_and_monitor, uvloop=app.settings.uvloop)
 
 
-def _health(app: Reliamq) -> Health:
+def relay_health(app: Reliamq) -> Health:
+    """Return the health of a process that runs only the relay."""
     health = app.health()
     return health if health.started else replace(health, not_ready=("the relay is not running", *health.not_ready))
 
 
-async def _relay(app: Reliamq, stop: anyio.Event) -> None:
+async def run_relay(app: Reliamq, stop: anyio.Event) -> None:
+    """Run the relay of an open application until `stop` is set, and log its progress."""
     if app.tenants is not None:
         logger.info("relaying from the outboxes of all tenants to %s", masked(app.backend.url))
         await app.run_relay(stop)

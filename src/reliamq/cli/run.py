@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
 from reliamq.cli.arguments import HealthFile, HealthPort, LogFormatOption, LogLevelOption, MetricsPort, Target
+
+if TYPE_CHECKING:
+    from reliamq.app import Reliamq
 
 __all__ = ["run"]
 
@@ -14,6 +17,21 @@ __all__ = ["run"]
 def run(
     target: Target,
     workers: Annotated[int, typer.Option(min=1, help="Number of worker processes.")] = 1,
+    groups: Annotated[
+        list[str] | None,
+        typer.Option("--group", metavar="NAME", help="Run only the handlers of this consumer group. Can be repeated."),
+    ] = None,
+    topics: Annotated[
+        list[str] | None,
+        typer.Option(
+            "--topic",
+            metavar="NAME",
+            help="Run only the handlers of this topic. Can be repeated. With --group, a handler must match both.",
+        ),
+    ] = None,
+    relay: Annotated[
+        bool, typer.Option("--relay", help="Also run the outbox relay, in one additional process. Needs a database.")
+    ] = False,
     log_level: LogLevelOption = None,
     log_format: LogFormatOption = None,
     metrics: MetricsPort = None,
@@ -23,6 +41,9 @@ def run(
     """Run the application's handlers in worker processes. A process that dies is restarted.
 
     If the broker or the database is unreachable, a worker retries with exponential backoff.
+
+    With --relay, one relay runs for any number of workers, and sends the rows of all topics, regardless of --group and
+    --topic. It is restarted and stopped like a worker, and the health probes and the metrics include it.
 
     Exit code 2: the application or its configuration is invalid at the first start.
 
@@ -36,10 +57,45 @@ def run(
 
     app = load_shared_app(target)  # report a broken application once, instead of once per worker
     log_to_stderr(target, log_level, log_format)
+    _check_selection(app, groups or [], topics or [])
+    if relay:
+        _check_relay(app)
 
-    command = worker_command(target, log_level, log_format, collect_metrics=metrics is not None)
+    base_command = worker_command(target, log_level, log_format, collect_metrics=metrics is not None)
+    relay_command = [*base_command, "--relay"] if relay else None
+    command = [
+        *base_command,
+        *(f"--group={name}" for name in groups or ()),
+        *(f"--topic={name}" for name in topics or ()),
+    ]
+
     collector = ReportCollector(app.health)
     if not start_monitoring(collector.health, metrics, health, health_file):
-        raise typer.Exit(Supervisor(command, workers).run())
+        raise typer.Exit(Supervisor(command, workers, relay_command=relay_command).run())
     with monitor_in_thread(app):
-        raise typer.Exit(Supervisor(command, workers, collector).run())
+        raise typer.Exit(Supervisor(command, workers, collector, relay_command=relay_command).run())
+
+
+def _check_selection(app: Reliamq, groups: list[str], topics: list[str]) -> None:
+    """Exit with code 2 if a group or topic selects no handler."""
+    from reliamq.cli.terminal import fail
+    from reliamq.spi import ConfigurationError
+
+    try:
+        app._registry.select(groups, topics)
+    except ConfigurationError as error:
+        fail(str(error))
+
+
+def _check_relay(app: Reliamq) -> None:
+    """Exit with code 2 if the application cannot run both workers and a relay."""
+    from reliamq.app import databases_of
+    from reliamq.cli.terminal import fail
+
+    if not databases_of(app).has_outbox:
+        fail(
+            "--relay needs a database, because the relay reads the outbox table; "
+            "set RELIAMQ_DATABASE or 'database' in reliamq.toml, or remove --relay"
+        )
+    if not app.handlers:
+        fail("the application has no handlers to run; to run only the relay, use 'reliamq relay'")

@@ -26,7 +26,7 @@ from reliamq.cli.terminal import EXIT_ERROR, TRACEBACK_VARIABLE, fail
 from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.polling import poll
 
-__all__ = ["EXIT_TEMPFAIL", "RESTART_BACKOFF", "STABLE_SECONDS", "report_periodically", "run_async", "serve"]
+__all__ = ["EXIT_TEMPFAIL", "RESTART_BACKOFF", "STABLE_SECONDS", "Work", "report_periodically", "run_async", "serve"]
 
 logger = logging.getLogger("reliamq.cli")
 T = TypeVar("T")

@@ -1,5 +1,7 @@
 """Supervises worker processes: restarts dead ones with exponential backoff, and forwards signals.
 
+The relay of `reliamq run --relay` is one more such process, so that a handler that blocks or crashes cannot stop it.
+
 Workers share no memory or connections with the supervisor. If it serves health or metrics, each worker reports to it
 through a pipe.
 """
@@ -17,6 +19,7 @@ from contextlib import ExitStack
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from types import FrameType
+from typing import Literal
 
 from reliamq.cli.arguments import LogFormat, LogLevel
 from reliamq.cli.reports import ReportCollector
@@ -54,16 +57,20 @@ def worker_command(
 
 @dataclass(slots=True)
 class _Slot:
-    """One of the requested workers. When its process exits, a new process fills the slot.
+    """One of the requested workers, or the relay. When its process exits, a new process fills the slot.
 
     Attributes:
-        number: The index of the slot, from 0. Its processes get it as `RELIAMQ_WORKER_NUMBER`.
+        number: The index of the slot, from 0. Its processes get it as `RELIAMQ_WORKER_NUMBER`. The relay comes last.
+        command: Starts a process.
+        role: What the log calls the process.
         signals_sent: How many signals the current process was sent.
         started_at: When the current process was started, on the monotonic clock.
         restart_at: When to start the next process, on the monotonic clock.
     """
 
     number: int
+    command: Sequence[str]
+    role: Literal["worker", "relay"] = "worker"
     process: subprocess.Popen[bytes] | None = None
     signals_sent: int = 0
     started_at: float = 0.0
@@ -71,7 +78,7 @@ class _Slot:
     backoff: RetryDelay = field(default_factory=lambda: RetryDelay(**RESTART_BACKOFF))
 
     def __str__(self) -> str:
-        return f"worker {self.number + 1}"
+        return f"worker {self.number + 1}" if self.role == "worker" else self.role
 
     def schedule_restart(self) -> float:
         """Delay the next process, longer each time, and return the delay in seconds."""
@@ -87,12 +94,22 @@ class Supervisor:
         command: Starts one worker.
         workers: The number of workers.
         collector: Receives the workers' reports. Without it, they send none.
+        relay_command: Starts the relay, which is supervised like a worker. Without it, no relay runs.
     """
 
-    def __init__(self, command: list[str], workers: int, collector: ReportCollector | None = None) -> None:
-        self._command = command
+    def __init__(
+        self,
+        command: list[str],
+        workers: int,
+        collector: ReportCollector | None = None,
+        *,
+        relay_command: list[str] | None = None,
+    ) -> None:
         self._collector = collector
-        self._slots = [_Slot(number) for number in range(workers)]
+        self._slots = [_Slot(number, command) for number in range(workers)]
+        if relay_command is not None:
+            self._slots.append(_Slot(workers, relay_command, "relay"))
+
         self._signals_received = 0
         self._is_misconfigured = False
         self._has_run_stably = False
@@ -141,24 +158,25 @@ class Supervisor:
             if was_stable:
                 slot.backoff.reset()
             metrics_registry.increment(names.RESTARTS)
-            logger.error("worker %d %s; restarting in %.1f s", pid, _describe_exit(code), slot.schedule_restart())
+            delay = slot.schedule_restart()
+            logger.error("%s %d %s; restarting in %.1f s", slot.role, pid, _describe_exit(code), delay)
 
     def _start(self, slot: _Slot) -> None:
         try:
             slot.process = self._spawn(slot)
         except OSError as error:  # out of memory, or too many processes
-            logger.error("a worker cannot be started: %s; retrying in %.1f s", error, slot.schedule_restart())
+            logger.error("a %s cannot be started: %s; retrying in %.1f s", slot.role, error, slot.schedule_restart())
             return
 
         slot.started_at = time.monotonic()
         slot.signals_sent = 0
-        logger.info("worker %d started", slot.process.pid)
+        logger.info("%s %d started", slot.role, slot.process.pid)
 
     def _spawn(self, slot: _Slot) -> subprocess.Popen[bytes]:
         environment = {**os.environ, WORKER_NUMBER: str(slot.number)}
         with ExitStack() as stack:
             pipes = [] if self._collector is None else [stack.enter_context(self._collector.pipe_for(str(slot)))]
-            command = [*self._command, *(f"--reports={pipe}" for pipe in pipes)]
+            command = [*slot.command, *(f"--reports={pipe}" for pipe in pipes)]
             # With a new session, Ctrl-C in the terminal reaches only the supervisor, which forwards it once
             return subprocess.Popen(command, env=environment, start_new_session=True, pass_fds=pipes)  # noqa: S603  # our own
 

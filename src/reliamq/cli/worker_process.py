@@ -1,4 +1,4 @@
-"""The worker process that `reliamq run` starts: `python -m reliamq.cli.worker_process MODULE:APP`."""
+"""The worker or relay process that `reliamq run` starts: `python -m reliamq.cli.worker_process MODULE:APP`."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
+from functools import partial
 
 import anyio
 import typer
@@ -23,7 +24,7 @@ from reliamq.app import Reliamq
 from reliamq.cli.application import load_shared_app, log_to_stderr
 from reliamq.cli.arguments import LogFormatOption, LogLevelOption
 from reliamq.cli.reports import reporting_to
-from reliamq.cli.runner import EXIT_TEMPFAIL, STABLE_SECONDS, run_async, serve
+from reliamq.cli.runner import EXIT_TEMPFAIL, STABLE_SECONDS, Work, run_async, serve
 from reliamq.cli.terminal import EXIT_ERROR
 from reliamq.runtime.tasks import background_tasks
 from reliamq.telemetry.health import HEARTBEAT_SECONDS, LIVENESS_TIMEOUT
@@ -42,6 +43,9 @@ def main(
     log_format: LogFormatOption = None,
     reports: int | None = None,
     counts: bool = False,
+    group: list[str] | None = None,
+    topic: list[str] | None = None,
+    relay: bool = False,
 ) -> None:
     """Run the handlers until a signal stops them. Exit code 75: the broker or the database is unavailable.
 
@@ -52,6 +56,9 @@ def main(
         log_format: As for `reliamq run`.
         reports: The file descriptor of the pipe for reports to the supervisor.
         counts: Include metrics in the reports.
+        group: Run only the handlers of these consumer groups.
+        topic: Run only the handlers of these topics.
+        relay: Run the relay instead of the handlers.
     """
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)
@@ -68,6 +75,19 @@ def main(
     app = load_shared_app(target)
     log_to_stderr(target, log_level, log_format)
     metrics_registry.enabled |= counts
+
+    service: Work = partial(app.run_worker, groups=group or (), topics=topic or ())
+    health = app.health
+    role = "worker"
+    advice = "; give the calls in handlers a timeout"
+    if relay:
+        from reliamq.cli.relay import relay_health, run_relay  # loads SQLAlchemy, which a worker may not need
+
+        service = partial(run_relay, app)
+        health = partial(relay_health, app)
+        role = "relay"
+        advice = ""
+
     code = 0
     started_at = math.inf
 
@@ -76,23 +96,23 @@ def main(
         started_at = time.monotonic()
         asyncio.get_running_loop().set_default_executor(_NonBlockingExecutor())
         async with background_tasks(stop_if_not_live(stop)) if supervisor else nullcontext():
-            await app.run_worker(stop)
+            await service(stop)
 
     async def stop_if_not_live(stop: anyio.Event) -> None:
         nonlocal code
         reasons = await _wait_until_not_live(app)
-        logger.error("the worker stops so that it is restarted: %s; give the calls in handlers a timeout", reasons)
+        logger.error("the %s stops so that it is restarted: %s%s", role, reasons, advice)
         code = 1
         stop.set()
 
     try:
-        with nullcontext() if reports is None else reporting_to(reports, app.health):
+        with nullcontext() if reports is None else reporting_to(reports, health):
             run_async(lambda: serve(app, work), unavailable=EXIT_TEMPFAIL, uvloop=app.settings.uvloop)
     except typer.Exit as failure:
         was_stable = time.monotonic() - started_at > STABLE_SECONDS  # then the configuration was valid at startup
         code = 1 if was_stable and failure.exit_code == EXIT_ERROR else failure.exit_code
     except Exception:
-        logger.exception("the worker failed")
+        logger.exception("the %s failed", role)
         code = 1
 
     _exit_despite_threads(code)

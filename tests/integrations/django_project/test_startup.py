@@ -44,6 +44,16 @@ def test_workers_run_the_setup_in_manage_py(project: Project) -> None:
         assert run.stop() == 0
 
 
+def test_run_takes_a_topic_and_starts_the_relay(project: Project) -> None:
+    project.manage("migrate")
+    project.manage("shell", "-c", ADD)
+
+    with project.running("reliamq", "run", "--topic", "orders", "--relay") as run:
+        eventually(lambda: "consuming from" in run.log.read_text() and not project.rows("SELECT 1 FROM reliamq_outbox"))
+
+        assert run.stop() == 0
+
+
 def test_a_script_with_fixed_arguments_does_not_start_supervisors_recursively(project: Project) -> None:
     project.manage("migrate")
     edit_manage_py(project, "    execute_from", "    sys.argv[1:] = ['reliamq', 'run']\n    execute_from")
