@@ -81,18 +81,24 @@ class ApplicationCommand(TyperCommand):
 
     def _application_parameter(self) -> Any:
         """Return the parameter that receives the application, or None if the command does not require one."""
-        return next((one for one in self.params if one.metavar == APP_METAVAR and one.required), None)
+        for parameter in self.params:
+            if parameter.metavar == APP_METAVAR and parameter.required:
+                return parameter
+        return None
+
+    def _parameters_of_type(self, type_name: str) -> list[Any]:
+        return [parameter for parameter in self.params if parameter.param_type_name == type_name]
 
     def _other_arguments(self) -> list[Any]:
         application = self._application_parameter()
-        return [one for one in self.params if one.param_type_name == "argument" and one is not application]
+        return [argument for argument in self._parameters_of_type("argument") if argument is not application]
 
     def _takes_ids(self) -> bool:
         return any(argument.nargs == -1 for argument in self._other_arguments())
 
     def _argument_positions(self, args: Sequence[str]) -> Iterator[int]:
         """Yield the indexes of the positional arguments: all that are neither an option nor an option's value."""
-        options: list[Any] = [one for one in self.params if one.param_type_name == "option"]
+        options = self._parameters_of_type("option")
         with_value = {name for option in options if not option.is_flag for name in option.opts}
 
         words = enumerate(args)
@@ -132,7 +138,7 @@ class ApplicationCommand(TyperCommand):
             return _require(ctx, configured)
 
         ctx.params[argument.name] = rest
-        return first
+        return str(first)
 
 
 def configured_target() -> str | None:

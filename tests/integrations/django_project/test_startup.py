@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import re
+
+import pytest
+
 from tests.integrations.django_project.project import Project, eventually
 from tests.support.servers.nowhere import NOWHERE
 
@@ -52,6 +56,16 @@ def test_run_takes_a_topic_and_starts_the_relay(project: Project) -> None:
         eventually(lambda: "consuming from" in run.log.read_text() and not project.rows("SELECT 1 FROM reliamq_outbox"))
 
         assert run.stop() == 0
+
+
+@pytest.mark.slow
+def test_every_argument_is_a_message_id_whatever_the_setting_app_says(project: Project) -> None:
+    project.environment["RELIAMQ_APP"] = "other:app"
+    project.manage("migrate")
+
+    output = project.manage("reliamq", "outbox", "purge", "shop:app", "order:1", code=2)
+
+    assert re.search("no parked row with id (shop:app, order:1|order:1, shop:app)", output)
 
 
 def test_a_script_with_fixed_arguments_does_not_start_supervisors_recursively(project: Project) -> None:
