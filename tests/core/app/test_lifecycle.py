@@ -186,7 +186,7 @@ async def test_a_deadline_that_passes_leaves_the_message_unconfirmed(tmp_path: P
         await orders.publish(Order(number=2))
 
 
-async def test_closing_says_by_id_what_stayed_unconfirmed_and_nobody_hangs(
+async def test_closing_says_by_id_what_stayed_unconfirmed_and_no_caller_hangs(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """P7"""
