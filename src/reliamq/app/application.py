@@ -414,7 +414,13 @@ class Reliamq(Declarations):
         brokers = self._brokers_for_publishing()
         async with databases_of(self) as databases:
             await run_relays(
-                databases.relays(open_outbox), brokers, self.settings, self._instrument, self._health, stop
+                databases.relays(open_outbox),
+                self._registry,
+                brokers,
+                self.settings,
+                self._instrument,
+                self._health,
+                stop,
             )
 
     # --- locks -----------------------------------------------------------------------------------------------------

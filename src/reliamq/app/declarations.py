@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any, ParamSpec, TypeAlias, TypeVar, Unpack, overload
 from zoneinfo import ZoneInfo
@@ -15,11 +16,13 @@ from reliamq.app.options import DEFAULT_CONCURRENCY, DEFAULT_TIMEOUT, explaining
 from reliamq.app.registry import Registry
 from reliamq.app.router import Router
 from reliamq.consuming import Middleware
+from reliamq.consuming.callbacks import check_redactor
+from reliamq.consuming.dead_letter_hooks import DeadLetterHook
 from reliamq.handlers import Backoff, Batch, CircuitBreaker, Effects, Handler, RateLimit
 from reliamq.handlers.functions import label_of
 from reliamq.handlers.handler import HandlerFactory
 from reliamq.schedules import Missed, Schedule, Times, effects_for, taking_the_run
-from reliamq.spi import ConfigurationError, Durability, GroupSpec
+from reliamq.spi import ConfigurationError, DeadLetterRecord, Durability, GroupSpec
 from reliamq.spi.arguments import need
 from reliamq.topics import DEFAULT_MAX_MESSAGE_BYTES, DEFAULT_RETENTION, CloudEvents, Plain, Topic, Unknown
 from reliamq.topics.typed import A, B, C, D, E, Key, TopicOptions
@@ -30,6 +33,8 @@ M = TypeVar("M", bound=BaseModel)
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
+HookT = TypeVar("HookT", bound=Callable[[DeadLetterRecord], object])
+RedactT = TypeVar("RedactT", bound=Callable[[str], str])
 Entered: TypeAlias = AbstractAsyncContextManager[T] | AbstractContextManager[T]
 Provided: TypeAlias = T | Entered[T] | Callable[[], T | Awaitable[T] | Entered[T]]
 
@@ -277,3 +282,38 @@ class Declarations(ABC):
         """
         self._registry.add_middleware(middleware)
         return middleware
+
+    def on_dead_letter(self, function: HookT) -> HookT:
+        """Call the decorated function with the `DeadLetterRecord` of each message that a worker dead-letters.
+
+        The call is made after the dead letter is stored and before the message is acknowledged. If the worker dies in
+        between, the message is redelivered. It then either succeeds, or is dead-lettered again with another call. So
+        the function is called at least once for each message that ends as a dead letter, and must be idempotent.
+
+        A call that raises or takes longer than 30 seconds is logged as an error, and is not retried. A plain `def` runs
+        in a thread. Several functions are called in the order of registration.
+
+        Raises:
+            ConfigurationError: The function does not take exactly one argument, or is a generator.
+        """
+        hook = DeadLetterHook.of(function)
+        for wrap in self._handler_factory.wrappers:  # Django manages its connections as it does for a handler
+            hook = replace(hook, call=wrap(hook.call, "repeatable"))
+
+        self._registry.dead_letter_hooks.append(hook)
+        return function
+
+    def redact_errors(self, function: RedactT) -> RedactT:
+        """Pass error text through the decorated function before it is stored, and store the result instead.
+
+        This covers the reason and the traceback of a dead letter, the reason of a retry, and the error of an outbox
+        row. Logs and error trackers get the original text. If the function raises or does not return a string, a
+        placeholder is stored. It runs in the event loop, so it must not block. Several functions are applied in the
+        order of registration.
+
+        Raises:
+            ConfigurationError: The function is not a plain `def` that takes exactly one argument.
+        """
+        check_redactor(function)
+        self._registry.redactors.append(function)
+        return function

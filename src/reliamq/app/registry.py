@@ -12,10 +12,12 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager, Asyn
 from typing import Any
 
 from reliamq.consuming import Middleware
+from reliamq.consuming.dead_letter_hooks import DeadLetterHook
 from reliamq.handlers import Handler
 from reliamq.schedules import Schedule
 from reliamq.spi import ConfigurationError, DuplicateHandler, GroupSpec
 from reliamq.spi.arguments import need
+from reliamq.telemetry.redaction import Redact
 from reliamq.topics import Topic
 
 __all__ = ["GroupKey", "Registry"]
@@ -32,6 +34,8 @@ class Registry:
         self.middleware: list[Middleware] = []  # outermost first
         self.providers: dict[type, object] = {}
         self.schedules: dict[str, Schedule] = {}  # by topic name
+        self.dead_letter_hooks: list[DeadLetterHook] = []
+        self.redactors: list[Redact] = []
 
     def include(self, *topics: Topic[Any]) -> None:
         """Add topics. Raises ConfigurationError if two different topics have the same name."""

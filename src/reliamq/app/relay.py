@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import anyio
 
+from reliamq.app.registry import Registry
 from reliamq.brokers import Brokers, Instrument
 from reliamq.monitoring import HealthMonitor
 from reliamq.settings import Settings
@@ -14,12 +15,14 @@ from reliamq.spi import Publisher
 from reliamq.stores import Relays, require_database
 from reliamq.telemetry import otel
 from reliamq.telemetry.publishing import traced
+from reliamq.telemetry.redaction import Redactor
 
 __all__ = ["run_relays"]
 
 
 async def run_relays(
     relays: Relays,
+    registry: Registry,
     brokers: Brokers,
     settings: Settings,
     instrument: Instrument,
@@ -27,6 +30,7 @@ async def run_relays(
     stop: anyio.Event,
 ) -> None:
     """Relay messages until `stop` is set. See `reliamq.Reliamq.run_relay`."""
+    from reliamq.outbox.rejections import error_privacy  # it loads SQLAlchemy
 
     def instrument_and_trace(publisher: Publisher, system: str) -> Publisher:
         return traced(instrument(publisher, system), system, continues=settings.traces == "continue")
@@ -41,6 +45,9 @@ async def run_relays(
 
             yield await stack.enter_async_context(brokers.open_relay_publisher(instrument_and_trace, stop))
 
+    sensitive_topics = {name for name, topic in registry.topics.items() if topic.sensitive}
+    privacy = error_privacy(Redactor(registry.redactors), sensitive_topics)
+
     async with health.running([relays.health], stop):
-        with otel.quiet():  # keeps the relay's statements out of traces
+        with privacy, otel.quiet():  # `quiet` keeps the relay's statements out of traces
             await relays.run(publishing(), stop)

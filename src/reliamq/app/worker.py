@@ -33,6 +33,7 @@ from reliamq.stores import Databases
 from reliamq.stores.rate_limits import open_rate_limit_store
 from reliamq.telemetry import otel
 from reliamq.telemetry.health import STALL_TIMEOUT, ComponentHealth
+from reliamq.telemetry.redaction import Redactor
 
 __all__ = ["Worker"]
 
@@ -187,6 +188,7 @@ class Worker:
             unknown_timeout=self._settings.worker.unknown_patience,
             is_external=is_external(self._backend, topic),
             clock=self._environment.clock,
+            redact=Redactor(self._registry.redactors),
         )
 
         return Consumer(
@@ -200,6 +202,7 @@ class Worker:
             observer=observer,
             lacks_database=partial(self._lacks_database, key),
             group_pause=self._pause_states[group],
+            hooks=self._registry.dead_letter_hooks,
         )
 
     def _lacks_database(self, key: GroupKey) -> bool:

@@ -23,15 +23,22 @@ logger = logging.getLogger("reliamq.consuming")
 
 
 class AttemptRunner:
-    """Runs the attempts of one consumer."""
+    """Runs the attempts of one consumer. `has_hooks` says whether the application has `on_dead_letter` hooks."""
 
     def __init__(
-        self, subscription: Subscription, pipeline: Pipeline, isolation: CrashIsolation, threads: HungThreads
+        self,
+        subscription: Subscription,
+        pipeline: Pipeline,
+        isolation: CrashIsolation,
+        threads: HungThreads,
+        *,
+        has_hooks: bool,
     ) -> None:
         self._subscription = subscription
         self._pipeline = pipeline
         self._isolation = isolation
         self._threads = threads
+        self._has_hooks = has_hooks
         self._outage_log = OutageLog(logger)
 
     async def run(self, entry: InFlight, limit: TimeLimit) -> Disposition:
@@ -96,6 +103,9 @@ class AttemptRunner:
         """Dead-letter a message that may have crashed a process, or run it while no other message runs (C4)."""
         dead_lettered = self._pipeline.check_crashes(entry.delivery)
         if dead_lettered is not None:
+            # Unless a crash in a hook counts too, such a hook would crash one worker after another forever
+            if self._has_hooks and not await self._record_start(entry.delivery):
+                return Release(entry.delivery)
             return dead_lettered
 
         async with self._isolation.alone():

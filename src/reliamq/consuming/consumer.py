@@ -24,6 +24,7 @@ import anyio
 from reliamq.consuming.attempt import AttemptRunner
 from reliamq.consuming.batching import BatchDispatcher
 from reliamq.consuming.crash_isolation import CrashIsolation
+from reliamq.consuming.dead_letter_hooks import DeadLetterHook, HookRunner
 from reliamq.consuming.dispatcher import Dispatcher
 from reliamq.consuming.hung_threads import HungThreads
 from reliamq.consuming.in_flight import InFlightSet
@@ -68,6 +69,7 @@ class Consumer:
         observer: Records metrics, traces and health.
         lacks_database: Returns whether the handlers need a database that this worker cannot reach.
         group_pause: Whether an operator has paused the group. By default, it is never paused.
+        hooks: Called with each dead letter after it is stored.
     """
 
     def __init__(
@@ -83,6 +85,7 @@ class Consumer:
         observer: Observer,
         lacks_database: Callable[[], bool],
         group_pause: PauseState | None = None,
+        hooks: Sequence[DeadLetterHook] = (),
     ) -> None:
         self._subscription_context = subscription
         self._dead_letters = dead_letters
@@ -94,6 +97,7 @@ class Consumer:
         self._observer = observer
         self._label = observer.health.label
         self._lacks_database = lacks_database
+        self._hooks = hooks
 
         self._group_pause = group_pause or PauseState()
         self._suspension = PauseState()
@@ -107,8 +111,11 @@ class Consumer:
         # When the subscription closes, even on cancellation, unsettled messages go to other consumers
         async with self._subscription_context as subscription:
             in_flight = InFlightSet(subscription, self._settings, self._label)
-            settler = Settler(subscription, self._dead_letters, in_flight, self._observer)
-            attempts = AttemptRunner(subscription, self._pipeline, self._isolation, self._threads)
+            hooks = HookRunner(self._hooks, self._isolation, self._threads)
+            settler = Settler(subscription, self._dead_letters, in_flight, self._observer, hooks)
+            attempts = AttemptRunner(
+                subscription, self._pipeline, self._isolation, self._threads, has_hooks=bool(hooks)
+            )
             dispatcher = self._create_dispatcher(attempts, settler, in_flight)
 
             async with anyio.create_task_group() as tasks:

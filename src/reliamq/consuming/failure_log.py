@@ -1,5 +1,6 @@
-"""Logs one line for each failed attempt. Repeated failures get a count, and a traceback only once a minute.
+"""Logs a warning for each failed attempt, and an error for each dead letter once it is stored.
 
+Repeated failures get a count, and a traceback only once a minute. The error of a dead letter always has its traceback.
 While a store is unavailable, every message fails every few seconds with `EffectBusy`. These lines are rate limited.
 """
 
@@ -14,15 +15,18 @@ from types import TracebackType
 from reliamq.consuming.retry import DeadLettered, Disposition, describe
 from reliamq.handlers import DeadLetter, RetryAfter
 from reliamq.runtime.outage_log import OutageLog
-from reliamq.spi import Delivery, EffectBusy, Retry, Undecodable
+from reliamq.spi import DeadLetterRecord, Delivery, EffectBusy, ReliamqError, Retry, Undecodable
+from reliamq.telemetry.error_reports import as_raised, exc_info_of, report_error
+from reliamq.topics.tenant import TENANT_HEADER
 
-__all__ = ["FailureLog"]
+__all__ = ["FailureLog", "fields_of", "report_dead_letter"]
 
 logger = logging.getLogger("reliamq.consuming")
 TRACEBACK_INTERVAL_SECONDS = 60.0
 """A traceback is repeated after this time, so that a reader finds one nearby in any part of the log."""
 MAX_OUTAGE_CAUSES = 256
 CALLER_MODULES = ("reliamq.consuming.pipeline", "reliamq.consuming.invoker")
+DEAD_LETTERED = "message %s (%s), topic %s, group %s: dead-lettered after attempt %d: %s"
 
 
 class FailureLog:
@@ -50,7 +54,8 @@ class FailureLog:
             self._outage_log(_cause_of(error)).warning(text, *arguments)
             return
 
-        trace = _handler_traceback(error)
+        is_deliberate = isinstance(error, DeadLetter | RetryAfter | Undecodable)
+        trace = None if is_deliberate else _handler_traceback(error)
         count = ""
         exc_info = None
 
@@ -58,7 +63,8 @@ class FailureLog:
             kind = (type(error), trace.tb_frame.f_code, trace.tb_lineno)
             self._counts[kind] += 1
             count = f"; failure {self._counts[kind]} of this kind" if self._counts[kind] > 1 else ""
-            exc_info = (type(error), error, trace) if self._is_traceback_due(kind) else None
+            if not isinstance(disposition, DeadLettered) and self._is_traceback_due(kind):
+                exc_info = (type(error), error, trace)
 
         logger.warning(text + "%s", *arguments, count, exc_info=exc_info)  # noqa: G003
 
@@ -77,16 +83,42 @@ class FailureLog:
         return True
 
 
+def report_dead_letter(dead: DeadLettered) -> None:
+    """Report a dead letter that has been stored. Call this in `dead.context`."""
+    record = dead.record
+    message = record.message
+
+    if dead.error is None:
+        reason = record.reason
+        exc_info = as_raised(ReliamqError(reason))
+    else:
+        reason = describe(dead.error)
+        exc_info = exc_info_of(dead.error, _handler_traceback(dead.error) or dead.error.__traceback__)
+
+    arguments = (message.id, message.type, message.topic, record.group, record.attempts, reason)
+    report_error(logger, DEAD_LETTERED, *arguments, exc_info=exc_info, fields=fields_of(record))
+
+
+def fields_of(record: DeadLetterRecord) -> dict[str, object]:
+    """Return the structured fields that identify a dead letter."""
+    message = record.message
+    return {
+        "topic": message.topic,
+        "group": record.group,
+        "message_id": message.id,
+        "attempt": record.attempts,
+        "handler": record.handler,
+        "tenant": message.headers.get(TENANT_HEADER),
+    }
+
+
 def _cause_of(error: EffectBusy) -> str:
     """Return the start of the error's text, which has none of the details that differ between attempts."""
     return str(error).partition(":")[0].partition(";")[0]
 
 
 def _handler_traceback(error: Exception) -> TracebackType | None:
-    """Return the traceback from the handler's frame on, or None if the error indicates no bug in the user's code."""
-    if isinstance(error, DeadLetter | RetryAfter | Undecodable):
-        return None
-
+    """Return the traceback from the handler's frame on, or None if the error was raised outside of it."""
     trace = error.__traceback__
     current = trace
     while current is not None:

@@ -51,11 +51,13 @@ class HandlerInvoker:
     Attributes:
         handler: The handler.
         admission: Its circuit breaker and rate limit, which the caller applies, or None.
+        retries: How many failures and crashes come before its last attempt.
     """
 
     def __init__(self, handler: Handler, guard: EffectGuard, arguments: Arguments, admission: Admission | None) -> None:
         self.handler = handler
         self.admission = admission
+        self.retries = handler.retry.attempts - 1
         self._arguments = arguments
         self._seconds = handler.timeout.total_seconds()
         self._is_async = handler.is_async

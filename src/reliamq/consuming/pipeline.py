@@ -39,6 +39,7 @@ from reliamq.spi import (
     Retry,
     Undecodable,
 )
+from reliamq.telemetry.redaction import Redact
 from reliamq.topics import Topic
 from reliamq.topics.delay import DUE_HEADER, delay_left
 from reliamq.topics.tenant import TENANT_HEADER
@@ -73,6 +74,7 @@ class Pipeline:
         unknown_timeout: How long messages of an unknown type wait for a newer version of the application.
         is_external: Whether the topic is external, so that a replay must not publish to it.
         clock: The application's clock.
+        redact: Applied to error text before it goes to the broker.
     """
 
     def __init__(
@@ -91,6 +93,7 @@ class Pipeline:
         unknown_timeout: timedelta = timedelta(minutes=10),
         is_external: bool = False,
         clock: Clock | None = None,
+        redact: Redact = str,
     ) -> None:
         self._topic = topic
         self._reader = topic.reader
@@ -102,6 +105,7 @@ class Pipeline:
         self._record_postponement = record_postponement
         self._is_external = is_external
         self._clock = clock or Clock()
+        self._redact = redact
 
         self._log = FailureLog()
         self._overflow = Overflow(self._clock)
@@ -170,6 +174,8 @@ class Pipeline:
             if (invoker := self._invokers.get(current.type)) is None:
                 return self._on_no_handler(delivery, current.type, limit)
             model = self._decoders[current.type](current)
+            if seen.failures + seen.crashes >= invoker.retries:
+                seen = _as_last_attempt(seen)
 
             if self._is_wrapped or invoker.admission is not None:
                 run = partial(invoker.run, model, seen, limit)
@@ -237,10 +243,10 @@ class Pipeline:
         policy, name = self._policy_of(seen)
 
         try:
-            disposition = after_failure(seen, error, policy, handler=name)
+            disposition = after_failure(seen, error, policy, handler=name, redact=self._redact)
         except Exception as secondary:  # for example, a subclass of RetryAfter without a delay
             secondary.__cause__ = error
-            disposition = after_failure(seen, secondary, policy, handler=name)
+            disposition = after_failure(seen, secondary, policy, handler=name, redact=self._redact)
 
         if isinstance(error, EffectBusy) and isinstance(disposition, Retry) and TENANT_HEADER in seen.message.headers:
             disposition = self._overflow.place(disposition)  # the databases of other tenants may be available
@@ -252,10 +258,12 @@ class Pipeline:
     def _on_postponed(self, delivery: Delivery, postponed: Postponed) -> Retry:
         """Send a message back to the broker to wait for a circuit breaker or a rate limit."""
         self._record_postponement()
+        reason = str(postponed)
         if isinstance(postponed.__cause__, Exception):
+            reason = self._redact(reason)
             self._record_error(self._as_seen(delivery).message, postponed.__cause__)
 
-        retry = Retry(delivery, postponed.delay, keep_order=True, counts=False, reason=str(postponed))
+        retry = Retry(delivery, postponed.delay, keep_order=True, counts=False, reason=reason)
         has_other_handlers = len(self._invokers) > 1
         return self._overflow.place(retry) if has_other_handlers else retry
 
@@ -343,3 +351,10 @@ class Pipeline:
             raise ReliamqError("a middleware returned without awaiting call_next(), so the handler did not run")
         if results[0] is not None:
             raise results[0]  # a middleware swallowed it
+
+
+def _as_last_attempt(seen: Delivery) -> Delivery:
+    # `replace` takes several times as long, and with `Backoff(attempts=1)` this runs for every message
+    return Delivery(
+        seen.message, seen.group, seen.position, seen.receipt, seen.failures, seen.crashes, seen.redelivered, True
+    )

@@ -1,7 +1,7 @@
 """Sends acknowledgements, retries and releases to the broker, in batches.
 
 On every broker, a dead letter is stored before its message is acknowledged (C5). A separate task stores dead letters,
-so that other settlements do not wait for one that cannot be stored.
+so that other settlements do not wait for one that cannot be stored. The `on_dead_letter` hooks run in between.
 """
 
 from __future__ import annotations
@@ -14,7 +14,10 @@ from dataclasses import replace
 from typing import Generic, TypeVar
 
 import anyio
+from anyio.abc import TaskGroup
 
+from reliamq.consuming.dead_letter_hooks import HookRunner
+from reliamq.consuming.failure_log import report_dead_letter
 from reliamq.consuming.in_flight import InFlightSet
 from reliamq.consuming.observer import Observer
 from reliamq.consuming.retry import DeadLettered, Disposition
@@ -56,12 +59,18 @@ class Settler:
     """
 
     def __init__(
-        self, subscription: Subscription, dead_letters: DeadLetters, in_flight: InFlightSet, observer: Observer
+        self,
+        subscription: Subscription,
+        dead_letters: DeadLetters,
+        in_flight: InFlightSet,
+        observer: Observer,
+        hooks: HookRunner,
     ) -> None:
         self._subscription = subscription
         self._dead_letters = dead_letters
         self._in_flight = in_flight
         self._observer = observer
+        self._hooks = hooks
         self._retry_delay = RetryDelay(first=0.2, ceiling=5.0)
         self._outage_log = OutageLog(logger)
         self.finished = 0
@@ -95,7 +104,7 @@ class Settler:
     async def run(self) -> None:
         """Send settlements and store dead letters, until cancelled."""
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(self._store_dead_letters)
+            tasks.start_soon(self._store_dead_letters, tasks)
             while True:
                 # Messages that a cancellation leaves unsettled are redelivered after their lease (C2)
                 await self._settle(await self._settlements.take())
@@ -122,7 +131,7 @@ class Settler:
         self.finished += len(settlements) - releases
         self._in_flight.remove(settlements)
 
-    async def _store_dead_letters(self) -> None:
+    async def _store_dead_letters(self, tasks: TaskGroup) -> None:
         while True:
             batch = await self._dead_lettered.take()
             try:
@@ -133,15 +142,18 @@ class Settler:
                 logger.error("cannot store %d dead letters; their messages stay unacknowledged: %s", len(batch), error)
                 self._retry_later(batch)
             else:
-                self._acknowledge_stored(batch, outcomes)
+                self._finish_stored(batch, outcomes, tasks)
 
-    def _acknowledge_stored(self, batch: Sequence[DeadLettered], outcomes: Sequence[Outcome]) -> None:
-        """Acknowledge the messages whose dead letters were stored, and retry the other dead letters later."""
+    def _finish_stored(self, batch: Sequence[DeadLettered], outcomes: Sequence[Outcome], tasks: TaskGroup) -> None:
+        """Report and acknowledge the messages whose dead letters were stored, and retry the others later."""
         failed: list[DeadLettered] = []
         for dead, outcome in zip(batch, outcomes, strict=True):
             if isinstance(outcome, Confirmation):
-                self._dead_receipts.add(dead.delivery.receipt)
-                self.add(Ack(dead.delivery))
+                dead.context.run(report_dead_letter, dead)
+                if self._hooks:
+                    tasks.start_soon(self._acknowledge_after_hooks, dead)
+                else:
+                    self._acknowledge(dead)
             else:
                 is_rejected = isinstance(outcome, Rejection) and outcome.reason.judges_message
                 failed.append(_shorten(dead) if is_rejected else dead)
@@ -151,6 +163,14 @@ class Settler:
             self._retry_later(failed)
         else:
             self._retry_delay.reset()
+
+    async def _acknowledge_after_hooks(self, dead: DeadLettered) -> None:
+        await self._hooks.run(dead)
+        self._acknowledge(dead)
+
+    def _acknowledge(self, dead: DeadLettered) -> None:
+        self._dead_receipts.add(dead.delivery.receipt)
+        self.add(Ack(dead.delivery))
 
     def _retry_later(self, batch: Sequence[DeadLettered]) -> None:
         # Each dead letter gets its own timer, so that others do not wait for it

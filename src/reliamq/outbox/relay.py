@@ -22,6 +22,7 @@ from typing import TypeVar
 import anyio
 from sqlalchemy.exc import SQLAlchemyError
 
+from reliamq.outbox.rejections import loggable_detail, redact_rejection
 from reliamq.outbox.topic_backoff import TopicBackoff
 from reliamq.outbox.wakeup import Wakeup, register_wakeup
 from reliamq.runtime.backoff import RetryDelay
@@ -84,6 +85,7 @@ class Relay:
     """
 
     _log: logging.Logger | logging.LoggerAdapter[logging.Logger] = logger
+    _tenant: str | None = None
 
     def __init__(
         self,
@@ -305,8 +307,9 @@ class Relay:
                 if isinstance(outcome, Confirmation):
                     confirmed.append(row)
                 elif isinstance(outcome, Rejection) and _is_caused_by_message(outcome):
-                    rejected.append((row, outcome))
-                    self._log.warning("row %d (%s) rejected: %s", row.position, row.message.id, outcome.detail)
+                    rejected.append((row, redact_rejection(outcome, self._tenant)))
+                    detail = loggable_detail(row, outcome)
+                    self._log.warning("row %d (%s) rejected: %s", row.position, row.message.id, detail)
                 else:  # an outage is not the row's fault, so it counts no attempt, and one log line covers all rows
                     unconfirmed.append(outcome)
         finally:

@@ -25,6 +25,7 @@ from reliamq.outbox.claims.rows import outbox_row, rows_of
 from reliamq.outbox.clock_steps import ClockSteps, retry_seconds
 from reliamq.outbox.delayed import LaterRows
 from reliamq.outbox.positions import CHUNK, remove, without_reused_positions
+from reliamq.outbox.rejections import report_parked
 from reliamq.outbox.sent import SentRows
 from reliamq.outbox.table import BUCKETS, OutboxTables, add_missing_leases, outbox_tables
 from reliamq.outbox.transaction_settings import set_idle_timeout
@@ -205,13 +206,14 @@ class SqlOutboxStore:
     async def settle(
         self, relay: str, *, confirmed: Sequence[OutboxRow], rejected: Sequence[tuple[OutboxRow, Rejection]]
     ) -> None:
-        """See `reliamq.spi.OutboxClaims.settle`."""
+        """See `reliamq.spi.OutboxClaims.settle`. Each row that this parks is reported as an error."""
         if confirmed:
             await self._linger.yield_to_handlers()
         else:  # lingering may have used up the relay's deadline, and would do so on every claim
             self._linger.reset()
 
         table = self._tables.message
+        parked: list[tuple[OutboxRow, Rejection]] = []
         async with self._relaying.begin() as connection:
             replays = 0 if self._sent is None else await self._sent.block_replays(connection)
             await self._claims.plan_settlement(connection)
@@ -224,15 +226,24 @@ class SqlOutboxStore:
 
             for row, rejection in rejected:
                 if rejection.reason.judges_message:
-                    await connection.execute(self._retry_or_park(row, rejection))
+                    result = await connection.execute(self._retry_or_park(row, rejection))
+                    if result.rowcount and self._is_last_attempt(row):
+                        parked.append((row, rejection))
             await connection.execute(_release_leases(self._tables), {"relay": relay})
+
+        for row, rejection in parked:
+            report_parked(row, rejection)
+
+    def _is_last_attempt(self, row: OutboxRow) -> bool:
+        return row.attempts + 1 >= self._max_attempts
 
     def _retry_or_park(self, row: OutboxRow, rejection: Rejection) -> Any:
         table = self._tables.message
         change = update(table).where(table.c.position == row.position, table.c.message_id == row.message.id)
         error = f"{rejection.reason}: {rejection.detail}"[:MAX_ERROR_CHARACTERS]
         attempts = row.attempts + 1
-        if attempts >= self._max_attempts:
+        if self._is_last_attempt(row):
+            change = change.where(self._rows.not_parked)  # a relay that took over the claim may have parked it already
             return change.values(error=error, attempts=attempts, parked_at=now_seconds())
 
         delay = retry_seconds(attempts)

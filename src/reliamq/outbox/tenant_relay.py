@@ -50,6 +50,7 @@ class TenantRelay(Relay):
 
     def __init__(self, store: OutboxClaims, publisher: Publisher, tenant: str, shared: Shared, **options: Any) -> None:
         super().__init__(store, TenantPublisher(publisher, tenant), **options)
+        self._tenant = tenant
         self._shared = shared
         self._send_lock = shared.send_lock
         self._wakeup = Wakeup()

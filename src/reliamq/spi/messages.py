@@ -77,7 +77,7 @@ class Delivery:
     """One delivery of a message to one consumer of a group.
 
     A backend sets at least `message`, `group`, `position` and `receipt`. Their defaults are for tests that call a
-    handler directly: `Delivery(failures=2)`.
+    handler directly: `Delivery(failures=2, is_last_attempt=True)`.
 
     Attributes:
         message: The message as it was published.
@@ -89,6 +89,10 @@ class Delivery:
             process died or the lease expired.
         redelivered: Whether an earlier delivery was left unsettled. If so, reliamq calls `begin` before the handler
             starts.
+        is_last_attempt: Whether `attempt` has reached `attempts` of the handler's `Backoff`, so that a failure is
+            dead-lettered. The exception can override that: `DeadLetter` and `Backoff.never` end any attempt with a dead
+            letter, an entry of `Backoff.on` has its own `attempts`, and a circuit breaker postpones the message. It is
+            False in a batch of several messages, because they are retried one at a time. Backends do not set it.
     """
 
     message: Message = field(default_factory=_blank_message)
@@ -98,6 +102,7 @@ class Delivery:
     failures: int = 0
     crashes: int = 0
     redelivered: bool = False
+    is_last_attempt: bool = False
 
     @property
     def attempt(self) -> int:

@@ -5,14 +5,14 @@ from __future__ import annotations
 import re
 import textwrap
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from types import TracebackType
 
 from reliamq.runtime.text import visible
 from reliamq.spi import EffectBusy
 
-__all__ = ["describe", "format_traceback", "is_sensitive"]
+__all__ = ["describe", "earlier_exception", "format_traceback", "is_sensitive", "storable", "text_of"]
 
 is_sensitive: ContextVar[bool] = ContextVar("reliamq.is_sensitive", default=False)
 """True while a topic with `sensitive=True` is consumed. The text of exceptions is omitted then."""
@@ -27,11 +27,11 @@ MAX_GROUP_DEPTH = 10
 def describe(error: BaseException) -> str:
     """Return the class and text of an exception, or only the class if the topic is sensitive."""
     kind = type(error).__qualname__
-    text = _text_of(error)
+    text = text_of(error)
     return f"{kind}: {text}" if text else kind
 
 
-def format_traceback(error: BaseException, frames: TracebackType | None) -> str:
+def format_traceback(error: BaseException, frames: TracebackType | None, redact: Callable[[str], str] = str) -> str:
     """Format an exception with its causes, notes and sub-exceptions.
 
     Control characters in the text of each exception are escaped, so that the text cannot imitate a log line.
@@ -39,53 +39,59 @@ def format_traceback(error: BaseException, frames: TracebackType | None) -> str:
     Args:
         error: The exception.
         frames: Its traceback, or the part of it to show.
+        redact: Applied to each stack, text and note. It runs before escaping, which could break its patterns.
     """
-    return "".join(_format_chain(error, frames, seen=set(), depth=0))
+    return "".join(_format_chain(error, frames, redact, seen=set(), depth=0))
 
 
-def _format_chain(error: BaseException, frames: TracebackType | None, *, seen: set[int], depth: int) -> Iterator[str]:
+def _format_chain(
+    error: BaseException, frames: TracebackType | None, redact: Callable[[str], str], *, seen: set[int], depth: int
+) -> Iterator[str]:
     seen.add(id(error))
-    sections = ["".join(_format_exception(error, frames, seen=seen, depth=depth))]
+    sections = ["".join(_format_exception(error, frames, redact, seen=seen, depth=depth))]
 
-    while (earlier := _earlier_exception(error)) is not None and id(earlier) not in seen:
+    while (earlier := earlier_exception(error)) is not None and id(earlier) not in seen:
         seen.add(id(earlier))
         sections.append(CAUSE if earlier is error.__cause__ else CONTEXT)
-        sections.append("".join(_format_exception(earlier, earlier.__traceback__, seen=seen, depth=depth)))
+        sections.append("".join(_format_exception(earlier, earlier.__traceback__, redact, seen=seen, depth=depth)))
         error = earlier
 
     return reversed(sections)
 
 
-def _earlier_exception(error: BaseException) -> BaseException | None:
+def earlier_exception(error: BaseException) -> BaseException | None:
+    """Return the cause or the context that a traceback shows before this exception."""
     if error.__cause__ is not None or error.__suppress_context__:
         return error.__cause__
     return error.__context__
 
 
 def _format_exception(
-    error: BaseException, frames: TracebackType | None, *, seen: set[int], depth: int
+    error: BaseException, frames: TracebackType | None, redact: Callable[[str], str], *, seen: set[int], depth: int
 ) -> Iterator[str]:
     if frames is not None:
         yield "Traceback (most recent call last):\n"
-        yield visible("".join(traceback.format_tb(frames)), keep="\n\t")
+        stack = redact("".join(traceback.format_tb(frames)).removesuffix("\n"))
+        yield visible(stack, keep="\n\t") + "\n"
 
     module = type(error).__module__
     prefix = "" if module in ("builtins", "__main__") else f"{module}."
-    yield f"{prefix}{visible(describe(error))}\n"
+    yield f"{prefix}{visible(redact(describe(error)))}\n"
 
     notes = getattr(error, "__notes__", None)
     if isinstance(notes, list) and not is_sensitive.get():
         for note in notes:
-            yield f"  {visible(_sanitize(str(note)))}\n"
+            yield f"  {visible(redact(_sanitize(str(note))))}\n"
 
     if isinstance(error, BaseExceptionGroup) and depth < MAX_GROUP_DEPTH:
         for number, member in enumerate(error.exceptions, start=1):
             yield f"  +---------------- {number} ----------------\n"
-            text = "".join(_format_chain(member, member.__traceback__, seen=seen, depth=depth + 1))
+            text = "".join(_format_chain(member, member.__traceback__, redact, seen=seen, depth=depth + 1))
             yield textwrap.indent(text, "  | ")
 
 
-def _text_of(error: BaseException) -> str:
+def text_of(error: BaseException) -> str:
+    """Return the text of an exception without SQL parameters, or nothing if the topic is sensitive."""
     # EffectBusy says why the database or the lease store is unavailable, and does not quote the message
     if is_sensitive.get() and not isinstance(error, EffectBusy):
         return ""
@@ -97,6 +103,9 @@ def _text_of(error: BaseException) -> str:
 
 
 def _sanitize(text: str) -> str:
-    """Remove SQL parameters, and escape lone surrogates and NUL, which some brokers cannot store."""
-    text = SQL_PARAMETERS.sub("[parameters omitted]", text)
+    return storable(SQL_PARAMETERS.sub("[parameters omitted]", text))
+
+
+def storable(text: str) -> str:
+    """Escape lone surrogates and NUL, which some brokers cannot store."""
     return text.encode("utf-8", "backslashreplace").decode().replace("\0", "\\x00")

@@ -37,7 +37,7 @@ async def test_a_failure_is_logged_with_its_traceback_and_its_repetitions_in_one
             await orders.publish(Order(number=number), id=f"order-{number}")
         await eventually(lambda: caplog.text.count("next: dead letter") == 10)
 
-    failures = [one for one in caplog.records if one.name == "reliamq.consuming"]
+    failures = [one for one in caplog.records if one.name == "reliamq.consuming" and one.levelname == "WARNING"]
     assert len(failures) == 30
     shown = [one for one in failures if one.exc_info]
     assert len(shown) == 2
@@ -53,7 +53,9 @@ def look_up(order: Order) -> None:
     raise KeyError("no such account")
 
 
-async def test_what_a_handler_says_on_purpose_has_no_traceback(app: Reliamq, caplog: pytest.LogCaptureFixture) -> None:
+async def test_the_warning_for_a_deliberate_failure_has_no_traceback(
+    app: Reliamq, caplog: pytest.LogCaptureFixture
+) -> None:
     orders = app.topic("orders", Order)
 
     @app.handler(orders, group="g", effects="repeatable")
@@ -64,7 +66,7 @@ async def test_what_a_handler_says_on_purpose_has_no_traceback(app: Reliamq, cap
         await orders.publish(Order(number=1))
         await eventually(lambda: "DeadLetter: not ours; next: dead letter" in caplog.text)
 
-    assert "Traceback" not in caplog.text
+    assert [record.levelname for record in caplog.records if record.exc_info] == ["ERROR"]
 
 
 class Audited:

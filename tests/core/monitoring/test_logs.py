@@ -17,7 +17,7 @@ from tests.support.local_app import eventually, working
 TRACE = "4bf92f3577b34da6a3ce929d0e0e4736"
 
 
-def test_lines_of_json_name_message_attempt_and_trace_and_a_failure_has_its_traceback_once(service: Service) -> None:
+def test_lines_of_json_name_message_attempt_and_trace_and_only_some_have_a_traceback(service: Service) -> None:
     service.publish(Job(number=1, does="fail"), traceparent=f"00-{TRACE}-00f067aa0ba902b7-01")
     with service.running("run", "--log-format", "json") as run:
         wait_until(lambda: "next: dead letter" in run.log.read_text())
@@ -30,9 +30,11 @@ def test_lines_of_json_name_message_attempt_and_trace_and_a_failure_has_its_trac
     ]
     assert all(about.items() <= line.items() for line in own)
     assert own[0]["customer"] == "{1: nan}"
-    first, second = (line for line in lines if line["logger"] == "reliamq.consuming")
+    first, second, last = (line for line in lines if line["logger"] == "reliamq.consuming")
     assert first["exception"].endswith("KeyError: 'no such account'")
     assert ("exception" in second, second["message"].endswith("failure 2 of this kind")) == (False, True)
+    assert (about | {"level": "error", "attempt": 2}).items() <= last.items()
+    assert last["exception"].endswith("KeyError: 'no such account'")
     assert [line["message"][:7] for line in lines[-2:]] == ["stoppin", "stopped"]
     assert "message_id" not in lines[-1]
 
