@@ -94,7 +94,7 @@ def main(
     async def work(stop: anyio.Event) -> None:
         nonlocal started_at
         started_at = time.monotonic()
-        asyncio.get_running_loop().set_default_executor(_NonBlockingExecutor())
+        asyncio.get_running_loop().set_default_executor(NonBlockingExecutor())
         async with background_tasks(stop_if_not_live(stop)) if supervisor else nullcontext():
             await service(stop)
 
@@ -115,7 +115,7 @@ def main(
         logger.exception("the %s failed", role)
         code = 1
 
-    _exit_despite_threads(code)
+    exit_despite_threads(code)
     raise typer.Exit(code)
 
 
@@ -131,14 +131,14 @@ async def _wait_until_not_live(app: Reliamq) -> str:
             return "; ".join(reasons)
 
 
-class _NonBlockingExecutor(ThreadPoolExecutor):
+class NonBlockingExecutor(ThreadPoolExecutor):
     """The executor for `asyncio.to_thread`. The event loop does not wait for its threads at shutdown."""
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         super().shutdown(wait=False, cancel_futures=cancel_futures)
 
 
-def _exit_despite_threads(code: int) -> None:
+def exit_despite_threads(code: int) -> None:
     """Force the process to exit with `code` if a thread, such as a sync handler's, is still running in a second."""
 
     # Python joins such threads at exit, and they cannot be stopped. The handler's delivery has been released, and its

@@ -287,7 +287,7 @@ def test_batches_delays_and_types_without_a_handler_are_logged(folder: Path) -> 
 from contextlib import asynccontextmanager
 from reliamq import Batch
 
-events = app.topic("events", Order | Refund)
+events = app.topic("events", Order, Refund)
 
 @app.handler(events, group="stats", effects="repeatable", batch=Batch(size=10))
 async def count(orders: list[Order]) -> None: ...
@@ -364,7 +364,7 @@ def test_tenants_are_relayed_and_named(folder: Path, run: Run) -> None:
         wait_until(lambda: dev.lines("handled") and dev.lines("published"))
 
     assert dev.lines("handled")[0].endswith(" tenant=acme")
-    assert dev.lines("published") == ["topic=invoices type=Order id=invoice-1 tenant=acme"]
+    assert dev.lines("published") == ["topic=invoices type=Order id=acme/invoice-1 tenant=acme"]
 
 
 @pytest.mark.slow

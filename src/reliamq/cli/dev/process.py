@@ -27,7 +27,7 @@ from reliamq.cli.dev.message_log import MessageLog
 from reliamq.cli.errors import describe_transient_error
 from reliamq.cli.runner import run_async, serve
 from reliamq.cli.terminal import EXIT_ERROR, fail, print_notice
-from reliamq.cli.worker_process import _exit_despite_threads, _NonBlockingExecutor
+from reliamq.cli.worker_process import NonBlockingExecutor, exit_despite_threads
 from reliamq.settings import masked
 from reliamq.spi import ReliamqError
 
@@ -78,7 +78,7 @@ def main(
         send_loaded(reloader, Loaded(orphan_guard.stop_seconds, uses_password))
 
     code = _run(app, serving)
-    _exit_despite_threads(code)
+    exit_despite_threads(code)
     raise typer.Exit(code)
 
 
@@ -129,7 +129,7 @@ def _run(app: Reliamq, dashboard: AbstractAsyncContextManager[None]) -> int:
     """Run the application, and return the exit code."""
 
     async def serve_all() -> None:
-        asyncio.get_running_loop().set_default_executor(_NonBlockingExecutor())
+        asyncio.get_running_loop().set_default_executor(NonBlockingExecutor())
         async with dashboard:  # it also runs while the broker is down
             await serve(app, partial(_work, app), describe_transient_error)
 
