@@ -225,7 +225,7 @@ COMMANDS = {
 
 
 @pytest.mark.parametrize(
-    "command", ["run", "audit", *(pytest.param(one, marks=pytest.mark.slow) for one in ("relay", "publish"))]
+    "command", ["run", *(pytest.param(one, marks=pytest.mark.slow) for one in ("audit", "relay", "publish"))]
 )
 async def test_a_command_without_a_right_ends_with_2_and_names_it(
     kafka: KafkaCluster, settings: KafkaSettings, url: str, command: str, tmp_path: Path

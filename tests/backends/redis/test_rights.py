@@ -288,7 +288,9 @@ WORKER = (sys.executable, "-m", "reliamq.cli.worker_process", "orders:app")
 
 
 @pytest.mark.parametrize(
-    ("words", "right"), [(WORKER, "+xack"), ((*RELIAMQ, "relay", "orders:app"), "+xadd")], ids=["run", "relay"]
+    ("words", "right"),
+    [(WORKER, "+xack"), pytest.param((*RELIAMQ, "relay", "orders:app"), "+xadd", marks=pytest.mark.slow)],
+    ids=["run", "relay"],
 )
 async def test_a_command_whose_user_lacks_a_right_ends_with_an_error_that_names_it(
     servers: RedisServers, settings: RedisSettings, tmp_path: Path, words: Sequence[str], right: str

@@ -37,6 +37,7 @@ def test_on_nats_nothing_is_lost_doubled_or_reordered_while_servers_are_killed(n
 
 
 @pytest.mark.xdist_group("postgresql")
+@pytest.mark.slow
 def test_on_postgresql_nothing_is_lost_doubled_or_reordered_while_it_restarts(
     postgresql: PostgresqlBroker, seed: int
 ) -> None:

@@ -45,7 +45,7 @@ async def ride_out_ten_minutes(
         assert (stage.dead_letters, stage.retried, shop.attempts) == ([], [], {1})
 
 
-@pytest.mark.parametrize("effects", ["repeatable", "lease", "transaction"])
+@pytest.mark.parametrize("effects", ["repeatable", pytest.param("lease", marks=pytest.mark.slow), "transaction"])
 async def test_ten_minutes_of_outage_cost_no_attempt_and_under_ten_calls(carrier: Carrier, effects: str) -> None:
     """C15"""
     await ride_out_ten_minutes(carrier, effects=effects)
@@ -132,7 +132,9 @@ async def test_known_poison_messages_do_not_delay_new_messages(
         assert caplog.text.count("keeps failing while others succeed") == 4
 
 
-@pytest.mark.parametrize("after", [3, 1000], ids=["breaker opens", "breaker stays closed"])
+@pytest.mark.parametrize(
+    "after", [3, pytest.param(1000, marks=pytest.mark.slow)], ids=["breaker opens", "breaker stays closed"]
+)
 async def test_more_poison_messages_than_the_breaker_remembers_all_become_dead_letters(
     monkeypatch: pytest.MonkeyPatch, after: int
 ) -> None:

@@ -281,7 +281,9 @@ def test_a_zone_object_means_the_same_schedule_as_its_name(zone, name):
     assert scheduled("0 3 * * *", zone=zone).schedules["schedule.job"].times.rule == Times("0 3 * * *", name).rule
 
 
-@pytest.mark.parametrize(("missed", "skips"), [("latest", True), ("skip", True), ("all", False)])
+@pytest.mark.parametrize(
+    ("missed", "skips"), [("latest", True), pytest.param("skip", True, marks=pytest.mark.slow), ("all", False)]
+)
 async def test_runs_that_pile_up_behind_a_slow_run_are_skipped_as_chosen(tmp_path, missed, skips):
     app = Reliamq(settings(f"embedded:///{tmp_path}/broker.db", tmp_path))
     due_times = []

@@ -114,6 +114,7 @@ def failures_of(cases: list[tuple[str, str]], folder: Path) -> list[str]:
 
 
 @pytest.mark.parametrize("cases", [CAUGHT, pytest.param(MORE_CAUGHT, marks=pytest.mark.slow)], ids=["first", "more"])
+@pytest.mark.slow
 def test_the_kit_catches_each_planted_fault_and_shows_values(cases: list[tuple[str, str, str]], tmp_path: Path) -> None:
     failures = failures_of([(fault, test) for fault, test, _ in cases], tmp_path)
 

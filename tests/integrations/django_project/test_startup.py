@@ -79,6 +79,7 @@ def test_a_script_with_fixed_arguments_does_not_start_supervisors_recursively(pr
         assert run.stop() == 0
 
 
+@pytest.mark.slow
 def test_commands_and_workers_work_with_django_configurations(project: Project) -> None:
     project.manage("migrate")
     (project.folder / "configured.py").write_text(CONFIGURATIONS)

@@ -57,6 +57,7 @@ def test_under_fire_nothing_is_lost_doubled_or_reordered(tmp_path: Path) -> None
     assert "http" not in page.replace("http-equiv", "")
 
 
+@pytest.mark.slow
 def test_without_a_number_orders_are_placed_for_a_time_and_then_judged() -> None:
     code, counters = prove("--seconds", "1")
 

@@ -51,7 +51,11 @@ async def matrix_of(handler: Callable, effects: str, expected: dict[str, int], *
     return await crash_matrix(app, story, metadata=h.metadata, **options)
 
 
-@pytest.mark.parametrize(("faulty", "corrected", "expected"), PAIRS, ids=[pair[0][0].__name__ for pair in PAIRS])
+@pytest.mark.parametrize(
+    ("faulty", "corrected", "expected"),
+    [pytest.param(*pair, marks=pytest.mark.slow if number % 2 else ()) for number, pair in enumerate(PAIRS)],
+    ids=[pair[0][0].__name__ for pair in PAIRS],
+)
 @pytest.mark.server
 async def test_the_planted_fault_is_found_at_its_line_and_none_in_the_corrected_form(
     faulty: tuple, corrected: tuple, expected: dict[str, int], request: pytest.FixtureRequest

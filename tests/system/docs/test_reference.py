@@ -7,9 +7,9 @@ import re
 import subprocess
 import tomllib
 
+from docs.tools.pages import current_pages
 from pydantic import BaseModel
 
-from docs.tools.pages import current_pages
 from reliamq.settings import Settings, load_settings
 from reliamq.telemetry.names import METRICS
 from tests.support.docs import BLOCKS, COMMAND, DOCS, commands, reliamq, titled
