@@ -7,7 +7,7 @@ import re
 import signal
 import subprocess
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -93,12 +93,12 @@ class Terminal:
                 preexec_fn=_accept_interrupts,
             )
 
-    def run(self, step: Step, *, repeat: bool = False) -> None:
+    def run(self, step: Step, *, repeat_while: Callable[[], bool] = lambda: False) -> None:
         """Run a command to its end. It must print the lines that are shown, or succeed if none are.
 
         Args:
             step: The command and its output.
-            repeat: Run it until the output matches. This is for commands that only read what other processes change.
+            repeat_while: Whether to run it again if the output differs, because another process may still change it.
         """
         deadline = time.monotonic() + TIMEOUT_SECONDS
         while True:
@@ -110,7 +110,7 @@ class Terminal:
             code = self._process.wait(INSTALL_TIMEOUT_SECONDS if "install" in step.command else TIMEOUT_SECONDS)
             if (match_lines(step.output, self._lines()) is not None) if step.output else code == 0:
                 return
-            assert repeat, self._describe(step.output)
+            assert repeat_while(), self._describe(step.output)
             assert time.monotonic() < deadline, self._describe(step.output)
             time.sleep(0.2)
 
@@ -130,9 +130,12 @@ class Terminal:
         os.killpg(self._process.pid, signal.SIGINT)
         assert self._process.wait(TIMEOUT_SECONDS) == 0, self._describe([INTERRUPT])
 
+    def has_failed(self) -> bool:
+        return self._process is not None and bool(self._process.poll())
+
     def close(self) -> None:
         """End the command if it is still running. pytest shows its output if the test has failed."""
-        if self._process is None or not self._is_running():
+        if self._process is None:
             return
 
         print(self._describe([]))  # noqa: T201

@@ -27,7 +27,7 @@ TUTORIAL = [block for page in PAGES for block in BLOCKS if block.page == f"tutor
 MAIN_TERMINAL = "Terminal 1"
 DASHBOARD_PORT = "8400"
 PORTS = (DASHBOARD_PORT, "8401", "8000", "4222", "8222", "9100")
-READ_ONLY = re.compile(r"curl \S+|reliamq (status|dead-letters list).*")
+READ_ONLY = re.compile(r"curl \S+|reliamq status.*")
 """Commands that a reader would repeat if another process had not finished yet."""
 
 
@@ -39,7 +39,7 @@ class Reader:
         self._stack = stack
         self._environment = fresh_environment(home / "bin")
         self._ports = dict(zip(PORTS, map(str, free_ports(len(PORTS), range(11_000, 12_000))), strict=True))
-        self.terminals: dict[str, Terminal] = {}
+        self._terminals: dict[str, Terminal] = {}
         self._main = self._open(MAIN_TERMINAL, home)
 
     def follow(self, block: Block) -> None:
@@ -51,9 +51,10 @@ class Reader:
             (self._main.folder / block.title).write_text(text)
 
     def _type(self, title: str, step: Step) -> None:
-        terminal = self.terminals.get(title) or self._open(title, self._main.folder)
+        terminal = self._terminals.get(title) or self._open(title, self._main.folder)
         if terminal is self._main:
-            terminal.run(step, repeat=READ_ONLY.fullmatch(step.command) is not None)
+            is_read_only = READ_ONLY.fullmatch(step.command) is not None
+            terminal.run(step, repeat_while=lambda: is_read_only and not self._has_failed_server())
             return
 
         if step.command == INTERRUPT:
@@ -65,9 +66,12 @@ class Reader:
         if step.output:
             terminal.expect(step.output)
 
+    def _has_failed_server(self) -> bool:
+        return any(terminal.has_failed() for terminal in self._terminals.values() if terminal is not self._main)
+
     def _open(self, title: str, folder: Path) -> Terminal:
         terminal = Terminal(folder, self._environment, self._home / f"{title}.log")
-        self.terminals[title] = self._stack.enter_context(closing(terminal))
+        self._terminals[title] = self._stack.enter_context(closing(terminal))
         return terminal
 
 
