@@ -90,8 +90,9 @@ servers-stop: $(VENV)/.installed-dev
 reference: $(VENV)/.installed-dev
 	$(BIN)/python -m docs.tools
 
+# Not with --quiet, which would hide warnings from --strict.
 docs: $(VENV)/.installed-dev
-	$(BIN)/python -m mkdocs build --strict --quiet --site-dir build/site
+	NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --strict --site-dir build/site
 
 # Beside bare clients and peers, which have an environment of their own; writes docs/about/performance.md.  The servers are
 # started anew, because what tests leave there slows them down.  It takes half an hour, most of it for the million.

@@ -70,7 +70,7 @@ PAUSED = Metric("reliamq.paused", "counter", "s", "Time a group was paused by an
 GROUP_PROGRESS = Metric("reliamq.group.last_progress", "gauge", "s", "Unix time at which a group last made progress")
 CLAIMS_LOST = Metric("reliamq.outbox.claims.lost", "counter", "{claim}", "Relay claims that outlasted their lease")
 RELAY_PROGRESS = Metric("reliamq.outbox.last_progress", "gauge", "s", "Unix time at which a relay last sent a row")
-RESTARTS = Metric("reliamq.worker.restarts", "counter", "{process}", "Worker processes that exited unexpectedly")
+RESTARTS = Metric("reliamq.worker.restarts", "counter", "{process}", "Supervised processes that exited unexpectedly")
 
 # --- polled from the broker and the database, so all processes report the same values ---------------------------------
 

@@ -10,6 +10,7 @@ from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
+from docs.tools.markup import PROMISE
 from playwright.async_api import expect
 
 from tests import ROOT
@@ -46,7 +47,7 @@ class QuietHandler(SimpleHTTPRequestHandler):
 @pytest.fixture
 def site(tmp_path):
     """The URL of the site, which is built into `tmp_path`."""
-    command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--quiet", "--site-dir", str(tmp_path)]
+    command = [sys.executable, "-m", "mkdocs", "build", "--strict", "--site-dir", str(tmp_path)]
     built = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
     assert built.returncode == 0, built.stderr
 
@@ -89,3 +90,10 @@ def test_every_page_is_in_the_navigation():
     listed = set(re.findall(r"[\w/-]+\.md", (ROOT / "mkdocs.yml").read_text("utf-8")))
 
     assert listed == {page.relative_to(DOCS).as_posix() for page in DOCS.rglob("*.md")}
+
+
+def test_a_promise_number_is_always_a_link():
+    pages = [ROOT / "README.md", *(page for page in DOCS.rglob("*.md") if page.name != "promises.md")]
+    without_links = {page: re.sub(r"\[[^\]]*\]\([^)]*\)", "", page.read_text("utf-8")) for page in pages}
+
+    assert {page: found for page, text in without_links.items() if (found := PROMISE.findall(text))} == {}

@@ -6,6 +6,7 @@ application.
 
 from __future__ import annotations
 
+import uuid
 from collections.abc import AsyncIterator, Hashable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
@@ -29,12 +30,17 @@ from reliamq.spi import (
 from reliamq.testing.staging.ledger import Ledger
 from reliamq.testing.staging.subscription import StagedSubscription
 
-__all__ = ["StagedBackend"]
+__all__ = ["StagedBackend", "unique_prefix"]
 
 SHORT_DELAYS = {False: timedelta(milliseconds=5), True: timedelta(milliseconds=100)}
 """The delay of a retry on the broker, by whether the broker is networked."""
 PLACEHOLDER_GROUPS = (GroupSpec("others"),)
 """For a topic that only other applications consume. Without a group, its messages would be rejected (P3)."""
+
+
+def unique_prefix() -> str:
+    """Return a prefix for the topics of one test."""
+    return f"test-{uuid.uuid4().hex[:12]}-"
 
 
 class StagedBackend:
@@ -44,10 +50,10 @@ class StagedBackend:
         letters: The dead-letter queue, which is kept in memory.
     """
 
-    def __init__(self, real: Backend, ledger: Ledger, prefix: str) -> None:
+    def __init__(self, real: Backend, ledger: Ledger, prefix: str | None = None) -> None:
         self._real = real
         self._ledger = ledger
-        self._prefix = prefix
+        self._prefix = prefix or unique_prefix()
         self.name = real.name
         self.url = real.url
         self.letters = _DeadLetters()

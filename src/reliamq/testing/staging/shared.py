@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import uuid
 from dataclasses import dataclass, field
 
 from reliamq.app import Reliamq
 from reliamq.spi import ConfigurationError, Retry
 from reliamq.testing.staging._tenants import TenantOutboxes
+from reliamq.testing.staging.broker import unique_prefix
 from reliamq.testing.staging.clock import StageClock
 from reliamq.testing.staging.ledger import Ledger
 from reliamq.testing.staging.outbox import StagedOutbox
@@ -40,7 +40,7 @@ class SharedBroker:
     url: str = field(repr=False)
     clock: StageClock
     ledger: Ledger
-    prefix: str = field(default_factory=lambda: f"test-{uuid.uuid4().hex[:12]}-")
+    prefix: str = field(default_factory=unique_prefix)
 
     def check_may_join(self, app: Reliamq) -> None:
         """Raise ConfigurationError unless the application's groups would receive every message of the test."""
