@@ -16,8 +16,6 @@ from pathlib import Path
 from signal import SIGTERM
 from tempfile import mkdtemp
 
-import pytest
-
 from tests import ROOT
 from tests.support.forked_cli import RunningCommand, run_forked
 
@@ -68,20 +66,6 @@ def commands(page: str, program: str = "") -> list[list[str]]:
 
 
 # --- an application as the quickstart makes it -----------------------------------------------------------------------
-
-
-@pytest.fixture
-def folder(tmp_path: Path) -> Path:
-    """With all programs and settings that the pages for users have."""
-    for block in BLOCKS:
-        if block.title and block.page in (
-            "quickstart.md",
-            "guides/publishing.md",
-            "guides/testing.md",
-            "guides/handlers.md",
-        ):
-            (tmp_path / block.title).write_text(block.text)
-    return tmp_path
 
 
 def python(folder: Path, *arguments: str, **variables: str) -> str:
