@@ -35,6 +35,7 @@ async def matrix_of(handler: Callable, effects: str, expected: dict[str, int], *
     app = Reliamq(Settings())
     orders, receipts = app.topic("orders", Order), app.topic("receipts", Order)
     app.provide(World, lambda: None)
+    app.redact_errors(lambda text: "redacted")  # this must not hide a simulated crash from the harness
     app.handler(orders, group="billing", effects=effects)(handler)
 
     async def story(stage: Stage) -> None:

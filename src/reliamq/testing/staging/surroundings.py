@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from functools import partial
 
 from reliamq.app.environment import Environment
 from reliamq.app.registry import Registry
@@ -12,6 +13,7 @@ from reliamq.handlers import Batch, Handler
 from reliamq.settings import Settings
 from reliamq.spi import Backend, Delivery
 from reliamq.testing.staging.clock import StageClock
+from reliamq.testing.staging.subscription import CRASHED
 
 __all__ = ["StagedSurroundings"]
 
@@ -42,6 +44,7 @@ class StagedSurroundings(Environment):
             for key, handlers in registry.handlers.items()
         }
         staged.middleware = [self._redeliver_if_enabled, *registry.middleware]
+        staged.redactors = [partial(_redact_unless_simulated, redact) for redact in registry.redactors]
 
         self.registry = staged
         return staged
@@ -54,6 +57,11 @@ class StagedSurroundings(Environment):
         await call_next()
         if self.delivers_twice:  # simulates a lost acknowledgement
             await call_next()
+
+
+def _redact_unless_simulated(redact: Callable[[str], str], text: str) -> str:
+    """Apply the user's function, except to the text by which the harness recognizes a simulated crash."""
+    return text if text.startswith(CRASHED) else redact(text)
 
 
 def _limit_batching(handler: Handler) -> Handler:
