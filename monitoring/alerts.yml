@@ -51,7 +51,7 @@ groups:
 
       # Without this alert, the ones above would be silent exactly when the backlog cannot be measured.
       - alert: ReliamqCannotSee
-        expr: max by (reliamq_broker) (reliamq_broker_up) == 0 or max(reliamq_outbox_up) == 0 or absent(reliamq_broker_up)
+        expr: max by (reliamq_broker) (reliamq_broker_up) == 0 or max by (reliamq_tenant) (reliamq_outbox_up) == 0 or absent(reliamq_broker_up)
         for: 2m
         labels: {severity: critical}
         annotations:

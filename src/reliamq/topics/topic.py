@@ -81,7 +81,7 @@ class Topic(Generic[M]):
             application are included automatically.
         durability: The failures that a confirmed message must survive, as a `Durability` or its name. Defaults to the
             application's setting.
-        retention: How long a message is kept for new groups after all groups have acknowledged it.
+        retention: How long a message is kept for new groups. It is never removed before all groups acknowledge it.
         max_message_bytes: Larger messages are rejected before they are sent (P6).
         source: A URI reference that identifies the publisher (the CloudEvents `source`). Defaults to the application's
             setting.
