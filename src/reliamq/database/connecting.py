@@ -24,7 +24,7 @@ from reliamq.database.sqlalchemy_internals import await_in_listener
 from reliamq.database.urls import shown
 from reliamq.spi import ConfigurationError
 
-__all__ = ["REFUSES_WRITES", "configure_connect", "detect_lost_servers", "driver_of", "shorten_asyncpg_ping"]
+__all__ = ["REFUSES_WRITES", "configure_connect", "detect_lost_servers", "driver_of"]
 
 UNPREPARED: dict[str, dict[str, Any]] = {
     "psycopg": {"prepare_threshold": None},
@@ -154,21 +154,6 @@ def _is_pooled(driver: str, connection: Any) -> bool:
     cursor.close()
     connection.rollback()
     return row is not None
-
-
-def shorten_asyncpg_ping(engine: Engine) -> None:
-    """Make the pool's pre-ping take one round trip with asyncpg, instead of three."""
-    default_ping = engine.dialect.do_ping
-
-    def ping(connection: Any) -> bool:
-        try:  # a statement without parameters is not prepared, so a pooler needs no transaction around it
-            connection.run_async(lambda plain: plain.execute("SELECT 1"))
-        except Exception:  # the default ping hits the same error, and raises it in a form that the pool recognizes
-            return default_ping(connection)
-        return True
-
-    if engine.dialect.driver == "asyncpg":
-        setattr(engine.dialect, "do_ping", ping)  # noqa: B010  # SQLAlchemy has no event for it
 
 
 def detect_lost_servers(engine: Engine) -> None:

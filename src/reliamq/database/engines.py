@@ -11,7 +11,8 @@ from sqlalchemy import Engine, create_engine, event
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 from sqlalchemy.pool import ConnectionPoolEntry
 
-from reliamq.database.connecting import configure_connect, detect_lost_servers, shorten_asyncpg_ping
+from reliamq.database.connecting import configure_connect, detect_lost_servers
+from reliamq.database.pinging import shorten_asyncpg_ping, skip_needless_pings
 from reliamq.database.replication import check_every_commit
 from reliamq.database.sqlite import BUSY_SECONDS, wait_for_writers
 from reliamq.database.threaded import ConnectionThreads
@@ -95,7 +96,7 @@ def _create(factory: Any, text: str, sqlite_arguments: dict[str, Any], stays_bus
             # LIFO, because the most recently used connection has its statements prepared
             engine = factory(url, pool_pre_ping=True, pool_use_lifo=True, pool_size=idle, max_overflow=pool_size - idle)
             configure_connect(getattr(engine, "sync_engine", engine), text)
-            for configure in (detect_lost_servers, shorten_asyncpg_ping, check_every_commit):
+            for configure in (detect_lost_servers, shorten_asyncpg_ping, skip_needless_pings, check_every_commit):
                 configure(getattr(engine, "sync_engine", engine))
             return engine
 

@@ -1,6 +1,6 @@
 """Connects to PostgreSQL: finds the primary in a host list, and makes the server detect a lost client.
 
-`asyncpg_socket` is reliamq's only use of a private name of asyncpg.
+`asyncpg_stream` is reliamq's only use of a private name of asyncpg.
 """
 
 from __future__ import annotations
@@ -10,7 +10,14 @@ from collections.abc import Mapping
 from typing import Any
 from urllib.parse import urlencode
 
-__all__ = ["asyncpg_socket", "connect_to_postgresql", "failover_options", "libpq_options", "session_settings"]
+__all__ = [
+    "asyncpg_socket",
+    "asyncpg_stream",
+    "connect_to_postgresql",
+    "failover_options",
+    "libpq_options",
+    "session_settings",
+]
 
 SECONDS_PER_HOST = 5
 """The connect timeout for each host of a list, after which the next host is tried."""
@@ -69,10 +76,15 @@ def libpq_options(options: Mapping[str, Any]) -> dict[str, Any]:
 
 def asyncpg_socket(connection: Any) -> int:
     """Return the socket descriptor of an asyncpg connection."""
+    descriptor: int = asyncpg_stream(connection).fileno()
+    return descriptor
+
+
+def asyncpg_stream(connection: Any) -> Any:
+    """Return the event loop's socket object for an asyncpg connection."""
     # asyncpg has no keepalive options and no public access to its socket. Without keepalive, a statement would hang for
     # 15 minutes or more after the host is lost
-    descriptor: int = connection._transport.get_extra_info("socket").fileno()
-    return descriptor
+    return connection._transport.get_extra_info("socket")
 
 
 def connect_to_postgresql(dialect: Any, arguments: Any, options: Mapping[str, Any]) -> Any:

@@ -2,17 +2,30 @@
 
 from __future__ import annotations
 
+import sys
+from collections.abc import Iterator
+from math import inf
+from typing import Any
+
 import anyio
 import pytest
-from sqlalchemy import Connection, Engine, text
+from sqlalchemy import Connection, Engine, make_url, text
 from sqlalchemy.ext.asyncio import AsyncEngine
 
-from reliamq.database import MYSQL
+from reliamq.database import MYSQL, pinging
 from tests.support.databases import MARIADB
+from tests.support.servers.cluster import free_ports
+from tests.support.servers.postgresql import PORTS, PostgresqlServer, run_postgresql
 
 pytestmark = pytest.mark.anyio
 on_servers = pytest.mark.parametrize("database", ["psycopg", "asyncpg", MARIADB], indirect=True)
 LAST_STATEMENT = text("SELECT query FROM pg_stat_activity WHERE pid = :number")
+
+
+@pytest.fixture(autouse=True)
+def every_use_is_recent(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a slow machine would ping because of the time that has passed."""
+    monkeypatch.setattr(pinging, "RECENT_SECONDS", inf)
 
 
 def number_of(connection: Connection) -> int:
@@ -57,13 +70,57 @@ async def test_so_is_a_connection_of_a_synchronous_driver(engine: AsyncEngine, s
         assert number_of(connection) != number
 
 
-@pytest.mark.parametrize("database", ["psycopg", "asyncpg"], indirect=True)
-async def test_a_connection_is_tested_even_right_after_its_use(engine: AsyncEngine, sync_engine: Engine) -> None:
-    async with engine.begin() as connection:
-        number = await connection.run_sync(number_of)
+@pytest.fixture(scope="module")
+def tcp_server() -> Iterator[PostgresqlServer]:
+    """The shared server has only a Unix socket, on which asyncpg always pings."""
+    with run_postgresql(port=free_ports(1, PORTS)[0]) as server:
+        yield server
 
-    async with engine.connect():
-        with sync_engine.connect() as other:
-            last = other.scalar(LAST_STATEMENT, {"number": number})
 
-    assert not last.startswith("COMMIT")
+@pytest.mark.server
+@pytest.mark.xdist_group("pinging")
+class TestOverTcp:
+    @pytest.fixture(params=["psycopg", "asyncpg"])
+    def database(self, request: pytest.FixtureRequest, tcp_server: PostgresqlServer) -> Iterator[str]:
+        with tcp_server.fresh_database() as url:
+            name = make_url(url).database
+            yield f"postgresql+{request.param}://postgres@127.0.0.1:{tcp_server.port}/{name}"
+
+    @pytest.mark.parametrize("is_recent", [False, True])
+    async def test_a_silent_connection_is_pinged_unless_it_was_just_used(
+        self, engine: AsyncEngine, sync_engine: Engine, monkeypatch: pytest.MonkeyPatch, is_recent: bool
+    ) -> None:
+        monkeypatch.setattr(pinging, "RECENT_SECONDS", inf if is_recent else 0)
+        async with engine.begin() as connection:
+            number = await connection.run_sync(number_of)
+
+        async with engine.connect():
+            with sync_engine.connect() as other:
+                last = other.scalar(LAST_STATEMENT, {"number": number})
+
+        can_skip = engine.dialect.driver == "psycopg" or sys.platform == "linux"
+        assert last.startswith("COMMIT") == (is_recent and can_skip)
+
+    @pytest.mark.parametrize("seconds", [0, 0.1], ids=["unnoticed by the event loop", "noticed"])
+    async def test_a_connection_that_the_server_ended_is_replaced(
+        self, engine: AsyncEngine, sync_engine: Engine, seconds: float
+    ) -> None:
+        await test_a_connection_that_the_server_ended_right_after_its_use_is_replaced(engine, sync_engine, seconds)
+
+    @pytest.mark.parametrize("database", ["asyncpg"], indirect=True)
+    async def test_a_connection_is_pinged_if_the_event_loop_has_consumed_a_message_of_the_server(
+        self, engine: AsyncEngine, sync_engine: Engine
+    ) -> None:
+        """A notification stands in for the error that a server sends some time before it closes the socket."""
+        received = anyio.Event()
+        async with engine.begin() as connection:
+            driver: Any = (await connection.get_raw_connection()).driver_connection
+            await driver.add_listener("news", lambda *_: received.set())
+            number = await connection.run_sync(number_of)
+        with sync_engine.begin() as other:
+            other.execute(text("NOTIFY news"))
+        await received.wait()
+
+        async with engine.connect():
+            with sync_engine.connect() as other:
+                assert other.scalar(LAST_STATEMENT, {"number": number}) == "SELECT 1"

@@ -1,0 +1,96 @@
+"""Makes the pool's test of a connection, before each transaction, as cheap as possible.
+
+A transaction with one statement takes three round trips. SQLAlchemy's ping would add one, or three with asyncpg.
+"""
+
+from __future__ import annotations
+
+import select
+import socket
+import struct
+import sys
+import time
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from sqlalchemy import Engine, event
+
+from reliamq.database.connecting import driver_of
+from reliamq.database.postgresql import asyncpg_stream
+
+__all__ = ["shorten_asyncpg_ping", "skip_needless_pings"]
+
+RECENT_SECONDS = 1.0
+"""No firewall forgets a connection this soon after its use, and a server that ends it says so on the socket."""
+BYTES_RECEIVED = struct.Struct("128xQ")
+"""The field `tcpi_bytes_received` of Linux's `struct tcp_info`."""
+
+
+def shorten_asyncpg_ping(engine: Engine) -> None:
+    """Make the pool's pre-ping take one round trip with asyncpg, instead of three."""
+    default_ping = engine.dialect.do_ping
+
+    def ping(connection: Any) -> bool:
+        try:  # a statement without parameters is not prepared, so a pooler needs no transaction around it
+            connection.run_async(lambda plain: plain.execute("SELECT 1"))
+        except Exception:  # the default ping hits the same error, and raises it in a form that the pool recognizes
+            return default_ping(connection)
+        return True
+
+    if engine.dialect.driver == "asyncpg":
+        setattr(engine.dialect, "do_ping", ping)  # noqa: B010  # SQLAlchemy has no event for it
+
+
+def skip_needless_pings(engine: Engine) -> None:
+    """Skip the ping of a PostgreSQL connection that was just used, unless its socket has received anything since."""
+    if engine.dialect.driver not in ("psycopg", "asyncpg") or not hasattr(select, "poll"):  # Windows has no poll
+        return
+    read_mark = _asyncpg_mark if engine.dialect.driver == "asyncpg" else _psycopg_mark
+    default_ping = engine.dialect.do_ping
+    returned = WeakKeyDictionary[Any, tuple[float, int | None]]()
+
+    @event.listens_for(engine, "checkin")
+    def note_return(connection: Any, _record: object) -> None:
+        if connection is not None:  # None if it was invalidated
+            driver = driver_of(connection)
+            returned[driver] = (time.monotonic(), read_mark(driver))
+
+    def ping(connection: Any) -> bool:
+        driver = driver_of(connection)
+        returned_at, mark = returned.pop(driver, (0.0, None))
+        if mark is not None and time.monotonic() - returned_at < RECENT_SECONDS and read_mark(driver) == mark:
+            return True
+        return default_ping(connection)
+
+    setattr(engine.dialect, "do_ping", ping)  # noqa: B010  # SQLAlchemy has no event for it
+
+
+def _psycopg_mark(driver: Any) -> int | None:
+    """Return a number that stays the same while the server is silent, or None if the connection needs a ping."""
+    # psycopg reads only during a statement, so whatever arrives in between stays on the socket
+    return None if driver.closed or _is_readable(driver.fileno()) else 0
+
+
+def _asyncpg_mark(driver: Any) -> int | None:
+    """Like `_psycopg_mark`, for asyncpg."""
+    if sys.platform != "linux" or driver.is_closed():
+        return None
+
+    # The event loop consumes the server's last error message, which can arrive well before the end of the stream.
+    # Only the kernel's count of received bytes still shows it.
+    try:
+        stream = asyncpg_stream(driver)
+        info = stream.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, BYTES_RECEIVED.size)
+    except (OSError, AttributeError):  # a Unix socket, or a transport that is closing
+        return None
+
+    if len(info) < BYTES_RECEIVED.size or _is_readable(stream.fileno()):
+        return None
+    return BYTES_RECEIVED.unpack(info)[0] or None  # an emulated kernel may not count
+
+
+def _is_readable(descriptor: int) -> bool:
+    """Return whether a socket has data to read, or was closed or reset by the server."""
+    poll = select.poll()
+    poll.register(descriptor, select.POLLIN)
+    return bool(poll.poll(0))
