@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Sequence
 from typing import Any, Self
+from weakref import WeakSet
 
 from sqlalchemy import Connection, Engine, Table, event, select, text
 from sqlalchemy.exc import DBAPIError, IntegrityError, TimeoutError as PoolTimeout
@@ -23,6 +25,15 @@ from reliamq.spi import ConfigurationError, EffectBusy, ProcessedId, Transaction
 __all__ = ["IS_BATCH", "SessionTransaction", "SqlAlchemyDriver"]
 
 IS_BATCH = "reliamq_is_batch"  # a key in `Session.info`
+MUST_NOT_END = (
+    "a handler must not end its session's transaction: reliamq commits it together with the processed id. "
+    "Raise an exception to roll back; use session.begin_nested() for a part that may fail by itself"
+)
+
+_fenced: WeakSet[Session | Connection] = WeakSet()
+"""The sessions and connections that must not commit. Those of a failed handler stay here for as long as they exist."""
+_watched_engines: WeakSet[Engine] = WeakSet()
+_WATCHING_LOCK = threading.Lock()
 
 
 class SqlAlchemyDriver(TransactionDriver):
@@ -40,6 +51,8 @@ class SqlAlchemyDriver(TransactionDriver):
         self.table = table
         self.keep = keep
         self.build_insert = build_insert
+        if engine is not None:  # now, because adding a listener is not safe while threads run the engine's listeners
+            _watch_engine(engine)
 
     def open(self, identity: ProcessedId) -> SessionTransaction:
         if self._engine is None:
@@ -77,6 +90,7 @@ class SessionTransaction(Transaction):
 
     def begin(self) -> bool:
         session = self._session
+        _watch_engine(session.get_bind().engine)
         dialect = _connect(session).dialect.name
 
         try:
@@ -140,39 +154,16 @@ class _CommitFence:
 
     def __init__(self, session: Session, table: Table, identity: ProcessedId) -> None:
         self._transaction = session.get_transaction()
+        self._connection = session.connection()
         self._table = table
         self._identity = identity
-        self._lifted = False
-
-        connection = session.connection()
-        event.listen(session, "before_commit", self._check_session)
-        event.listen(connection, "commit", self._check_connection)
-        event.listen(connection, "before_cursor_execute", self._check_statement)
-
-    def _check_session(self, session: Session) -> None:
-        if not session.in_nested_transaction():  # savepoints are allowed
-            self._refuse()
-
-    def _check_connection(self, connection: Connection) -> None:
-        if not self._lifted:
-            # SQLAlchemy already considers the transaction ended. Dropping the connection makes the database roll back.
-            connection.invalidate()
-        self._refuse()
-
-    def _check_statement(self, connection: Connection, _cursor: object, statement: str, *_: object) -> None:
-        if ends_transaction(statement, connection.dialect.name):
-            self._refuse()
-
-    def _refuse(self) -> None:
-        if not self._lifted:
-            raise TransactionRequired(
-                "a handler must not end its session's transaction: reliamq commits it together with the processed id. "
-                "Raise an exception to roll back; use session.begin_nested() for a part that may fail by itself"
-            )
+        _fenced.add(session)
+        _fenced.add(self._connection)
 
     def lift(self, session: Session) -> None:
         """Allow the commit, after the handler has returned. Raises TransactionRequired if the transaction is gone."""
-        self._lifted = True
+        _fenced.discard(session)
+        _fenced.discard(self._connection)
         is_same = session.get_transaction() is self._transaction
         if not is_same or not _is_open(session.connection(), self._table, self._identity):
             raise TransactionRequired(
@@ -180,6 +171,36 @@ class _CommitFence:
                 "after which the database aborted it. Raise an exception to roll back; use session.begin_nested() "
                 "around a statement that may fail"
             )
+
+
+def _watch_engine(engine: Engine) -> None:
+    """Enforce the fence on the connections of an engine. Calling this again has no effect."""
+    # Listeners for each connection would cost almost as much as an INSERT
+    if engine in _watched_engines:
+        return
+    with _WATCHING_LOCK:
+        if engine not in _watched_engines:
+            event.listen(engine, "commit", _check_connection)
+            event.listen(engine, "before_cursor_execute", _check_statement)
+            _watched_engines.add(engine)
+
+
+@event.listens_for(Session, "before_commit")
+def _check_session(session: Session) -> None:
+    if session in _fenced and not session.in_nested_transaction():  # savepoints are allowed
+        raise TransactionRequired(MUST_NOT_END)
+
+
+def _check_connection(connection: Connection) -> None:
+    if connection in _fenced:
+        # SQLAlchemy already considers the transaction ended. Dropping the connection makes the database roll back.
+        connection.invalidate()
+        raise TransactionRequired(MUST_NOT_END)
+
+
+def _check_statement(connection: Connection, _cursor: object, statement: str, *_: object) -> None:
+    if connection in _fenced and ends_transaction(statement, connection.dialect.name):
+        raise TransactionRequired(MUST_NOT_END)
 
 
 def _connect(session: Session) -> Connection:

@@ -6,6 +6,7 @@ import signal
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from datetime import timedelta
+from pathlib import Path
 from typing import Any
 
 import anyio
@@ -575,6 +576,24 @@ async def test_a_handler_that_ends_the_transaction_below_the_session_is_refused(
             await guard.apply(one, end_it)
 
     assert (await effects(engine), await marks(engine)) == (0, 0)
+
+
+async def test_the_fence_holds_only_the_handlers_own_transaction(tmp_path: Path) -> None:
+    """The listeners are shared by all sessions, and by all connections of the engine."""
+    async with open_engine("sqlite://") as other, open_engine(f"sqlite:///{tmp_path}/own.db") as engine:
+        await idempotency.create_tables_async(engine)
+
+        async def commit_elsewhere(session: AsyncSession) -> None:
+            async with AsyncSession(other) as own, own.begin():
+                await own.execute(text("SELECT 1"))
+            session.info.clear()
+            await session.commit()
+
+        with pytest.raises(TransactionRequired, match="must not end"):
+            await TransactionGuard(engine).apply(identity(), commit_elsewhere)
+
+        async with AsyncSession(engine) as session, session.begin():  # on the connection that the handler had
+            assert (await session.execute(select(processed))).all() == []
 
 
 async def test_a_handler_whose_machine_vanished_does_not_keep_its_message_from_others(postgresql_url: str) -> None:
