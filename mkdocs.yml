@@ -59,6 +59,7 @@ nav:
           - guides/retries.md
           - guides/idempotency.md
           - guides/batches.md
+          - guides/native-connections.md
           - guides/delayed-messages.md
           - guides/cron.md
           - guides/publishing-a-file.md

@@ -224,7 +224,7 @@ class Declarations(ABC):
             missed: Which runs to catch up on if they were due during a slow run or while no worker was running: the
                 `"latest"`, `"all"`, or with `"skip"` none that is more than a minute late.
             name: The topic and the group are named `schedule.NAME`. The default is the function's name.
-            effects: The default is `"transaction"` if the function takes a session, and otherwise `"lease"`.
+            effects: The default is `"transaction"` if the function takes a session or connection, else `"lease"`.
             timeout: See `handler`.
             retry: See `handler`.
             broker: See `topic`.
@@ -239,7 +239,7 @@ class Declarations(ABC):
             label_of(function)  # rejects anything that is not a function, and so has no name
             schedule = Schedule(function.__name__ if name is None else name, times, missed, broker)
             topic = schedule.topic
-            chosen_effects = effects_for(function) if effects is None else effects
+            chosen_effects = effects_for(function, list(self._registry.providers)) if effects is None else effects
             if topic.name in self.topics:
                 raise ConfigurationError(f"there is a topic '{topic.name}' already; give the schedule another name=…")
 

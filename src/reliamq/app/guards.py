@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 import anyio
 
 from reliamq.handlers import Handler
+from reliamq.handlers.handler import connection_class_of
 from reliamq.handlers.repeatable import RepeatableGuard
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, EffectGuard, IdempotencyStore
@@ -55,6 +56,7 @@ class Guards:
     def check(self) -> None:
         """Raise ConfigurationError if a store that the handlers need is missing, or processed ids expire too early."""
         check_rate_limits(self.settings, self.handlers)
+        self._check_native_connections()
 
         effects = {handler.effects for handler in self.handlers}
         if "transaction" in effects and self.transactions is None and not self.databases.has_outbox:
@@ -68,7 +70,7 @@ class Guards:
 
     @asynccontextmanager
     async def open(self) -> AsyncIterator[Mapping[str, EffectGuard]]:
-        """Yield the guards by their value of `effects`, and delete expired processed ids in the background (I5)."""
+        """Yield the guards by `guard_name`, and delete expired processed ids in the background (I5)."""
         self.check()
 
         effects = {handler.effects for handler in self.handlers}
@@ -87,6 +89,7 @@ class Guards:
             elif "transaction" in effects:
                 inbox = await stack.enter_async_context(self._open_inbox())
                 guards["transaction"] = inbox
+                guards |= {name: self.databases.native_guard(inbox, name) for name in self._connection_classes}
                 to_clean.append(inbox)
 
             if "lease" in effects:
@@ -121,6 +124,23 @@ class Guards:
     def _has_leases_in_database(self) -> bool:
         return self.lease_store is None and self.settings.leases is None
 
+    @property
+    def _connection_classes(self) -> set[str]:
+        return {name for handler in self.handlers if (name := connection_class_of(handler)) is not None}
+
+    def _check_native_connections(self) -> None:
+        for handler in self.handlers:
+            if (name := connection_class_of(handler)) is None:
+                continue
+
+            subject = f"handler {handler.name}, which takes {name},"
+            if self.transactions is not None:
+                raise ConfigurationError(f"{subject} needs reliamq's own transactions; remove transactions=")
+            if self.settings.database is not None:
+                from reliamq.database.native import require_postgresql
+
+                require_postgresql(self.settings.database, subject)
+
     def _check_processed_window(self, retry_period: timedelta) -> None:
         from reliamq.idempotency import check_window
 
@@ -152,4 +172,6 @@ class Guards:
             idle=min(timeout, MAX_IDLE_TIMEOUT) + (THREAD_IDLE_MARGIN if in_threads else IDLE_MARGIN),
             tables=self.settings.tables,
         )
-        return self.databases.open_inbox(create_guard, in_threads=in_threads)
+        return self.databases.open_inbox(
+            create_guard, in_threads=in_threads, connection_classes=self._connection_classes
+        )

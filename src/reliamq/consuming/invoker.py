@@ -15,7 +15,7 @@ from reliamq.consuming.admission import Admission
 from reliamq.consuming.context import run_in_context
 from reliamq.consuming.time_limit import HANDLER, TimeLimit
 from reliamq.handlers import Batch, Handler
-from reliamq.handlers.handler import Arguments
+from reliamq.handlers.handler import Arguments, connection_class_of
 from reliamq.spi import Delivery, EffectGuard, ProcessedId
 from reliamq.telemetry.logs import handling
 from reliamq.topics import Plain
@@ -45,6 +45,14 @@ class BatchGuard(Protocol):
         ...
 
 
+class NativeBatchGuard(BatchGuard, Protocol):
+    """A `BatchGuard` that passes native connections. An async one has no `run_sync` for calling `mark_too`."""
+
+    async def mark_too_async(self, connection: Any, identities: Sequence[ProcessedId]) -> None:
+        """Insert more processed ids on the connection that the guard has passed to the effect."""
+        ...
+
+
 class HandlerInvoker:
     """Calls one handler inside its idempotency guard.
 
@@ -63,6 +71,7 @@ class HandlerInvoker:
         self._is_async = handler.is_async
         self._guard = guard
         self._batch_guard = cast(BatchGuard, guard)  # registration refuses batches with any other transaction guard
+        self._is_native = connection_class_of(handler) is not None
         self._needs_guard = handler.effects != "repeatable" or not self._is_async
 
         # The type of a plain message may be a class name, and renaming the class must not repeat effects (I1)
@@ -108,7 +117,9 @@ class HandlerInvoker:
         self, batch: Sequence[BatchItem], others: Sequence[ProcessedId], limit: TimeLimit, session: Any
     ) -> None:
         """Call the handler once with a list, or once per message. The guard has not inserted the ids in `others`."""
-        if self.handler.effects == "transaction":
+        if self._is_native:
+            await cast(NativeBatchGuard, self._guard).mark_too_async(session, others)
+        elif self.handler.effects == "transaction":
             await session.run_sync(self._batch_guard.mark_too, others)
 
         if self.handler.takes_list:
@@ -120,7 +131,8 @@ class HandlerInvoker:
 
     async def _call_and_flush(self, item: BatchItem, limit: TimeLimit, session: Any) -> None:
         await self._call(item.model, item.delivery, limit, session)
-        await session.run_sync(self._batch_guard.end_call)
+        if not self._is_native:
+            await session.run_sync(self._batch_guard.end_call)
 
     # --- a plain def, in a thread ----------------------------------------------------------------------------------
 

@@ -27,6 +27,7 @@ from reliamq.consuming.scope import Scope
 from reliamq.consuming.time_limit import MIDDLEWARE, TimeLimit
 from reliamq.consuming.unknown import UnknownTypes
 from reliamq.handlers import Backoff, Batch, Handler
+from reliamq.handlers.handler import guard_name
 from reliamq.runtime.clock import Clock
 from reliamq.spi import (
     Ack,
@@ -116,7 +117,7 @@ class Pipeline:
         self._invokers: dict[str, HandlerInvoker] = {}
         self._batches: dict[str, Batch] = {}
         for handler in handlers:
-            guard = guards[handler.effects]
+            guard = guards[guard_name(handler)]
             arguments = handler.arguments(providers)
             admission = create_admission(handler, guard, rate_limits, self._clock)
             self._invokers[handler.message_type] = HandlerInvoker(handler, guard, arguments, admission)

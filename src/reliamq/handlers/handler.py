@@ -21,7 +21,16 @@ from reliamq.spi import HandlerSignatureError
 from reliamq.spi.arguments import check_name, check_time, check_whole_number, need
 from reliamq.topics import Topic, type_name
 
-__all__ = ["Arguments", "Effects", "Handler", "HandlerFactory", "Providers", "Wrapper"]
+__all__ = [
+    "Arguments",
+    "Effects",
+    "Handler",
+    "HandlerFactory",
+    "Providers",
+    "Wrapper",
+    "connection_class_of",
+    "guard_name",
+]
 
 logger = logging.getLogger("reliamq")
 
@@ -77,6 +86,7 @@ class Handler:
     rate: RateLimit | None = None
     takes_list: bool = False
     _resolvers: tuple[tuple[str, Resolver], ...] = field(default=(), repr=False)  # for parameters without a slot
+    _connection_class: str | None = field(default=None, repr=False)
 
     @property
     def message_type(self) -> str:
@@ -155,6 +165,16 @@ class Handler:
         )
 
 
+def connection_class_of(handler: Handler) -> str | None:
+    """Return the name of the native connection that a handler takes instead of a session, or None."""
+    return handler._connection_class
+
+
+def guard_name(handler: Handler) -> str:
+    """Return the key of a handler's idempotency guard: its class of native connection, or else its `effects`."""
+    return handler._connection_class or handler.effects
+
+
 @dataclass(slots=True, kw_only=True)
 class HandlerFactory:
     """Creates the handlers of one application.
@@ -222,6 +242,7 @@ class HandlerFactory:
             rate,
             signature.takes_list,
             tuple((name, resolve) for name, resolve in resolvers if resolve not in _SLOTS),
+            signature.connection_class,
         )
 
     def _check_session(self, label: str, signature: Signature) -> None:
@@ -229,7 +250,8 @@ class HandlerFactory:
         if self.has_session and session is None:
             logger.warning(NO_SESSION, label)
         if session is not None and not self.has_session:
-            raise HandlerSignatureError(label, session, "is a session, but this application's transactions have none")
+            kind = "a session" if signature.connection_class is None else "a native connection"
+            raise HandlerSignatureError(label, session, f"is {kind}, but this application's transactions have none")
 
     def _check_batching(self, label: str, signature: Signature, effects: Effects, *, has_rate: bool) -> None:
         scalars = [name for name, is_list in signature.per_message.items() if not is_list]

@@ -14,9 +14,20 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Literal, NamedTuple
 
+from reliamq.handlers.connections import ASYNC_CONNECTIONS
 from reliamq.spi import Delivery, FencingToken
 
-__all__ = ["Attempt", "Effects", "Parameter", "Resolver", "get_delivery", "get_model", "get_resource", "with_builtins"]
+__all__ = [
+    "Attempt",
+    "Effects",
+    "Parameter",
+    "Resolver",
+    "connection_parameter",
+    "get_delivery",
+    "get_model",
+    "get_resource",
+    "with_builtins",
+]
 
 Effects = Literal["transaction", "lease", "repeatable"]
 
@@ -27,7 +38,7 @@ class Attempt(NamedTuple):
     Attributes:
         model: The decoded message, or a list of them if the handler takes a list.
         delivery: Its `Delivery`, or a list of them if the handler takes a list.
-        resource: What the idempotency guard supplies: a database session, a fencing token, or None.
+        resource: What the idempotency guard supplies: a database session or connection, a fencing token, or None.
     """
 
     model: Any
@@ -81,6 +92,13 @@ def with_builtins(parameters: Mapping[type, Parameter]) -> dict[type, Parameter]
         FencingToken: Parameter(get_resource, "lease", "a fencing token"),
         **_session_parameters(),
     }
+
+
+def connection_parameter(name: str) -> Parameter:
+    """Return the entry for the class of native connections with this name."""
+    is_async = name in ASYNC_CONNECTIONS
+    counterpart = "a psycopg.Connection" if is_async else "a psycopg.AsyncConnection or an asyncpg.Connection"
+    return Parameter(get_resource, "transaction", "the connection of the effect's transaction", is_async, counterpart)
 
 
 def _session_parameters() -> dict[type, Parameter]:

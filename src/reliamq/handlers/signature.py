@@ -10,7 +10,16 @@ from typing import Any
 
 from pydantic import BaseModel
 
-from reliamq.handlers.parameters import Effects, Parameter, Resolver, get_model, with_builtins
+from reliamq.handlers.connections import connection_name
+from reliamq.handlers.parameters import (
+    Effects,
+    Parameter,
+    Resolver,
+    connection_parameter,
+    get_model,
+    get_resource,
+    with_builtins,
+)
 from reliamq.spi import HandlerSignatureError
 from reliamq.topics import Topic
 
@@ -28,12 +37,14 @@ class Signature:
         resolvers: The parameters that are resolved for each call, by name.
         provided: The parameters that receive a value from `app.provide`, by name.
         per_message: For each parameter that has a value per message, whether it is declared as a list.
+        connection_class: The name of the native connection that it takes instead of a session, or None.
     """
 
     model: type[BaseModel]
     resolvers: Mapping[str, Resolver]
     provided: Mapping[str, type]
     per_message: Mapping[str, bool]
+    connection_class: str | None = None
 
     @property
     def takes_list(self) -> bool:
@@ -72,6 +83,8 @@ class SignatureReader:
         self._resolvers: dict[str, Resolver] = {}
         self._provided: dict[str, type] = {}
         self._per_message: dict[str, bool] = {}
+        self._connection_class: str | None = None
+        self._resource_kind: object = None
 
     def read(self) -> Signature:
         """Return the signature, or raise HandlerSignatureError if a parameter cannot be filled."""
@@ -88,7 +101,7 @@ class SignatureReader:
         if self._model is None:
             models = " or ".join(model.__name__ for model in self._topic.models)
             raise self._error(None, f"has no parameter for the message; topic '{self._topic.name}' has {models}")
-        return Signature(self._model, self._resolvers, self._provided, self._per_message)
+        return Signature(self._model, self._resolvers, self._provided, self._per_message, self._connection_class)
 
     def _declared_parameters(self) -> Sequence[inspect.Parameter]:
         try:
@@ -114,6 +127,12 @@ class SignatureReader:
             self._add_resolved(name, kind, parameter, is_list=is_list)
         elif any(hint is provided for provided in self._provided_types):
             self._provided[name] = hint
+        elif (connection_class := connection_name(hint)) is not None and not has_default:
+            # After the provided types and defaults, with which a handler can take a connection of its own
+            self._add_resolved(
+                name, typing.get_origin(hint) or hint, connection_parameter(connection_class), is_list=False
+            )
+            self._connection_class = connection_class
         elif not has_default:
             raise self._error(name, f"has type {_name_of(hint)}, which is neither {self._describe_known_types()}")
 
@@ -124,6 +143,11 @@ class SignatureReader:
             if self._model is not None:
                 raise self._error(name, "is a second message; a handler takes one")
             self._model = kind
+
+        if parameter.resolve is get_resource:
+            if self._resource_kind not in (None, kind):
+                raise self._error(name, "is a second kind of session or connection; a handler has one transaction")
+            self._resource_kind = kind
 
         self._resolvers[name] = parameter.resolve
         if parameter.is_per_message:

@@ -6,18 +6,19 @@ that is the same for all libraries: retries after conflicts, threads, duplicates
     open ─► begin ── duplicate ───────────────────────────────────────────► confirm_replication
               └─► the handler ─► commit ── outcome unknown ─► find_commit ─► confirm_replication
 
-All methods block, and are called from the thread that runs the handler.
+The methods of a `Transaction` block, and are called from the thread that runs the handler. An `AsyncTransaction` has
+the same steps as coroutines.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from contextlib import AbstractContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Any
 
 from reliamq.spi import ProcessedId
 
-__all__ = ["ID_DISAPPEARED", "Transaction", "TransactionDriver"]
+__all__ = ["ID_DISAPPEARED", "AsyncTransaction", "AsyncTransactionDriver", "Transaction", "TransactionDriver"]
 
 ID_DISAPPEARED = "the processed id has disappeared, probably in a failover of the database, so the handler runs again"
 
@@ -92,3 +93,46 @@ class TransactionDriver(ABC):
     @abstractmethod
     def is_conflict(self, error: Exception) -> bool:
         """Return whether a transaction failed only because of a concurrent transaction, and can be retried (I4)."""
+
+
+class AsyncTransaction(ABC):
+    """Like `Transaction`, whose methods state the contract. For a plain `def` handler, the coroutines must block."""
+
+    @abstractmethod
+    def lend(self) -> Any:
+        """Return what the handler receives. This is called once, after `begin`."""
+
+    @abstractmethod
+    async def begin(self) -> bool:
+        """See `Transaction.begin`."""
+
+    @abstractmethod
+    async def commit(self) -> None:
+        """See `Transaction.commit`."""
+
+    @abstractmethod
+    def is_commit_unknown(self, error: Exception) -> bool:
+        """See `Transaction.is_commit_unknown`."""
+
+    @abstractmethod
+    async def find_commit(self) -> bool:
+        """See `Transaction.find_commit`."""
+
+    @abstractmethod
+    async def confirm_replication(self) -> None:
+        """See `Transaction.confirm_replication`."""
+
+    def report_recovered_commit(self, error: Exception) -> None:  # noqa: B027  # optional
+        """See `Transaction.report_recovered_commit`."""
+
+
+class AsyncTransactionDriver(ABC):
+    """Like `TransactionDriver`, for `AsyncTransaction`."""
+
+    @abstractmethod
+    def open(self, identity: ProcessedId) -> AbstractAsyncContextManager[AsyncTransaction]:
+        """See `TransactionDriver.open`."""
+
+    @abstractmethod
+    def is_conflict(self, error: Exception) -> bool:
+        """See `TransactionDriver.is_conflict`."""

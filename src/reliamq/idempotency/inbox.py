@@ -11,12 +11,14 @@ an update of its row has committed, which waits for the standby.
 from __future__ import annotations
 
 import asyncio
+import inspect
 import time
-from collections.abc import Awaitable, Callable, Container, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any
+from functools import partial
+from typing import Any, TypeVar
 
 import anyio
 import anyio.to_thread
@@ -24,18 +26,22 @@ from sqlalchemy import Engine, Insert
 from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession
 from sqlalchemy.orm import Session
 
+from reliamq.database.native import NativeSource, run_blocking
 from reliamq.idempotency.cleaning import TableCleaner
 from reliamq.idempotency.commits import RecentCommits
-from reliamq.idempotency.drivers import Transaction, TransactionDriver
+from reliamq.idempotency.drivers import AsyncTransaction, AsyncTransactionDriver, Transaction, TransactionDriver
 from reliamq.idempotency.late_threads import LateThreads, run_and_report
+from reliamq.idempotency.native_driver import NativeDriver, is_native_batch
 from reliamq.idempotency.sqlalchemy_driver import IS_BATCH, SessionTransaction, SqlAlchemyDriver
 from reliamq.idempotency.statements import Row, insert_id, insert_id_on_postgresql, row_of
 from reliamq.idempotency.tables import placed, processed
-from reliamq.idempotency.versions import MAX_ATTEMPTS, backoff_seconds, retry_on_conflict
+from reliamq.idempotency.versions import MAX_ATTEMPTS, backoff_seconds, retry_if, retry_on_conflict
 from reliamq.settings import DEFAULT_TABLES, TableSettings
 from reliamq.spi import ConfigurationError, ProcessedId
 
-__all__ = ["TransactionGuard"]
+__all__ = ["TransactionGuard", "add_native_drivers", "apply_natively", "apply_natively_in_thread"]
+
+T = TypeVar("T")
 
 
 class TransactionGuard:
@@ -73,6 +79,7 @@ class TransactionGuard:
 
         self._sqlalchemy = SqlAlchemyDriver(sync_engine, self._table, keep=self._keep, build_insert=self.marking)
         self._driver: TransactionDriver = self._sqlalchemy  # for plain `def` handlers; a subclass may replace it
+        self._native: dict[str, AsyncTransactionDriver] = {}  # by the name of the connection class
 
         self._cleaner = None if engine is None else TableCleaner(engine, self._table, keep=self._keep)
         self.commits = None if engine is None else RecentCommits(engine, self._table, keep=self._keep)
@@ -82,7 +89,9 @@ class TransactionGuard:
     async def apply(self, identity: ProcessedId, effect: Callable[[Any], Awaitable[None]]) -> bool:
         """See `reliamq.spi.EffectGuard.apply`."""
         # After a conflict with another transaction, the whole handler runs again immediately (I4)
-        applied = await retry_on_conflict(lambda: self._transact_async(identity, effect))
+        return self._note(identity, await retry_on_conflict(lambda: self._transact_async(identity, effect)))
+
+    def _note(self, identity: ProcessedId, applied: bool) -> bool:
         if applied and self.commits is not None:
             self.commits.add(identity)
         return applied
@@ -95,25 +104,34 @@ class TransactionGuard:
         # Leaving the block without a commit rolls back, also on cancellation
         async with AsyncSession(self._engine, expire_on_commit=False) as session:
             transaction = SessionTransaction(self._sqlalchemy, session.sync_session, identity)
-            if not await session.run_sync(lambda _: _begin(transaction)):
+            if not await session.run_sync(lambda _: run_blocking(_begin(transaction))):
                 return False
 
             await effect(session)
-            await session.run_sync(lambda _: _commit(transaction))
+            await session.run_sync(lambda _: run_blocking(_commit(transaction)))
             return True
 
     async def apply_in_thread(self, identity: ProcessedId, effect: Callable[[Any], None]) -> bool:
         """See `reliamq.spi.EffectGuard.apply_in_thread`."""
+        return await self._apply_in_thread(self.transact, self.is_conflict, identity, effect)
+
+    async def _apply_in_thread(
+        self,
+        transact: Callable[[ProcessedId, Callable[[Any], None]], bool],
+        is_conflict: Callable[[Exception], bool],
+        identity: ProcessedId,
+        effect: Callable[[Any], None],
+    ) -> bool:
         await self._late.wait_for(identity)
 
         ended: Future[bool] = Future()
         applied = False
         in_handler = False
-        info: Container[str] = ()
+        resource: object = None
 
-        def handle(session: Session) -> None:
-            nonlocal in_handler, info
-            info = getattr(session, "info", ())  # other drivers may have no session
+        def handle(session: Any) -> None:
+            nonlocal in_handler, resource
+            resource = session
             in_handler = True
             try:
                 effect(session)
@@ -122,7 +140,7 @@ class TransactionGuard:
 
         def run(_: None) -> None:
             nonlocal applied
-            applied = self._transact_with_retries(identity, handle)
+            applied = _retry_in_thread(is_conflict, partial(transact, identity, handle))
 
         try:
             await anyio.to_thread.run_sync(
@@ -133,23 +151,11 @@ class TransactionGuard:
             # waits for it, and then finds the message processed.
             if not ended.cancel():
                 # A batch that hangs is not the fault of its first message
-                forget = self._late.add(identity, is_in_handler=lambda: in_handler and IS_BATCH not in info)
+                forget = self._late.add(identity, is_in_handler=lambda: in_handler and not _is_batch(resource))
                 _call_when_done(ended, forget)
             raise
 
-        if applied and self.commits is not None:
-            self.commits.add(identity)
-        return applied
-
-    def _transact_with_retries(self, identity: ProcessedId, effect: Callable[[Any], None]) -> bool:
-        for attempt in range(1, MAX_ATTEMPTS):
-            try:
-                return self.transact(identity, effect)
-            except Exception as error:
-                if not self.is_conflict(error):
-                    raise
-            time.sleep(backoff_seconds(attempt))
-        return self.transact(identity, effect)
+        return self._note(identity, applied)
 
     def is_conflict(self, error: Exception) -> bool:
         """Return whether `transact` failed only because of a concurrent transaction, and is retried (I4)."""
@@ -158,11 +164,11 @@ class TransactionGuard:
     def transact(self, identity: ProcessedId, effect: Callable[[Any], None]) -> bool:
         """Commit the effect with its processed id in the current thread. Return False if the id already exists."""
         with self._driver.open(identity) as transaction:
-            if not _begin(transaction):
+            if not run_blocking(_begin(transaction)):
                 return False
 
             effect(transaction.resource)
-            _commit(transaction)
+            run_blocking(_commit(transaction))
             return True
 
     def marking(self, identity: ProcessedId, dialect: str) -> tuple[Insert, Row]:
@@ -197,24 +203,86 @@ class TransactionGuard:
         return 0 if self._cleaner is None else await self._cleaner.clean(limit)
 
 
-def _begin(transaction: Transaction) -> bool:
-    """Begin the transaction, or return False if the message is a duplicate whose effect is durable."""
-    if transaction.begin():
+def add_native_drivers(guard: TransactionGuard, sources: Mapping[str, NativeSource]) -> TransactionGuard:
+    """Let a guard run handlers that take native connections, and return it. The keys name the connection classes."""
+    for name, source in sources.items():
+        guard._native[name] = NativeDriver(source, guard._table, keep=guard._keep, idle=guard._idle)
+    return guard
+
+
+async def apply_natively(
+    guard: TransactionGuard, connection_class: str, identity: ProcessedId, effect: Callable[[Any], Awaitable[None]]
+) -> bool:
+    """Do what `TransactionGuard.apply` does, but pass a native connection to the effect."""
+    driver = guard._native[connection_class]
+    return guard._note(identity, await retry_if(driver.is_conflict, partial(_transact, driver, identity, effect)))
+
+
+async def apply_natively_in_thread(
+    guard: TransactionGuard, connection_class: str, identity: ProcessedId, effect: Callable[[Any], None]
+) -> bool:
+    """Do what `TransactionGuard.apply_in_thread` does, but pass a native connection to the effect."""
+    driver = guard._native[connection_class]
+    return await guard._apply_in_thread(partial(_transact_blocking, driver), driver.is_conflict, identity, effect)
+
+
+async def _transact(
+    driver: AsyncTransactionDriver, identity: ProcessedId, effect: Callable[[Any], Awaitable[None]]
+) -> bool:
+    async with driver.open(identity) as transaction:
+        if not await _begin(transaction):
+            return False
+
+        await effect(transaction.lend())
+        await _commit(transaction)
         return True
 
-    transaction.confirm_replication()
+
+def _transact_blocking(driver: AsyncTransactionDriver, identity: ProcessedId, effect: Callable[[Any], None]) -> bool:
+    async def call(resource: Any) -> None:
+        effect(resource)
+
+    return run_blocking(_transact(driver, identity, call))
+
+
+def _retry_in_thread(is_conflict: Callable[[Exception], bool], transaction: Callable[[], bool]) -> bool:
+    for attempt in range(1, MAX_ATTEMPTS):
+        try:
+            return transaction()
+        except Exception as error:
+            if not is_conflict(error):
+                raise
+        time.sleep(backoff_seconds(attempt))
+    return transaction()
+
+
+def _is_batch(resource: object) -> bool:
+    return IS_BATCH in resource.info if isinstance(resource, Session) else is_native_batch(resource)
+
+
+async def _step(result: Awaitable[T] | T) -> T:
+    """Return the result of a step of either kind of transaction."""
+    return await result if inspect.isawaitable(result) else result
+
+
+async def _begin(transaction: Transaction | AsyncTransaction) -> bool:
+    """Begin the transaction, or return False if the message is a duplicate whose effect is durable."""
+    if await _step(transaction.begin()):
+        return True
+
+    await _step(transaction.confirm_replication())
     return False
 
 
-def _commit(transaction: Transaction) -> None:
+async def _commit(transaction: Transaction | AsyncTransaction) -> None:
     """Commit. If the connection is lost meanwhile, ask the database whether the commit succeeded."""
     try:
-        transaction.commit()
+        await _step(transaction.commit())
     except Exception as error:
-        if not transaction.is_commit_unknown(error) or not transaction.find_commit():
+        if not transaction.is_commit_unknown(error) or not await _step(transaction.find_commit()):
             raise
 
-        transaction.confirm_replication()
+        await _step(transaction.confirm_replication())
         transaction.report_recovered_commit(error)
 
 

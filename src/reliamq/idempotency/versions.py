@@ -15,7 +15,7 @@ from sqlalchemy.orm.exc import StaleDataError
 
 from reliamq.database import is_retriable
 
-__all__ = ["MAX_ATTEMPTS", "backoff_seconds", "is_conflict", "retry_on_conflict"]
+__all__ = ["MAX_ATTEMPTS", "backoff_seconds", "is_conflict", "retry_if", "retry_on_conflict"]
 
 T = TypeVar("T")
 MAX_ATTEMPTS = 10
@@ -38,11 +38,18 @@ async def retry_on_conflict(transaction: Callable[[], Awaitable[T]], *, attempts
         transaction: Begins and commits the transaction.
         attempts: The maximum number of calls, including the first.
     """
+    return await retry_if(is_conflict, transaction, attempts)
+
+
+async def retry_if(
+    is_retried: Callable[[Exception], bool], transaction: Callable[[], Awaitable[T]], attempts: int = MAX_ATTEMPTS
+) -> T:
+    """Do what `retry_on_conflict` does, for the errors that `is_retried` accepts."""
     for attempt in range(1, attempts):
         try:
             return await transaction()
         except Exception as error:
-            if not is_conflict(error):
+            if not is_retried(error):
                 raise
         await anyio.sleep(backoff_seconds(attempt))
     return await transaction()

@@ -18,6 +18,7 @@ from sqlalchemy import BigInteger, ClauseElement, Dialect, Double, Insert, Table
 from sqlalchemy.engine import Compiled
 from sqlalchemy.sql.compiler import SQLCompiler
 
+from reliamq.database.native import loan_of
 from reliamq.outbox.connections import dialect_of, drivers_of, require_transaction
 from reliamq.outbox.due import Due, cancellation, checked_id, due_of, explain_missing_table, replacement
 from reliamq.outbox.duplicates import describe_duplicate, insert_or_skip, is_duplicate
@@ -102,6 +103,7 @@ def insert(
 
     if driver_connection is not connection:  # Django
         connection.on_commit(partial(wake_relays, target.tables.settings))
+    _wake_on_commit(connection, target)
     return message.id
 
 
@@ -134,6 +136,7 @@ async def insert_async(
     ((text, parameters, _),) = _statements(target, message, dialect, ignore_duplicate)
     with _explain_duplicates(message):
         await _execute(connection, dialect, text, parameters)
+    _wake_on_commit(connection, target)
     return message.id
 
 
@@ -171,6 +174,12 @@ async def cancel_inserted_async(connection: Any, topic: Topic[Any], id: str) -> 
                 return False
             missed = found
     return True
+
+
+def _wake_on_commit(connection: Any, target: Target) -> None:
+    """Make the commit wake the relays, if reliamq performs it."""
+    if (loan := loan_of(connection)) is not None:
+        loan.on_commit[target.tables.settings] = partial(wake_relays, target.tables.settings)
 
 
 @contextmanager

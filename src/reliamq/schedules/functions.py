@@ -6,12 +6,13 @@ import inspect
 import logging
 import sys
 import typing
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import wraps
 from typing import Any
 
 from reliamq.handlers import Effects
+from reliamq.handlers.connections import connection_classes, connection_name
 from reliamq.handlers.functions import label_of
 from reliamq.schedules.schedule import Schedule, ScheduledRun
 from reliamq.spi import Delivery, HandlerSignatureError
@@ -25,8 +26,10 @@ RUN = "reliamq_run"
 DELIVERY = "reliamq_delivery"
 
 
-def effects_for(function: Callable[..., Any]) -> Effects:
-    """Return the safest `effects` for a function: a transaction if it takes a session, and otherwise a lease."""
+def effects_for(function: Callable[..., Any], provided: Sequence[type] = ()) -> Effects:
+    """Return the safest `effects` for a function: a transaction if it takes a session or connection, else a lease."""
+    if _takes_connection(function, provided):
+        return "transaction"
     if "sqlalchemy.orm" not in sys.modules:  # a function with a session has loaded it
         return "lease"
 
@@ -74,6 +77,17 @@ def taking_the_run(function: Callable[..., Any], schedule: Schedule | None = Non
     vars(handler)["__signature__"] = inspect.Signature(sorted(parameters, key=lambda parameter: parameter.kind))
     handler.__annotations__ = {**hints, **added}
     return handler
+
+
+def _takes_connection(function: Callable[..., Any], provided: Sequence[type]) -> bool:
+    """Return whether a function needs a native connection from reliamq, as opposed to one of the user's own."""
+    if not connection_classes():
+        return False
+
+    hints = _hints(function)
+    parameters = inspect.signature(function).parameters.values()
+    required = [hints.get(parameter.name) for parameter in parameters if parameter.default is parameter.empty]
+    return any(connection_name(hint) and hint not in provided for hint in required)
 
 
 def _takes(function: Callable[..., Any], *kinds: type) -> bool:

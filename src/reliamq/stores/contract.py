@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from typing import TYPE_CHECKING, Any, ClassVar, Protocol, Self, TypeAlias, TypeVar
 
@@ -18,6 +18,7 @@ if TYPE_CHECKING:  # these load SQLAlchemy
     from sqlalchemy.ext.asyncio import AsyncEngine
 
     from reliamq.consuming.scope import Scope
+    from reliamq.database.native import NativeSource
     from reliamq.idempotency import TransactionGuard
     from reliamq.outbox import SqlOutboxStore
 
@@ -47,6 +48,9 @@ class SessionSource(Protocol):
 
     def sync_engine(self) -> Engine:
         """Return the engine for sessions in threads."""
+
+    async def native_source(self, connection_class: str) -> NativeSource:
+        """Return the pool for native connections of the named class."""
 
     def reserve_sync_connection(self) -> AbstractAsyncContextManager[None]:
         """Wait in the event loop for a free connection of `sync_engine`, and reserve it for the block."""
@@ -187,13 +191,20 @@ class Databases(ABC):
         """Refresh the list of tenants in the background. Until this is called, each operation lists them anew."""
 
     @abstractmethod
-    def open_inbox(self, create_guard: InboxFactory, *, in_threads: bool) -> AbstractAsyncContextManager[Inbox]:
+    def open_inbox(
+        self, create_guard: InboxFactory, *, in_threads: bool, connection_classes: Collection[str] = ()
+    ) -> AbstractAsyncContextManager[Inbox]:
         """Open the guard of `effects="transaction"`.
 
         Args:
             create_guard: Creates the guard of one database.
             in_threads: Whether any handler needs a sync engine.
+            connection_classes: The names of the native connections that handlers take.
         """
+
+    @abstractmethod
+    def native_guard(self, inbox: Inbox, connection_class: str) -> EffectGuard:
+        """Return the guard that passes native connections to effects, for a result of `open_inbox`."""
 
     @abstractmethod
     def inbox_guards(self, guard: EffectGuard) -> Mapping[str | None, TransactionGuard]:

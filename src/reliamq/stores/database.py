@@ -13,6 +13,7 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq import idempotency, outbox
 from reliamq.database import create_alone, create_missing_tables, lasting_faults, open_engine, open_sync_engine
+from reliamq.database.native import NativePool, NativeSource
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError
 
@@ -45,6 +46,7 @@ class Database:
         self._stack = AsyncExitStack()
         self._engine: AsyncEngine | None = None
         self._sync_engine: Engine | None = None
+        self._native_pools: dict[str, NativePool] = {}
         self._is_closed = False
         # A test client may run each request in a new event loop
         self._reservations: WeakKeyDictionary[asyncio.AbstractEventLoop, asyncio.Semaphore] = WeakKeyDictionary()
@@ -62,6 +64,18 @@ class Database:
     async def session_engine(self) -> AsyncEngine:
         """Return the engine for the user's async sessions."""
         return await self.engine()
+
+    async def native_source(self, connection_class: str) -> NativeSource:
+        """Return the pool for native connections of the named class. Raises ConfigurationError without PostgreSQL."""
+        if connection_class not in self._native_pools:
+            opening = NativePool.open(
+                self._require_url(), connection_class, self._pool_size, stays_busy=self._stays_busy
+            )
+            self._native_pools[connection_class] = await self._stack.enter_async_context(opening)
+            if self._is_closed:
+                await self._stack.aclose()
+
+        return NativeSource(self._native_pools[connection_class])
 
     def sync_engine(self) -> Engine:
         """Return the engine for threads. Raises the errors of `engine`."""

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, TypeVar, cast
 
 import anyio
 
@@ -86,8 +86,12 @@ class SingleDatabase(Databases):
         return
 
     @asynccontextmanager
-    async def open_inbox(self, create_guard: InboxFactory, *, in_threads: bool) -> AsyncIterator[Inbox]:
+    async def open_inbox(
+        self, create_guard: InboxFactory, *, in_threads: bool, connection_classes: Collection[str] = ()
+    ) -> AsyncIterator[Inbox]:
         from reliamq.database import open_engine, open_sync_engine
+        from reliamq.database.native import NativePool, NativeSource
+        from reliamq.idempotency.inbox import add_native_drivers
 
         url = require_database(self.settings, 'effects="transaction"')
         pool_size = self.settings.database_pool_size
@@ -98,7 +102,18 @@ class SingleDatabase(Databases):
             if in_threads:
                 sync_engine = stack.enter_context(open_sync_engine(url, stays_busy=True, pool_size=pool_size))
 
-            yield create_guard(engine, sync_engine)
+            sources = {}
+            for name in connection_classes:
+                pool = await stack.enter_async_context(NativePool.open(url, name, pool_size))
+                await pool.check_options()
+                sources[name] = NativeSource(pool)
+
+            yield add_native_drivers(create_guard(engine, sync_engine), sources)
+
+    def native_guard(self, inbox: Inbox, connection_class: str) -> EffectGuard:
+        from reliamq.idempotency.native_guard import NativeGuard
+
+        return NativeGuard(cast("TransactionGuard", inbox), connection_class)
 
     def inbox_guards(self, guard: EffectGuard) -> Mapping[str | None, TransactionGuard]:
         from reliamq.idempotency import TransactionGuard

@@ -10,6 +10,7 @@ from sqlalchemy import Connection, Engine, Table, inspect, select
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import READING, has_table, lasting_faults
+from reliamq.database.native import NativeSource
 from reliamq.idempotency.tables import placed, processed
 from reliamq.outbox.table import describe_missing_retention, outbox_tables
 from reliamq.settings import Settings, Tenant
@@ -60,6 +61,12 @@ class TenantDatabase:
             self._sync_engine = engine
 
         return self._sync_engine
+
+    async def native_source(self, connection_class: str) -> NativeSource:
+        """Return the equivalent of `session_engine` for native connections."""
+        await self.engine()  # validates the schema
+        source = await self.database.native_source(connection_class)
+        return source._replace(schema=self.tenant.schema)
 
     def reserve_sync_connection(self) -> AbstractAsyncContextManager[None]:
         """See `reliamq.stores.database.Database.reserve_sync_connection`."""

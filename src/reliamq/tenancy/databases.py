@@ -7,9 +7,9 @@ therefore fails when it adds a message.
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
-from typing import TypeVar
+from typing import TypeVar, cast
 
 from sqlalchemy import Connection, Table
 from sqlalchemy.ext.asyncio import AsyncEngine
@@ -27,7 +27,7 @@ from reliamq.telemetry import otel
 from reliamq.tenancy.context import TenantScope
 from reliamq.tenancy.database import TenantDatabase
 from reliamq.tenancy.directory import TenantDirectory, for_each_tenant
-from reliamq.tenancy.guards import TenantLeases, TenantTransactions
+from reliamq.tenancy.guards import TenantLeases, TenantNativeGuard, TenantTransactions
 from reliamq.tenancy.listing import Tenants
 from reliamq.tenancy.relay import TenantRelays
 
@@ -118,12 +118,19 @@ class TenantDatabases(Databases):
                 await self._stack.enter_async_context(background_tasks(self._directory.refresh_periodically()))
 
     @asynccontextmanager
-    async def open_inbox(self, create_guard: InboxFactory, *, in_threads: bool) -> AsyncIterator[Inbox]:
-        guard = TenantTransactions(self._directory, create_guard, in_threads=in_threads)
+    async def open_inbox(
+        self, create_guard: InboxFactory, *, in_threads: bool, connection_classes: Collection[str] = ()
+    ) -> AsyncIterator[Inbox]:
+        guard = TenantTransactions(
+            self._directory, create_guard, in_threads=in_threads, connection_classes=connection_classes
+        )
         try:
             yield guard
         finally:
             await guard.close()
+
+    def native_guard(self, inbox: Inbox, connection_class: str) -> EffectGuard:
+        return TenantNativeGuard(cast("TenantTransactions", inbox), connection_class)
 
     def inbox_guards(self, guard: EffectGuard) -> Mapping[str | None, idempotency.TransactionGuard]:
         return dict(guard.guards_by_tenant().items()) if isinstance(guard, TenantTransactions) else {}

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import replace
 from typing import Any
 
@@ -16,7 +16,9 @@ from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.orm import Session
 
 from reliamq.idempotency import TransactionGuard
+from reliamq.idempotency.inbox import add_native_drivers
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE
+from reliamq.idempotency.native_guard import NativeBatches, NativeGuard
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import EffectBusy, EffectGuard, ProcessedId
@@ -25,7 +27,7 @@ from reliamq.tenancy.database import TenantDatabase
 from reliamq.tenancy.directory import TenantDirectory, for_each_tenant
 from reliamq.topics.tenant import id_of_tenant
 
-__all__ = ["TenantLeases", "TenantTransactions"]
+__all__ = ["TenantLeases", "TenantNativeGuard", "TenantTransactions"]
 
 logger = logging.getLogger("reliamq.tenants")
 CreateGuard = Callable[[AsyncEngine | None, Engine | None], TransactionGuard]
@@ -42,9 +44,18 @@ class TenantTransactions:
         directory: The tenants.
         create_guard: Returns the guard for a tenant's engines.
         in_threads: Whether any handler is a plain `def`, and needs a synchronous engine.
+        connection_classes: The names of the native connections that handlers take.
     """
 
-    def __init__(self, directory: TenantDirectory, create_guard: CreateGuard, *, in_threads: bool) -> None:
+    def __init__(
+        self,
+        directory: TenantDirectory,
+        create_guard: CreateGuard,
+        *,
+        in_threads: bool,
+        connection_classes: Collection[str] = (),
+    ) -> None:
+        self._connection_classes = connection_classes
         self._directory = directory
         self._create_guard = create_guard
         self._in_threads = in_threads
@@ -56,13 +67,17 @@ class TenantTransactions:
 
     async def apply(self, identity: ProcessedId, effect: Callable[[Any], Awaitable[None]]) -> bool:
         """See `reliamq.spi.EffectGuard.apply`."""
-        async with self._inbox_of(current_tenant_db()).use() as guard:
+        async with self.use_current() as guard:
             return await guard.apply(identity, effect)
 
     async def apply_in_thread(self, identity: ProcessedId, effect: Callable[[Any], None]) -> bool:
         """See `reliamq.spi.EffectGuard.apply_in_thread`."""
-        async with self._inbox_of(current_tenant_db()).use() as guard:
+        async with self.use_current() as guard:
             return await guard.apply_in_thread(identity, effect)
+
+    def use_current(self) -> AbstractAsyncContextManager[TransactionGuard]:
+        """Yield the guard of the current tenant, or raise EffectBusy."""
+        return self._inbox_of(current_tenant_db()).use()
 
     def mark_too(self, session: Session, identities: Sequence[ProcessedId]) -> None:
         """See `reliamq.idempotency.TransactionGuard.mark_too`."""
@@ -108,8 +123,32 @@ class TenantTransactions:
 
     def _inbox_of(self, tenant_db: TenantDatabase) -> _TenantInbox:
         if tenant_db not in self._inboxes:
-            self._inboxes[tenant_db] = _TenantInbox(tenant_db, self._create_guard, self._in_threads)
+            self._inboxes[tenant_db] = _TenantInbox(
+                tenant_db, self._create_guard, self._in_threads, self._connection_classes
+            )
         return self._inboxes[tenant_db]
+
+
+class TenantNativeGuard(NativeBatches):
+    """`TenantTransactions` for the handlers that take one class of native connection."""
+
+    def __init__(self, transactions: TenantTransactions, connection_class: str) -> None:
+        self._transactions = transactions
+        self._connection_class = connection_class
+
+    async def apply(self, identity: ProcessedId, effect: Callable[[Any], Awaitable[None]]) -> bool:
+        """See `reliamq.spi.EffectGuard.apply`."""
+        async with self._transactions.use_current() as guard:
+            return await NativeGuard(guard, self._connection_class).apply(identity, effect)
+
+    async def apply_in_thread(self, identity: ProcessedId, effect: Callable[[Any], None]) -> bool:
+        """See `reliamq.spi.EffectGuard.apply_in_thread`."""
+        async with self._transactions.use_current() as guard:
+            return await NativeGuard(guard, self._connection_class).apply_in_thread(identity, effect)
+
+    async def check_available(self) -> None:
+        """See `TenantTransactions.check_available`."""
+        await self._transactions.check_available()
 
 
 class _TenantInbox:
@@ -123,7 +162,14 @@ class _TenantInbox:
         probe: The latest probe. Its result is the reason why the database is unavailable, or None.
     """
 
-    def __init__(self, tenant_db: TenantDatabase, create_guard: CreateGuard, in_threads: bool) -> None:
+    def __init__(
+        self,
+        tenant_db: TenantDatabase,
+        create_guard: CreateGuard,
+        in_threads: bool,
+        connection_classes: Collection[str],
+    ) -> None:
+        self._connection_classes = connection_classes
         self._tenant_db = tenant_db
         self._create_guard = create_guard
         self._in_threads = in_threads
@@ -188,7 +234,9 @@ class _TenantInbox:
     async def _open_guard(self) -> TransactionGuard:
         if self.guard is None:
             engine = await self._tenant_db.session_engine()
-            self.guard = self._create_guard(engine, self._tenant_db.sync_engine() if self._in_threads else None)
+            sources = {name: await self._tenant_db.native_source(name) for name in self._connection_classes}
+            guard = self._create_guard(engine, self._tenant_db.sync_engine() if self._in_threads else None)
+            self.guard = add_native_drivers(guard, sources)
         return self.guard
 
 

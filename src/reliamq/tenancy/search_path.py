@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import re
 from zlib import crc32
 
 from sqlalchemy import Connection, Engine, event
 
+from reliamq.database.native.sql import quoted, schemas_in
 from reliamq.spi import TransactionRequired
 
 __all__ = ["search_schema_first"]
 
 DEFAULT_PATH = "reliamq_search_path"
 """The key in `Connection.info` for the quoted schemas of the connection's own `search_path`."""
-SCHEMA_NAME = re.compile(r'"(?:[^"]|"")*"|[^,\s]+')
 NO_AUTOCOMMIT = (
     "a tenant's session cannot use the isolation level AUTOCOMMIT, because its search_path is set for each "
     "transaction and SQL text would go to another schema; use a transaction, or an engine of your own"
@@ -40,18 +39,11 @@ def search_schema_first(engine: Engine, schema: str) -> None:
             raise TransactionRequired(NO_AUTOCOMMIT)
 
         # SET and SHOW take no snapshot. After a SELECT of set_config(), the user could not run SET TRANSACTION
-        path = ", ".join([_quoted(schema), *_default_path(connection)])
+        path = ", ".join([quoted(schema), *_default_path(connection)])
         connection.exec_driver_sql(f"SET LOCAL search_path TO {path}", execution_options={"no_parameters": True})
 
 
 def _default_path(connection: Connection) -> list[str]:
     if DEFAULT_PATH not in connection.info:
-        names = SCHEMA_NAME.findall(connection.exec_driver_sql("SHOW search_path").scalar_one())
-        quoted = [name if name.startswith('"') else _quoted(name.lower()) for name in names]
-        connection.info[DEFAULT_PATH] = [name for name in quoted if name != '""']
+        connection.info[DEFAULT_PATH] = schemas_in(connection.exec_driver_sql("SHOW search_path").scalar_one())
     return list(connection.info[DEFAULT_PATH])
-
-
-def _quoted(name: str) -> str:
-    escaped = name.replace('"', '""')
-    return f'"{escaped}"'

@@ -1,0 +1,156 @@
+"""Native connections of asyncpg."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Generator
+from typing import Any
+
+import anyio
+import asyncpg
+from asyncpg.cursor import Cursor, CursorFactory, CursorIterator
+from asyncpg.prepared_stmt import PreparedStatement
+from asyncpg.transaction import Transaction
+
+from reliamq.database.native.link import ROLLBACK_SECONDS, Link
+from reliamq.database.native.loan import MUST_NOT_END, Loan
+from reliamq.spi import TransactionRequired
+
+__all__ = ["AsyncpgLink"]
+
+RESOURCES = {Cursor, CursorFactory, CursorIterator, PreparedStatement, Transaction}
+"""The objects through which statements can be executed later."""
+SQL_PARAMETERS = {"query", "command"}
+REFUSED = {"close", "reset", "terminate"}
+
+
+class AsyncpgLink(Link):
+    """A connection of asyncpg."""
+
+    async def set_up(self) -> None:
+        connection = self.connection
+
+        # asyncpg allows cursors and savepoints only in a transaction of its own `transaction()`, whose BEGIN takes a
+        # separate round trip. So one such transaction is started and, as far as asyncpg knows, never finished.
+        await connection.transaction().start()
+        for name in ("json", "jsonb"):  # SQLAlchemy's codecs decode JSON, but do not encode it
+            await connection.reset_type_codec(name, schema="pg_catalog")
+        await connection.execute("ROLLBACK")
+
+    async def execute(self, text: str) -> str:
+        status: str = await self.connection.execute(text)
+        return status
+
+    async def show(self, setting: str) -> str:
+        return str(await self.connection.fetchval(f"SHOW {setting}"))
+
+    async def roll_back(self) -> None:
+        # This also waits until asyncpg has cancelled a running statement, which would otherwise keep its locks
+        with anyio.move_on_after(ROLLBACK_SECONDS, shield=True):
+            await self.connection.execute("ROLLBACK")
+
+    def lend(self, loan: Loan) -> Any:
+        return LentConnection(self.connection, loan)
+
+    def is_idle(self) -> bool:
+        return not self.connection.is_closed() and not self.connection.is_in_transaction()
+
+    def is_closed(self) -> bool:
+        return bool(self.connection.is_closed())
+
+    def close(self) -> None:
+        self.connection.terminate()
+
+
+class LentConnection(asyncpg.Connection):  # type: ignore[misc]  # asyncpg has no type hints
+    """Forwards each public method to a pooled connection, for the duration of a loan."""
+
+    __slots__ = ("_reliamq_loan", "_reliamq_target")
+
+    def __init__(self, connection: Any, loan: Loan) -> None:
+        self._reliamq_target = connection
+        self._reliamq_loan = loan
+
+    def __del__(self) -> None:
+        """Leave the connection open, because it belongs to the pool."""
+
+    def is_closed(self) -> bool:
+        return self._reliamq_loan.is_over or bool(self._reliamq_target.is_closed())
+
+
+class _LentResource:
+    """Forwards to a cursor, a prepared statement or a savepoint, for the duration of a loan."""
+
+    __slots__ = ("_loan", "_target")
+
+    def __init__(self, target: Any, loan: Loan) -> None:
+        self._target = target
+        self._loan = loan
+
+    def __getattr__(self, name: str) -> Any:
+        method = getattr(self._target, name)
+        if not callable(method):
+            return method
+        if inspect.iscoroutinefunction(inspect.unwrap(method)):
+            return lambda *args, **kwargs: _run(self._loan, method, args, kwargs)
+        return lambda *args, **kwargs: _call(self._loan, method, args, kwargs)
+
+    def __await__(self) -> Generator[Any, None, Any]:
+        return _run(self._loan, lambda: self._target, (), {}).__await__()
+
+    def __aiter__(self) -> Any:
+        return _call(self._loan, self._target.__aiter__, (), {})
+
+    async def __anext__(self) -> Any:
+        return await _run(self._loan, self._target.__anext__, (), {})
+
+    async def __aenter__(self) -> Any:
+        return await _run(self._loan, self._target.__aenter__, (), {})
+
+    async def __aexit__(self, *exc_info: object) -> Any:
+        return await _run(self._loan, self._target.__aexit__, exc_info, {})
+
+
+def _call(loan: Loan, method: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    loan.check_not_over()
+    result = method(*args, **kwargs)
+    return _LentResource(result, loan) if type(result) in RESOURCES else result
+
+
+async def _run(loan: Loan, method: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    with loan:  # here, because a coroutine may start long after it was created
+        result = await method(*args, **kwargs)
+    return _LentResource(result, loan) if type(result) in RESOURCES else result
+
+
+def _forwarding(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return the method of `LentConnection` that replaces one of asyncpg."""
+    sql_parameter = next((found for found in inspect.signature(function).parameters if found in SQL_PARAMETERS), None)
+
+    def checked(loan: Loan, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, ...]:
+        if name in REFUSED:
+            raise TransactionRequired(MUST_NOT_END)
+        if sql_parameter is not None and args:
+            return (loan.checked(args[0]), *args[1:])
+        if sql_parameter is not None and sql_parameter in kwargs:
+            kwargs[sql_parameter] = loan.checked(kwargs[sql_parameter])
+        return args
+
+    def call(self: LentConnection, /, *args: Any, **kwargs: Any) -> Any:
+        loan = self._reliamq_loan
+        return _call(loan, getattr(self._reliamq_target, name), checked(loan, args, kwargs), kwargs)
+
+    async def run(self: LentConnection, /, *args: Any, **kwargs: Any) -> Any:
+        loan = self._reliamq_loan
+        return await _run(loan, getattr(self._reliamq_target, name), checked(loan, args, kwargs), kwargs)
+
+    return run if inspect.iscoroutinefunction(function) else call
+
+
+def _forward_public_methods() -> None:
+    for name, member in vars(asyncpg.Connection).items():
+        if callable(member) and not name.startswith("_") and name not in vars(LentConnection):
+            setattr(LentConnection, name, _forwarding(name, member))
+
+
+_forward_public_methods()

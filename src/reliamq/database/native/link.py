@@ -1,0 +1,67 @@
+"""The interface that hides the differences between the native drivers."""
+
+from __future__ import annotations
+
+import time
+from abc import ABC, abstractmethod
+from typing import Any
+
+from reliamq.database.native.loan import Loan
+
+__all__ = ["ROLLBACK_SECONDS", "Link"]
+
+ROLLBACK_SECONDS = 2.0
+"""How long an async driver waits for a rollback before it drops the connection instead."""
+
+
+class Link(ABC):
+    """One connection to the server, in autocommit mode. Its methods raise the driver's errors.
+
+    Attributes:
+        connection: The driver's connection, which the user's code never receives.
+        connected_at: When it was opened, on the monotonic clock.
+        is_reused: Whether it has been idle in the pool, where the server may have closed it.
+        search_path: The quoted schemas of its own `search_path`, once a tenant has needed them.
+    """
+
+    def __init__(self, connection: Any) -> None:
+        self.connection = connection
+        self.connected_at = time.monotonic()
+        self.is_reused = False
+        self.search_path: list[str] | None = None
+
+    @abstractmethod
+    async def set_up(self) -> None:
+        """Turn a connection that SQLAlchemy has opened into one with the driver's default behavior."""
+
+    @abstractmethod
+    async def execute(self, text: str) -> str:
+        """Execute statements in one round trip, without preparing them. Return the status of a single statement."""
+
+    @abstractmethod
+    async def show(self, setting: str) -> str:
+        """Return the value of a server setting."""
+
+    @abstractmethod
+    async def roll_back(self) -> None:
+        """Roll back, even in a cancelled task. This may give up, which leaves `is_idle` false."""
+
+    @abstractmethod
+    def lend(self, loan: Loan) -> Any:
+        """Return an instance of the driver's connection class that works only as long as the loan allows."""
+
+    @abstractmethod
+    def is_idle(self) -> bool:
+        """Return whether the connection is open and outside a transaction."""
+
+    def is_busy(self) -> bool:
+        """Return whether an unfinished operation, such as a COPY, prevents further statements."""
+        return False
+
+    @abstractmethod
+    def is_closed(self) -> bool:
+        """Return whether the connection is known to be closed or lost."""
+
+    @abstractmethod
+    def close(self) -> None:
+        """Close the connection without waiting. The server rolls back."""

@@ -1,0 +1,88 @@
+"""Limits the use of a pooled connection by the user's code to one transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable
+from typing import Any
+
+from reliamq.database.native.sql import controls_transaction
+from reliamq.spi import TransactionRequired
+
+__all__ = ["GONE", "MUST_NOT_END", "Loan", "loan_of"]
+
+MUST_NOT_END = (
+    "this connection's transaction belongs to reliamq, which commits it when the handler or block has ended. Raise an "
+    "exception to roll back; use connection.transaction() for a part that may fail by itself"
+)
+GONE = (
+    "the transaction is gone, and nothing was committed: it was ended early, or an error was caught after which the "
+    "database aborted it. Raise an exception to roll back; use connection.transaction() around statements that may fail"
+)
+RETURNED = (
+    "the connection was used after its handler or block had ended, and may belong to another transaction by now; "
+    "finish all work on it before returning"
+)
+
+
+class Loan:
+    """The state that a lent connection shares with its cursors and prepared statements.
+
+    Args:
+        has_ended: Returns whether the server is outside a transaction, and would commit each statement by itself.
+        suffix: Is appended to each statement.
+
+    Attributes:
+        is_over: Whether the user's code has lost its access.
+        running: How many operations of the user's code are in progress.
+        on_idle: A function to call when the last operation in progress ends, or None.
+        on_commit: The functions to call after the commit. Each key registers one function.
+        owner: The object that began the transaction, if it needs to be found from the connection.
+    """
+
+    __slots__ = ("_has_ended", "is_over", "on_commit", "on_idle", "owner", "running", "suffix")
+
+    def __init__(self, has_ended: Callable[[], bool], suffix: str) -> None:
+        self._has_ended = has_ended
+        self.suffix = suffix
+        self.is_over = False
+        self.running = 0
+        self.on_idle: Callable[[], None] | None = None
+        self.on_commit: dict[Hashable, Callable[[], None]] = {}
+        self.owner: Any = None
+
+    def __enter__(self) -> None:
+        """Begin an operation, or raise the error of `check`."""
+        self.running += 1  # before the check, because another thread may end the loan in between
+        try:
+            self.check()
+        except BaseException:
+            self.__exit__()
+            raise
+
+    def __exit__(self, *_: object) -> None:
+        self.running -= 1
+        if self.on_idle is not None and not self.running:
+            self.on_idle()
+
+    def check_not_over(self) -> None:
+        """Raise TransactionRequired if the handler or block has ended."""
+        if self.is_over:
+            raise TransactionRequired(RETURNED)
+
+    def check(self) -> None:
+        """Raise TransactionRequired unless a statement would run in the transaction."""
+        self.check_not_over()
+        if self._has_ended():
+            raise TransactionRequired(GONE)
+
+    def checked(self, text: str) -> str:
+        """Return the SQL text to execute, or raise TransactionRequired if it would end the transaction."""
+        if controls_transaction(text):
+            raise TransactionRequired(MUST_NOT_END)
+        return text + self.suffix
+
+
+def loan_of(connection: object) -> Loan | None:
+    """Return the loan of a connection that reliamq has handed out, or None for any other object."""
+    loan = getattr(connection, "_reliamq_loan", None)
+    return loan if isinstance(loan, Loan) else None

@@ -1,0 +1,177 @@
+"""A pool of native connections to one database.
+
+A SQLAlchemy engine opens each connection, and so provides TLS, host lists, keepalive and the detection of PgBouncer.
+The connection is then detached, because a checkout from the engine's pool costs a ping and several greenlet switches.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import threading
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from typing import Any
+
+from sqlalchemy import Engine
+from sqlalchemy.exc import TimeoutError as PoolTimeout
+from sqlalchemy.ext.asyncio import AsyncEngine
+
+from reliamq.database.credentials import has_provider
+from reliamq.database.engines import MAX_IDLE_CONNECTIONS, open_engine, open_sync_engine
+from reliamq.database.native.link import Link
+from reliamq.database.urls import parse_url, read_url, shown
+from reliamq.spi import ConfigurationError
+
+__all__ = ["NativePool", "require_postgresql"]
+
+logger = logging.getLogger("reliamq.database")
+
+SCHEME = re.compile(r"postgres(?:ql)?(?:\+\w+)?://")
+WAIT_SECONDS = 30.0
+"""How long a transaction waits for a free connection, as in SQLAlchemy's pools."""
+CHECK_SECONDS = 3.0
+
+
+def require_postgresql(url: str, subject: str) -> None:
+    """Raise ConfigurationError unless the URL is PostgreSQL's. `subject` names what takes a native connection."""
+    if not SCHEME.match(url):
+        read_url(url, is_async=True)  # reports a malformed URL
+        raise ConfigurationError(
+            f"{subject} needs PostgreSQL, but has {shown(parse_url(url))}; use a session instead, or a PostgreSQL "
+            "database. In the test harness, pass database='postgresql://…' or set RELIAMQ_TEST_DATABASE"
+        )
+
+
+class NativePool:
+    """The connections of one driver. With a synchronous engine, the coroutines block and are thread-safe."""
+
+    def __init__(self, engine: AsyncEngine | Engine, size: int, max_idle: int) -> None:
+        self._max_idle = max_idle
+        self._engine = engine
+        self._size = size
+        self._idle: list[Link] = []
+        self._is_closed = False
+        self._slots = threading.Semaphore(size) if isinstance(engine, Engine) else asyncio.Semaphore(size)
+
+    @classmethod
+    @asynccontextmanager
+    async def open(
+        cls, url: str, connection_class: str, size: int, *, stays_busy: bool = True
+    ) -> AsyncIterator[NativePool]:
+        """Open a pool without connecting. Connections that are in use on exit are closed when they are released.
+
+        Args:
+            url: The database URL. A driver in it is ignored.
+            connection_class: `asyncpg.Connection`, `psycopg.AsyncConnection` or `psycopg.Connection`.
+            size: The maximum number of connections.
+            stays_busy: See `reliamq.database.open_engine`.
+        """
+        require_postgresql(url, connection_class)
+        if has_provider(url):
+            raise ConfigurationError(f"{connection_class} is not available for Django's database; use Django's ORM")
+        url = SCHEME.sub(f"postgresql+{connection_class.partition('.')[0]}://", url, count=1)
+        max_idle = size if stays_busy else MAX_IDLE_CONNECTIONS
+
+        async with AsyncExitStack() as stack:
+            if connection_class == "psycopg.Connection":
+                pool = cls(stack.enter_context(open_sync_engine(url, pool_size=size)), size, max_idle)
+            else:
+                pool = cls(await stack.enter_async_context(open_engine(url, pool_size=size)), size, max_idle)
+
+            stack.callback(pool._close)
+            yield pool
+
+    async def check_options(self) -> None:
+        """Raise ConfigurationError if asyncpg rejects an option in the URL, which may have been written for psycopg."""
+        if self._engine.dialect.driver != "asyncpg" or not self._engine.url.query:
+            return
+
+        try:
+            async with asyncio.timeout(CHECK_SECONDS):
+                self.release(await self.acquire())
+        except ConfigurationError:
+            raise
+        except Exception as error:  # an outage must not prevent the start, and each transaction reports it
+            logger.debug("cannot check the options in the database URL: %r", error)
+
+    async def acquire(self) -> Link:
+        """Return a connection, which the server may have closed if it `is_reused`.
+
+        Raises:
+            sqlalchemy.exc.TimeoutError: No connection became free in time.
+        """
+        if not await self._wait_for_slot():
+            raise PoolTimeout(
+                f"no connection to the database became free within {WAIT_SECONDS:g} s, because all {self._size} are "
+                "in use; shorten the transactions, or raise database_pool_size"
+            )
+
+        try:
+            return self._take_idle() or await self._connect()
+        except BaseException:
+            self._slots.release()
+            raise
+
+    def release(self, link: Link) -> None:
+        """Take a connection back, or close it if it is not idle or not needed."""
+        if link.is_idle() and len(self._idle) < self._max_idle:
+            link.is_reused = True
+            self._idle.append(link)
+        else:
+            link.close()
+
+        self._slots.release()
+        if self._is_closed:
+            self.close_idle()
+
+    def close_idle(self) -> None:
+        """Close the idle connections, for example because their server has failed."""
+        while (link := self._take_idle()) is not None:
+            link.close()
+
+    def _close(self) -> None:
+        self._is_closed = True
+        self.close_idle()
+
+    def _take_idle(self) -> Link | None:
+        try:
+            return self._idle.pop()  # the most recently used connection has its statements prepared
+        except IndexError:
+            return None
+
+    async def _wait_for_slot(self) -> bool:
+        if isinstance(self._slots, threading.Semaphore):
+            return self._slots.acquire(timeout=WAIT_SECONDS)
+        if not self._slots.locked():  # saves a timer
+            return await self._slots.acquire()
+
+        try:
+            async with asyncio.timeout(WAIT_SECONDS):
+                return await self._slots.acquire()
+        except TimeoutError:
+            return False
+
+    async def _connect(self) -> Link:
+        engine = self._engine
+        pooled = engine.raw_connection() if isinstance(engine, Engine) else await engine.raw_connection()
+        link = self._link_to(pooled.driver_connection)
+        pooled.detach()
+
+        try:
+            await link.set_up()
+        except BaseException:
+            link.close()
+            raise
+        return link
+
+    def _link_to(self, connection: Any) -> Link:
+        if self._engine.dialect.driver == "asyncpg":
+            from reliamq.database.native.asyncpg_link import AsyncpgLink
+
+            return AsyncpgLink(connection)
+
+        from reliamq.database.native.psycopg_link import AsyncPsycopgLink, PsycopgLink
+
+        return PsycopgLink(connection) if isinstance(self._engine, Engine) else AsyncPsycopgLink(connection)

@@ -1,0 +1,192 @@
+"""Native connections of psycopg, async and synchronous."""
+
+from __future__ import annotations
+
+import socket
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, NoReturn
+
+import anyio
+import psycopg
+from psycopg import sql
+from psycopg.pq import TransactionStatus
+
+from reliamq.database.native.link import ROLLBACK_SECONDS, Link
+from reliamq.database.native.loan import MUST_NOT_END, Loan
+from reliamq.spi import TransactionRequired
+
+__all__ = ["AsyncPsycopgLink", "PsycopgLink"]
+
+
+class _PsycopgLink(Link):
+    _loan: Loan | None = None
+    _is_shut_down = False
+
+    def is_idle(self) -> bool:
+        pgconn = self.connection.pgconn
+        return not self._is_shut_down and bool(
+            pgconn.transaction_status == TransactionStatus.IDLE and not pgconn.pipeline_status
+        )
+
+    def is_busy(self) -> bool:
+        pgconn = self.connection.pgconn
+        if self.is_closed():
+            return False
+        return bool(pgconn.transaction_status == TransactionStatus.ACTIVE or pgconn.pipeline_status)
+
+    def is_closed(self) -> bool:
+        return self._is_shut_down or bool(self.connection.closed)
+
+    def close(self) -> None:
+        if self._loan is None or not self._loan.running:
+            self.connection.pgconn.finish()
+            return
+
+        # Another task or thread is waiting on the descriptor, so its number must not be reused until that has failed
+        self._is_shut_down = True
+        self._loan.on_idle = self.close
+        with (
+            suppress(OSError, psycopg.OperationalError),  # the connection is lost already
+            socket.socket(fileno=socket.dup(self.connection.fileno())) as duplicate,
+        ):
+            duplicate.shutdown(socket.SHUT_RDWR)
+
+    def _copy(self, connection_class: type, cursor_class: type, loan: Loan) -> Any:
+        """Return a shallow copy of the connection. Its cursors refer to the copy, and so does a new `row_factory`."""
+        self._loan = loan
+        lent: Any = object.__new__(connection_class)
+        vars(lent).update(vars(self.connection), cursor_factory=cursor_class, _reliamq_loan=loan)
+        return lent
+
+
+class AsyncPsycopgLink(_PsycopgLink):
+    """A `psycopg.AsyncConnection`."""
+
+    async def set_up(self) -> None:
+        await self.connection.set_autocommit(True)
+
+    async def execute(self, text: str) -> str:
+        cursor = await self.connection.execute(text, prepare=False)
+        return str(cursor.statusmessage)
+
+    async def show(self, setting: str) -> str:
+        cursor = await self.connection.execute(f"SHOW {setting}", prepare=False)
+        return str((await cursor.fetchone())[0])
+
+    async def roll_back(self) -> None:
+        with anyio.move_on_after(ROLLBACK_SECONDS, shield=True):
+            await self.connection.rollback()
+
+    def lend(self, loan: Loan) -> Any:
+        return self._copy(LentAsyncConnection, _AsyncCursor, loan)
+
+
+class PsycopgLink(_PsycopgLink):
+    """A `psycopg.Connection`. Its coroutines block."""
+
+    async def set_up(self) -> None:
+        self.connection.autocommit = True
+
+    async def execute(self, text: str) -> str:
+        return str(self.connection.execute(text, prepare=False).statusmessage)
+
+    async def show(self, setting: str) -> str:
+        return str(self.connection.execute(f"SHOW {setting}", prepare=False).fetchone()[0])
+
+    async def roll_back(self) -> None:
+        self.connection.rollback()
+
+    def lend(self, loan: Loan) -> Any:
+        return self._copy(LentConnection, _Cursor, loan)
+
+
+def _refuse(*_: object, **__: object) -> NoReturn:
+    raise TransactionRequired(MUST_NOT_END)
+
+
+async def _refuse_async(*_: object, **__: object) -> NoReturn:
+    raise TransactionRequired(MUST_NOT_END)
+
+
+class _Lent:
+    """What both lent connections share. psycopg sends every statement through their method `wait`."""
+
+    _reliamq_loan: Loan
+
+    def __del__(self) -> None:
+        """Do not warn about the open connection, because it belongs to the pool."""
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} of psycopg at {id(self):#x}>"
+
+    @property
+    def pgconn(self) -> Any:
+        self._reliamq_loan.check_not_over()
+        return vars(self)["pgconn"]
+
+    @property
+    def closed(self) -> bool:
+        return self._reliamq_loan.is_over or self.pgconn.status == psycopg.pq.ConnStatus.BAD
+
+
+class LentAsyncConnection(_Lent, psycopg.AsyncConnection[Any]):  # type: ignore[misc,override]  # see `_Lent`
+    """A pooled connection, for the duration of a loan."""
+
+    commit = rollback = close = __aenter__ = _refuse_async
+
+    async def wait(self, *args: Any, **kwargs: Any) -> Any:
+        with self._reliamq_loan:
+            return await super().wait(*args, **kwargs)
+
+
+class LentConnection(_Lent, psycopg.Connection[Any]):  # type: ignore[misc,override]  # see `_Lent`
+    """A pooled connection, for the duration of a loan."""
+
+    commit = rollback = close = __enter__ = _refuse
+
+    def wait(self, *args: Any, **kwargs: Any) -> Any:
+        with self._reliamq_loan:
+            return super().wait(*args, **kwargs)
+
+
+def _checked(query: Any, connection: Any) -> Any:
+    """Apply `Loan.checked` to any of psycopg's query types."""
+    loan: Loan = connection._reliamq_loan
+    if isinstance(query, str):
+        return loan.checked(query)
+    if isinstance(query, bytes):
+        return loan.checked(query.decode("latin-1")).encode("latin-1")  # keeps every byte
+    if isinstance(query, sql.Composable):
+        return loan.checked(query.as_string(connection))
+
+    # A template string, whose values are parameters or quoted
+    loan.checked(" ".join(query.strings))
+    return query + type(query)(loan.suffix)
+
+
+def _checking(base: type, name: str, parameter: str = "query") -> Callable[..., Any]:
+    """Return a cursor method that checks its SQL text, and then calls the method of `base`."""
+
+    def method(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        if args:
+            args = (_checked(args[0], self.connection), *args[1:])
+        elif parameter in kwargs:
+            kwargs[parameter] = _checked(kwargs[parameter], self.connection)
+        return getattr(base, name)(self, *args, **kwargs)
+
+    return method
+
+
+class _AsyncCursor(psycopg.AsyncCursor[Any]):
+    execute = _checking(psycopg.AsyncCursor, "execute")
+    executemany = _checking(psycopg.AsyncCursor, "executemany")
+    stream = _checking(psycopg.AsyncCursor, "stream")
+    copy = _checking(psycopg.AsyncCursor, "copy", "statement")
+
+
+class _Cursor(psycopg.Cursor[Any]):
+    execute = _checking(psycopg.Cursor, "execute")
+    executemany = _checking(psycopg.Cursor, "executemany")
+    stream = _checking(psycopg.Cursor, "stream")
+    copy = _checking(psycopg.Cursor, "copy", "statement")

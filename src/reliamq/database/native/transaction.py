@@ -1,0 +1,173 @@
+"""Begins, commits and rolls back transactions on a native connection."""
+
+from __future__ import annotations
+
+import logging
+import time
+from typing import Any, NamedTuple, Self
+from zlib import crc32
+
+from reliamq.database.connecting import NEW_SECONDS, REFUSES_WRITES
+from reliamq.database.faults import IN_FAILED_TRANSACTION, codes_of
+from reliamq.database.native.link import Link
+from reliamq.database.native.loan import GONE, Loan
+from reliamq.database.native.pool import NativePool
+from reliamq.database.native.sql import quoted, schemas_in
+from reliamq.database.replication import replicated_commit
+from reliamq.spi import TransactionRequired
+
+__all__ = ["NativeSource", "NativeTransaction"]
+
+logger = logging.getLogger("reliamq.database")
+
+NO_SUCH_CURSOR = "34000"  # PostgreSQL, appendix A
+STILL_RUNNING = (
+    "nothing was committed, because an operation on the connection was still running when the handler or block ended; "
+    "wait for every task, COPY, stream and pipeline before returning"
+)
+
+
+class NativeSource(NamedTuple):
+    """Where native transactions run: a pool, and the schema of a tenant if it has one."""
+
+    pool: NativePool
+    schema: str | None = None
+
+
+class NativeTransaction:
+    """Borrows a connection on first use. Leaving `async with` rolls back whatever is uncommitted, and releases it."""
+
+    def __init__(self, source: NativeSource) -> None:
+        self._pool = source.pool
+        self._schema = source.schema
+        self._link: Link | None = None
+        self._loan: Loan | None = None
+        self._is_commit_sent = False
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        await self.release(error)
+
+    async def begin(self, *statements: str) -> None:
+        """Begin a transaction and execute statements in it, all in one round trip."""
+        # Pooled connections are not pinged. Instead, the first statement is repeated on a new connection
+        while True:
+            link = await self._connected()
+            try:
+                await link.execute("; ".join(["BEGIN", *await self._enter_schema(link), *statements]))
+                return
+            except Exception as error:
+                if not link.is_reused or not _is_obsolete(link, error):
+                    raise
+                link.close()
+                self._pool.close_idle()
+                await self.release()
+
+    def lend(self) -> Any:
+        """Return the connection for the user's code, which can use it until `commit` or `release`."""
+        link = self._current()
+        # Drivers cache prepared statements by their text, with the first schema's types
+        suffix = "" if self._schema is None else f"\n/* {crc32(self._schema.encode())} */"
+        self._loan = Loan(link.is_idle, suffix)
+        return link.lend(self._loan)
+
+    async def execute(self, text: str) -> str:
+        """Execute a statement in the transaction, and return its status."""
+        return await self._current().execute(text)
+
+    async def commit(self, *statements: str) -> None:
+        """Execute statements and commit, in one round trip.
+
+        Raises:
+            TransactionRequired: The transaction has ended or failed, or the user's code is still using it.
+            UnreplicatedCommit: The wait for a synchronous standby was cancelled.
+        """
+        link = self._current()
+        if self._end_loan(link):
+            raise TransactionRequired(STILL_RUNNING)
+        if link.is_idle() or link.is_closed():
+            raise TransactionRequired(GONE)
+
+        self._is_commit_sent = True
+        try:
+            with replicated_commit(link.connection):
+                status = await link.execute("; ".join([*statements, "COMMIT"]))
+        except Exception as error:
+            if codes_of(error).isdisjoint({IN_FAILED_TRANSACTION, NO_SUCH_CURSOR}):
+                raise
+            raise TransactionRequired(GONE) from error
+
+        if status == "ROLLBACK":  # PostgreSQL's answer to the COMMIT of a failed transaction
+            raise TransactionRequired(GONE)
+        self.report_commit()
+
+    @property
+    def is_commit_unknown(self) -> bool:
+        """Whether the connection was lost during `commit`."""
+        return self._is_commit_sent and self._link is not None and self._link.is_closed()
+
+    def report_commit(self) -> None:
+        """Call the functions that were registered for the commit, unless they have been called."""
+        callbacks = {} if self._loan is None else self._loan.on_commit
+        while callbacks:
+            callbacks.popitem()[1]()
+
+    async def release(self, error: BaseException | None = None) -> None:
+        """Roll back and return the connection, if there is one. `error` is the exception that ended the work."""
+        link = self._link
+        if link is None:
+            return
+
+        self._link = None
+        self._is_commit_sent = False
+        is_cancelled = error is not None and not isinstance(error, Exception)
+        is_reusable = False
+        try:
+            if not self._end_loan(link) and not link.is_closed():
+                if is_cancelled or not link.is_idle():
+                    await link.roll_back()
+                # The driver's cancel request could arrive late, and hit the next transaction
+                is_reusable = not is_cancelled and not _is_obsolete(link, error)
+        except Exception as failure:  # closing the connection rolls back too
+            logger.debug("closing a connection whose rollback failed: %r", failure)
+        finally:
+            if not is_reusable:
+                link.close()
+            self._pool.release(link)
+
+    def _end_loan(self, link: Link) -> bool:
+        """Take the connection away from the user's code, and return whether an operation is still running on it."""
+        if self._loan is None:
+            return link.is_busy()
+        self._loan.is_over = True
+        return self._loan.running > 0 or link.is_busy()
+
+    async def _connected(self) -> Link:
+        if self._link is None:
+            self._link = await self._pool.acquire()
+        return self._link
+
+    def _current(self) -> Link:
+        if self._link is None:
+            raise TransactionRequired(GONE)
+        return self._link
+
+    async def _enter_schema(self, link: Link) -> list[str]:
+        if self._schema is None:
+            return []
+
+        # SET and SHOW take no snapshot. After a SELECT of set_config(), the user could not run SET TRANSACTION
+        if link.search_path is None:
+            link.search_path = schemas_in(await link.show("search_path"))
+        return [f"SET LOCAL search_path TO {', '.join([quoted(self._schema), *link.search_path])}"]
+
+
+def _is_obsolete(link: Link, error: BaseException | None) -> bool:
+    """Return whether a connection is lost, or leads to a server that has become read-only in a failover."""
+    if link.is_closed():
+        return True
+    # Keep a new connection, because its replacement would be read-only too
+    is_read_only = error is not None and not codes_of(error).isdisjoint(REFUSES_WRITES)
+    return is_read_only and time.monotonic() - link.connected_at >= NEW_SECONDS

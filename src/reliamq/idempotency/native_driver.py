@@ -1,0 +1,174 @@
+"""The transaction driver for native connections of asyncpg and psycopg.
+
+The server itself keeps a handler from committing. The transaction declares a cursor `WITH HOLD` whose query fails.
+PostgreSQL runs such a query as part of any commit, which therefore becomes a rollback, and it refuses to prepare such a
+transaction. reliamq closes the cursor in the round trip of its own COMMIT. That fails in any other transaction, so it
+also proves that this is still the one with the processed id.
+
+A rollback cannot be prevented this way. The lent connection refuses it, and refuses every statement after it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from typing import Any, cast
+
+from sqlalchemy import Table
+from sqlalchemy.dialects import postgresql
+from sqlalchemy.exc import TimeoutError as PoolTimeout
+
+from reliamq.database import now_seconds
+from reliamq.database.faults import DATA_STATES, RETRIABLE_STATES
+from reliamq.database.native import Loan, NativeSource, NativeTransaction, loan_of
+from reliamq.database.native.sql import literal, quoted
+from reliamq.database.replication import SHOW_WARNINGS, UnreplicatedCommit
+from reliamq.idempotency.drivers import ID_DISAPPEARED, AsyncTransaction, AsyncTransactionDriver
+from reliamq.idempotency.late_threads import OUTAGE_PAUSE
+from reliamq.idempotency.tables import key_of
+from reliamq.spi import EffectBusy, ProcessedId
+
+__all__ = ["NativeDriver", "is_native_batch", "mark_natively"]
+
+UNIQUE_VIOLATION = "23505"  # PostgreSQL, appendix A
+SET_FENCE = (
+    "DECLARE reliamq_fence NO SCROLL CURSOR WITH HOLD FOR "
+    "SELECT pg_catalog.current_setting('a handler must not commit its transaction; reliamq does that')"
+)
+LIFT_FENCE = "CLOSE reliamq_fence"
+NOW = str(now_seconds().compile(dialect=postgresql.dialect()))  # type: ignore[no-untyped-call]  # not annotated there
+
+
+class NativeDriver(AsyncTransactionDriver):
+    """Runs each transaction on a connection from a pool.
+
+    Statements have literals instead of parameters, because only then can several of them share a round trip.
+
+    Args:
+        source: The pool, and the tenant's schema.
+        table: The table of processed ids.
+        keep: For how many seconds processed ids are kept.
+        idle: The `idle_in_transaction_session_timeout` of each transaction, or None.
+    """
+
+    def __init__(self, source: NativeSource, table: Table, *, keep: float, idle: str | None) -> None:
+        self._source = source
+        self._table = ".".join(quoted(name) for name in (table.schema or source.schema, table.name) if name)
+        self._expires_at = f"{NOW} + {keep!r}"
+        self.settings = [] if idle is None else [f"SET LOCAL idle_in_transaction_session_timeout = {literal(idle)}"]
+
+    @asynccontextmanager
+    async def open(self, identity: ProcessedId) -> AsyncIterator[AsyncTransaction]:
+        async with NativeTransaction(self._source) as transaction:
+            yield _InboxTransaction(self, transaction, identity)
+
+    def is_conflict(self, error: Exception) -> bool:
+        return _state_of(error) in RETRIABLE_STATES
+
+    def insert(self, identities: Sequence[ProcessedId]) -> str:
+        """Return the statement that inserts processed ids."""
+        keys = [key_of(identity) for identity in identities]
+        rows = [f"{', '.join(map(literal, key.values()))}, {self._expires_at}" for key in keys]
+        rows[0] += f" + {SHOW_WARNINGS.name}"
+        values = "), (".join(rows)
+        return f"INSERT INTO {self._table} ({', '.join(keys[0])}, expires_at) VALUES ({values})"  # noqa: S608  # quoted
+
+    def touch(self, identity: ProcessedId) -> str:
+        """Return a statement that rewrites a processed id, so that its commit waits for a standby."""
+        key = " AND ".join(f"{column} = {literal(value)}" for column, value in key_of(identity).items())
+        change = f"expires_at = expires_at + 0.001 + {SHOW_WARNINGS.name}"
+        return f"UPDATE {self._table} SET {change} WHERE {key}"  # noqa: S608  # quoted
+
+
+class _InboxTransaction(AsyncTransaction):
+    def __init__(self, driver: NativeDriver, transaction: NativeTransaction, identity: ProcessedId) -> None:
+        self._driver = driver
+        self._transaction = transaction
+        self._identity = identity
+        self.is_batch = False
+
+    def lend(self) -> Any:
+        connection = self._transaction.lend()
+        cast("Loan", loan_of(connection)).owner = self
+        return connection
+
+    async def begin(self) -> bool:
+        return await self._insert_id(SET_FENCE)
+
+    async def add_to_batch(self, identities: Sequence[ProcessedId]) -> None:
+        if identities:
+            self.is_batch = True
+            await self._transaction.execute(self._driver.insert(identities))
+
+    async def commit(self) -> None:
+        try:
+            await self._transaction.commit(LIFT_FENCE)
+        except UnreplicatedCommit as error:
+            raise EffectBusy(OUTAGE_PAUSE, str(error)) from error
+
+    def is_commit_unknown(self, error: Exception) -> bool:
+        # One id proves nothing about a batch, because another worker may have applied just that message
+        return self._transaction.is_commit_unknown and not self.is_batch
+
+    async def find_commit(self) -> bool:
+        # This insert waits while the database is still busy with the commit, and is never committed itself
+        await self._transaction.release()
+        return not await self._insert_id()
+
+    async def confirm_replication(self) -> None:
+        transaction = self._transaction
+        try:
+            await transaction.release()
+            await transaction.begin()
+            if await transaction.execute(self._driver.touch(self._identity)) == "UPDATE 0":
+                raise EffectBusy(OUTAGE_PAUSE, ID_DISAPPEARED)
+            await transaction.commit()
+        except Exception as error:
+            if isinstance(error, EffectBusy) or not _is_outage(error):
+                raise
+            reason = f"cannot confirm that the processed id is replicated: {_summarize(error)}"
+            raise EffectBusy(OUTAGE_PAUSE, reason) from error
+
+    async def _insert_id(self, *then: str) -> bool:
+        """Begin a transaction with the processed id and more statements. Return False if the id exists."""
+        driver = self._driver
+        insert = driver.insert([self._identity])
+
+        try:
+            await self._transaction.begin(*driver.settings, insert, *then)
+        except PoolTimeout as error:
+            reason = "all connections to the database are in use, or still being opened; are handlers slow, or hung?"
+            raise EffectBusy(OUTAGE_PAUSE, reason) from error
+        except Exception as error:  # driver errors have no common base class
+            if _state_of(error) == UNIQUE_VIOLATION:  # no statement of the user's has run
+                return False
+            if not _is_outage(error):
+                raise
+            # EffectBusy uses up no attempt. Otherwise a ten-minute outage would dead-letter every message.
+            raise EffectBusy(OUTAGE_PAUSE, f"the database takes no processed ids: {_summarize(error)}") from error
+        return True
+
+
+async def mark_natively(connection: object, identities: Sequence[ProcessedId]) -> None:
+    """Insert more processed ids in a handler's transaction. Raises the driver's error if one already exists."""
+    await cast("Loan", loan_of(connection)).owner.add_to_batch(identities)
+
+
+def is_native_batch(resource: object) -> bool:
+    """Return whether a handler has received a native connection whose transaction covers several messages."""
+    loan = loan_of(resource)
+    return loan is not None and loan.owner.is_batch
+
+
+def _state_of(error: Exception) -> str:
+    return str(getattr(error, "sqlstate", None) or "")
+
+
+def _is_outage(error: Exception) -> bool:
+    """Return whether the database itself failed, as opposed to one transaction or one value."""
+    state = _state_of(error)
+    return state not in RETRIABLE_STATES and not state.startswith(DATA_STATES) and not isinstance(error, UnicodeError)
+
+
+def _summarize(error: Exception) -> str:
+    return str(error).partition("\n")[0] or type(error).__name__

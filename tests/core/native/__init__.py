@@ -1,0 +1,1 @@
+"""Handlers and transactions on native connections of asyncpg and psycopg."""

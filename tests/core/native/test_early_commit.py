@@ -1,0 +1,324 @@
+"""A handler cannot end its transaction early, and cannot use its connection after it has returned."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+import asyncpg
+import psycopg
+import pytest
+from psycopg import sql
+
+from reliamq.database.native import loan
+from reliamq.database.native.sql import controls_transaction
+from reliamq.spi import TransactionRequired
+from tests.support.servers.postgresql import PostgresqlServer, run_postgresql
+
+from .conftest import Body, Inbox, column, done, effects, entered, open_inbox, processed, value_of, write
+
+pytestmark = pytest.mark.anyio
+
+LATE = "INSERT INTO effect VALUES ('late')"
+COMMITS = [
+    "COMMIT",
+    "end work",
+    "COMMIT AND CHAIN",
+    "/* a /* nested */ comment */ COMMIT",
+    "-- a comment\rCOMMIT",
+    ";;COMMIT;",
+    "SELECT 1; COMMIT",
+    f"SELECT $a$ ' $a$, E'\\'', '\\'; COMMIT; {LATE}",
+    "COMMIT; BEGIN",
+    "SAVEPOINT s; COMMIT",
+    "PREPARE TRANSACTION 'half'",
+    "PREPARE/**/TRANSACTION 'half'",
+]
+OTHER_ENDS = [
+    "ROLLBACK",
+    "ABORT",
+    "ROLLBACK AND CHAIN",
+    f"ROLLBACK; {LATE}",
+    f"ROLLBACK; BEGIN; {LATE}; COMMIT",
+    "CLOSE ALL; COMMIT",
+    "DO $$ BEGIN COMMIT; END $$",
+    "DO $$ BEGIN EXECUTE 'COMMIT'; END $$",
+    "DISCARD ALL",
+]
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[PostgresqlServer]:
+    with run_postgresql(max_prepared_transactions="2") as server:
+        yield server
+
+
+@pytest.fixture
+def url(server: PostgresqlServer) -> Iterator[str]:
+    with server.fresh_database() as url:
+        yield url
+
+
+async def in_savepoint(connection: Any, text: str) -> None:
+    async with entered(connection.transaction()):
+        await done(connection.execute(text))
+
+
+async def prepared(connection: Any, text: str) -> None:
+    await (await connection.prepare(text)).fetch()
+
+
+async def streamed(connection: Any, text: str) -> None:
+    rows = connection.cursor().stream(text)
+    await done(anext(rows) if hasattr(rows, "__anext__") else next(rows))
+
+
+async def copied(connection: Any, text: str) -> None:
+    async with entered(connection.cursor().copy(text)):
+        pass
+
+
+async def pipelined(connection: Any, text: str) -> None:
+    async with entered(connection.pipeline()):
+        await done(connection.execute(text))
+        await done(connection.execute(LATE))
+
+
+async def discard(_: bytes) -> None:
+    pass
+
+
+ASYNCPG_WAYS: list[Any] = [
+    lambda connection, text: connection.execute(text),
+    lambda connection, text: connection.execute(query=text),
+    lambda connection, text: connection.executemany(command=text, args=[()]),
+    lambda connection, text: connection.fetch(text),
+    lambda connection, text: connection.fetchrow(text),
+    lambda connection, text: connection.fetchval(text),
+    lambda connection, text: connection.fetchmany(text, [()]),
+    lambda connection, text: anext(aiter(connection.cursor(text))),
+    lambda connection, text: connection.copy_from_query(f"SELECT 1) TO STDOUT; {text}; COPY (SELECT 1", output=discard),
+    prepared,
+    in_savepoint,
+]
+PSYCOPG_WAYS: list[Any] = [
+    lambda connection, text: connection.execute(text),
+    lambda connection, text: connection.execute(text.encode()),
+    lambda connection, text: connection.execute(sql.SQL(text)),
+    lambda connection, text: connection.execute(text, prepare=True),
+    lambda connection, text: connection.cursor().execute(query=text),
+    lambda connection, text: connection.cursor().executemany(text, [()]),
+    lambda connection, text: connection.cursor().connection.execute(text),
+    streamed,
+    copied,
+    pipelined,
+    in_savepoint,
+]
+
+
+def ways_of(kind: str) -> list[Any]:
+    return ASYNCPG_WAYS if kind == "asyncpg.Connection" else PSYCOPG_WAYS
+
+
+async def check_all_or_nothing(inbox: Inbox, url: str, attempts: list[Body]) -> None:
+    """Make each attempt between two halves of an effect, once letting its error propagate and once catching it."""
+
+    async def propagate(attempt: Body, connection: Any) -> None:
+        await write(connection, "first half")
+        await done(attempt(connection))
+        pytest.fail(f"{attempt} has succeeded")
+
+    async def catch(attempt: Body, connection: Any) -> None:
+        await write(connection, "first half")
+        with suppress(Exception):
+            await done(attempt(connection))
+        await write(connection, "second half")
+        raise LookupError
+
+    failures = (TransactionRequired, LookupError, asyncpg.PostgresError, psycopg.Error)
+    for attempt in attempts:
+        for handler in (propagate, catch):
+            with pytest.raises(failures):
+                await inbox.apply("m", partial(handler, attempt))
+
+    assert (effects(url), processed(url), column(url, "SELECT gid FROM pg_prepared_xacts")) == ([], [], [])
+    assert await inbox.apply("m")
+    assert effects(url) == ["m"]
+
+
+async def test_sql_cannot_end_the_transaction(kind: str, url: str) -> None:
+    """I2"""
+    attempts: list[Body] = [partial(way, text=text) for way in ways_of(kind) for text in COMMITS + OTHER_ENDS]
+    async with open_inbox(kind, url) as inbox:
+        await check_all_or_nothing(inbox, url, attempts)
+
+
+async def test_the_server_refuses_a_commit_that_the_client_overlooks(
+    kind: str, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """I2"""
+    monkeypatch.setattr(loan, "controls_transaction", lambda _: False)
+    attempts: list[Body] = [partial(way, text=text) for way in ways_of(kind) for text in COMMITS]
+    async with open_inbox(kind, url) as inbox:
+        await check_all_or_nothing(inbox, url, attempts)
+
+
+async def test_methods_cannot_end_the_transaction(kind: str, url: str) -> None:
+    """I2"""
+
+    async def with_block(connection: Any) -> None:
+        async with entered(connection):
+            pass
+
+    def client_cursor(connection: Any) -> Any:
+        cursor = psycopg.ClientCursor if kind == "psycopg.Connection" else psycopg.AsyncClientCursor
+        return cursor(connection).execute("COMMIT")
+
+    def through_libpq(connection: Any) -> Any:
+        connection.pgconn.exec_(b"COMMIT")
+        return connection.execute(LATE)
+
+    names = ["close", "reset", "terminate"] if kind == "asyncpg.Connection" else ["close", "commit", "rollback"]
+    attempts: list[Any] = [lambda connection, name=name: getattr(connection, name)() for name in names]
+    if kind != "asyncpg.Connection":
+        attempts += [with_block, client_cursor, through_libpq, lambda connection: connection.tpc_prepare()]
+        attempts += [lambda connection: connection.tpc_commit("half"), lambda connection: connection.tpc_begin("half")]
+
+    async with open_inbox(kind, url) as inbox:
+        await check_all_or_nothing(inbox, url, attempts)
+
+
+async def test_a_replaced_or_failed_transaction_is_not_committed(
+    kind: str, url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """I2"""
+    monkeypatch.setattr(loan, "controls_transaction", lambda _: False)
+
+    async def handler(text: str, connection: Any) -> None:
+        await write(connection, "first half")
+        with suppress(Exception):
+            await done(connection.execute(text))
+        with suppress(Exception):
+            await write(connection, "second half")
+
+    async with open_inbox(kind, url) as inbox:
+        for text in ("SELECT 1 / 0", "COMMIT", "ROLLBACK", "ROLLBACK AND CHAIN", "ROLLBACK; BEGIN"):
+            with pytest.raises(TransactionRequired, match="the transaction is gone"):
+                await inbox.apply("m", partial(handler, text))
+
+    assert (effects(url), processed(url)) == ([], [])
+
+
+async def test_a_nested_transaction_is_a_savepoint(kind: str, url: str) -> None:
+    async def handler(fails: bool, connection: Any) -> None:
+        async with entered(connection.transaction()):
+            await write(connection, "kept")
+        with suppress(LookupError):
+            async with entered(connection.transaction()):
+                await write(connection, "undone")
+                raise LookupError
+        await done(connection.execute(f"SAVEPOINT s; {LATE}; ROLLBACK TO s"))
+        if fails:
+            raise ZeroDivisionError
+
+    async with open_inbox(kind, url) as inbox:
+        with pytest.raises(ZeroDivisionError):
+            await inbox.apply("m", partial(handler, True))
+        assert effects(url) == []
+        assert await inbox.apply("m", partial(handler, False))
+
+    assert effects(url) == ["kept"]
+
+
+async def test_nothing_works_after_the_handler_has_returned(kind: str, url: str) -> None:
+    """I2"""
+    leftovers: list[Any] = []
+
+    async def keep(connection: Any) -> None:
+        leftovers.append(partial(connection.execute, LATE))
+        leftovers.append(partial(in_savepoint, connection, LATE))
+        if kind == "asyncpg.Connection":
+            statement = await connection.prepare(LATE)
+            unstarted = connection.execute(LATE)
+            cursor = connection.cursor(LATE)
+            leftovers.extend([statement.fetch, lambda: unstarted, lambda: cursor, connection.transaction().start])
+            leftovers.append(partial(anext, aiter(statement.cursor())))
+        else:
+            leftovers.append(partial(connection.cursor().execute, LATE))
+            leftovers.append(partial((await done(connection.execute("SELECT 1"))).executemany, LATE, [()]))
+            leftovers.extend([partial(pipelined, connection, LATE), connection.cancel])
+
+    async def use(_: Any) -> None:
+        for leftover in leftovers:
+            with pytest.raises((TransactionRequired, psycopg.InterfaceError, psycopg.OperationalError)):
+                await done(leftover())
+
+    async with open_inbox(kind, url) as inbox:
+        await inbox.apply("first", keep)
+        if kind != "asyncpg.Connection":
+            leftovers.pop()()  # cancelling a closed connection does nothing
+        assert await inbox.apply("second", use)
+
+    assert effects(url) == []
+
+
+@pytest.mark.parametrize("kind", ["asyncpg.Connection", "psycopg.AsyncConnection"])
+async def test_a_task_that_outlives_the_handler_fails_the_attempt(kind: str, url: str) -> None:
+    tasks: list[asyncio.Task[Any]] = []
+
+    async def handler(connection: Any) -> None:
+        await write(connection, "first half")
+        tasks.append(asyncio.create_task(connection.execute(LATE)))
+        await asyncio.sleep(0)
+
+    async with open_inbox(kind, url) as inbox:
+        with pytest.raises(TransactionRequired, match="still running"):
+            await inbox.apply("m", handler)
+        assert await inbox.apply("m")
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    assert effects(url) == ["m"]
+
+
+async def test_the_features_of_the_driver_work(kind: str, url: str) -> None:
+    async def handler(connection: Any) -> None:
+        if kind == "asyncpg.Connection":
+            await connection.copy_records_to_table("effect", records=[("copied",)])
+            await (await connection.prepare("INSERT INTO effect VALUES ($1)")).executemany([("many",)])
+            assert [row[0] async for row in connection.cursor("SELECT 1")] == [1]
+            assert (await (await connection.cursor("SELECT 1")).fetchrow())[0] == 1
+            assert await value_of(connection, "SELECT '[1]'::jsonb") == "[1]"
+            return
+
+        assert await value_of(connection, "SELECT '[1]'::jsonb") == [1]
+        async with entered(connection.cursor().copy("COPY effect FROM STDIN")) as copy:
+            await done(copy.write_row(["copied"]))
+        async with entered(connection.pipeline()):
+            await done(connection.cursor().executemany("INSERT INTO effect VALUES (%s)", [["many"]]))
+        connection.row_factory = psycopg.rows.dict_row  # the second call must not inherit this
+        async with entered(connection.cursor("named")) as cursor:
+            await done(cursor.execute("SELECT 1 AS one"))
+            assert await done(cursor.fetchall()) == [{"one": 1}]
+
+    async with open_inbox(kind, url) as inbox:
+        assert await inbox.apply("first", handler)
+        assert await inbox.apply("second", handler)
+
+    assert effects(url) == ["copied", "copied", "many", "many"]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "SELECT 'a; COMMIT', \"b; END\", $$; COMMIT$$, $x$ $$; COMMIT $x$, E'\\'; COMMIT' -- ; COMMIT",
+        "SELECT CASE WHEN a THEN 1 END /* /* */ ; COMMIT */",
+        "DO $$ BEGIN PERFORM 1; END $$",
+        "ROLLBACK WORK TO SAVEPOINT s",
+        "PREPARE p AS SELECT 1; CLOSE c",
+    ],
+)
+def test_harmless_statements_are_not_refused(text: str) -> None:
+    assert not controls_transaction(text)
