@@ -13,6 +13,7 @@ from sqlalchemy import ColumnElement, case, select, text, update
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import READING, now_seconds
+from reliamq.outbox.autocommit import reader_of
 from reliamq.outbox.table import BUCKETS, OutboxTables
 from reliamq.outbox.transaction_settings import set_idle_timeout
 
@@ -39,6 +40,7 @@ class ClockSteps:
     def __init__(self, engine: AsyncEngine, tables: OutboxTables) -> None:
         self._engine = engine
         self._reading = engine.execution_options(**{READING: True})
+        self._open_reader = reader_of(engine)
         self._tables = tables
         self._checked_at = -inf
         self._min_offset: float | None = None
@@ -49,8 +51,8 @@ class ClockSteps:
         if before < self._checked_at + CHECK_SECONDS:
             return
 
-        async with self._reading.connect() as connection:
-            now = float((await connection.execute(select(now_seconds()))).scalar_one())
+        async with self._open_reader() as reader:
+            now = float((await reader.execute(select(now_seconds()))).scalar_one())
         after = time.monotonic()
 
         if self._min_offset is None:

@@ -21,6 +21,7 @@ from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import MYSQL, READING, has_table, now_seconds, permanent_errors
+from reliamq.outbox.autocommit import reader_of
 from reliamq.outbox.claims.rows import COLUMNS, outbox_row
 from reliamq.outbox.key_locks import lock_free_keys, lock_number
 from reliamq.outbox.positions import Removal, by_position
@@ -69,6 +70,7 @@ class LaterRows:
             engine = engine.execution_options(isolation_level="READ COMMITTED")
         self._engine = engine
         self._reading = engine.execution_options(**{READING: True})
+        self._open_reader = reader_of(engine)
 
         self._target = target_for(tables.prefix, tables.schema, has_tenants)
         self._table = self._target.tables.later
@@ -150,7 +152,7 @@ class LaterRows:
 
     async def _poll(self) -> float:
         """Move a batch if a row is due, and return the seconds until the next poll."""
-        found = await self._read(self._seconds_until_due)
+        found = await self._read_seconds_until_due()
         if not found:
             return RETRY_SECONDS
 
@@ -159,6 +161,14 @@ class LaterRows:
             seconds = 0 if await self._move(self._is_due) else POLL_SECONDS
         self._last_error = ""
         return min(seconds, POLL_SECONDS)
+
+    async def _read_seconds_until_due(self) -> Sequence[Any]:
+        if not self._table_exists:
+            return await self._read(self._seconds_until_due)
+
+        with permanent_errors(self._engine.url):
+            async with self._open_reader() as reader:
+                return (await reader.execute(self._seconds_until_due)).all()
 
     @cached_property
     def _seconds_until_due(self) -> Select[Any]:

@@ -15,18 +15,20 @@ from sqlalchemy.dialects import postgresql, sqlite
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import READING, full_name, now_seconds
+from reliamq.outbox.autocommit import Executor
 from reliamq.outbox.positions import Removal, by_position, position_filters
 from reliamq.outbox.table import OutboxTables, SentMessage, describe_missing_retention
 from reliamq.outbox.transaction_settings import set_idle_timeout
 from reliamq.spi import ConfigurationError, KeptTopic, KeptWindow, OutboxRow
 from reliamq.spi.arguments import check_time, need
 
-__all__ = ["SentRows"]
+__all__ = ["SentRows", "move_on_postgresql"]
 
 Moment = datetime | timedelta
 """A point in time, or how long ago it was."""
 
 MESSAGE = [column.name for column in SentMessage.__table__.columns if column.name != "sent_at"]
+SENT = [*MESSAGE, "sent_at"]
 
 
 class SentRows:
@@ -54,9 +56,10 @@ class SentRows:
 
     # --- settlement ------------------------------------------------------------------------------------------------
 
-    async def last_replay(self, connection: AsyncConnection) -> tuple[int, bool]:
+    async def last_replay(self, connection: Executor) -> tuple[int, bool]:
         """Return the number of the last replay, or 0, and whether that replay is more recent than `keep`."""
-        number, now = (await connection.execute(self._last_replay)).one()
+        found: Sequence[Any] = (await connection.execute(self._last_replay)).one()
+        number, now = found
         return int(number or 0), bool(number) and number / 1000 > now - self._keep
 
     async def block_replays(self, connection: AsyncConnection) -> int:
@@ -111,7 +114,7 @@ class SentRows:
 
             window = _within(sent, *await _moments(connection, since, until), topic)
             replayed = select(*_message_columns(sent)).where(*window).order_by(sent.c.position)
-            await connection.execute(_insert_new(connection, outbox, MESSAGE, replayed))
+            await connection.execute(_insert_new(connection.dialect.name, outbox, MESSAGE, replayed))
 
             # Another row may occupy the position if the sequence was restarted
             moved = exists().where(outbox.c.position == sent.c.position, outbox.c.message_id == sent.c.message_id)
@@ -163,15 +166,20 @@ async def _lock_replays(connection: AsyncConnection, replays: Table, *, exclusiv
 
 def _move(connection: AsyncConnection, tables: OutboxTables, chosen: ColumnElement[bool]) -> list[Executable]:
     """Return the statements that move the chosen rows from the outbox to the table of sent rows."""
-    outbox = tables.message
-    names = [*MESSAGE, "sent_at"]
-    if connection.dialect.name == "postgresql":  # a single statement takes half the time of two
-        deleted = delete(outbox).where(chosen).returning(*_message_columns(outbox)).cte("gone")
-        return [_insert_new(connection, tables.sent, names, select(*deleted.c, now_seconds()))]
+    if connection.dialect.name == "postgresql":
+        return [move_on_postgresql(tables, chosen)]
 
+    outbox = tables.message
     # Lock each row, because a relay whose lease has expired may be moving the same row
     locked = by_position(select(*_message_columns(outbox), now_seconds()).where(chosen).with_for_update(), outbox)
-    return [_insert_new(connection, tables.sent, names, locked), Removal(outbox).where(chosen)]
+    return [_insert_new(connection.dialect.name, tables.sent, SENT, locked), Removal(outbox).where(chosen)]
+
+
+def move_on_postgresql(tables: OutboxTables, chosen: ColumnElement[bool]) -> Insert:
+    """Return one statement that moves the chosen rows to the table of sent rows. It takes half the time of two."""
+    outbox = tables.message
+    deleted = delete(outbox).where(chosen).returning(*_message_columns(outbox)).cte("gone")
+    return _insert_new("postgresql", tables.sent, SENT, select(*deleted.c, now_seconds()))
 
 
 def _message_columns(table: Table) -> list[Any]:
@@ -209,12 +217,12 @@ def _date_or_none(seconds: float | None) -> datetime | None:
     return None if seconds is None else _date(seconds)
 
 
-def _insert_new(connection: AsyncConnection, into: Table, names: list[str], rows: Select[Any]) -> Insert:
+def _insert_new(dialect: str, into: Table, names: list[str], rows: Select[Any]) -> Insert:
     """Return a statement that copies `rows` into a table, skipping rows that violate a unique constraint."""
     # The application may have reused an id, and a standby that lost commits may have reused a position. Such a row
     # must not prevent the other rows from being copied
-    if connection.dialect.name == "postgresql":
+    if dialect == "postgresql":
         return postgresql.insert(into).from_select(names, rows).on_conflict_do_nothing()
-    if connection.dialect.name == "sqlite":
+    if dialect == "sqlite":
         return sqlite.insert(into).from_select(names, rows).on_conflict_do_nothing()
     return insert(into).prefix_with("IGNORE").from_select(names, rows)

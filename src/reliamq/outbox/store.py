@@ -11,22 +11,25 @@ import logging
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from functools import cache
 from typing import Any
 
-from sqlalchemy import Delete, Update, bindparam, case, delete, false, func, select, update
+from sqlalchemy import Delete, Update, case, delete, false, func, select, update
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import READING, REPEATED, now_seconds, permanent_errors
-from reliamq.database.replication import SHOW_WARNINGS, replicated_commit, touched
+from reliamq.database.replication import touched
+from reliamq.outbox.autocommit import Executor, reader_of
 from reliamq.outbox.claims import claims_on
 from reliamq.outbox.claims.linger import Linger
+from reliamq.outbox.claims.plain import PlainClaims
+from reliamq.outbox.claims.postgresql import PostgresqlClaims
 from reliamq.outbox.claims.rows import outbox_row, rows_of
 from reliamq.outbox.clock_steps import ClockSteps, retry_seconds
 from reliamq.outbox.delayed import LaterRows
 from reliamq.outbox.positions import CHUNK, remove, without_reused_positions
 from reliamq.outbox.rejections import report_parked
 from reliamq.outbox.sent import SentRows
+from reliamq.outbox.settlement import release_leases, settle_unchanged
 from reliamq.outbox.table import BUCKETS, OutboxTables, add_missing_leases, outbox_tables
 from reliamq.outbox.transaction_settings import set_idle_timeout
 from reliamq.outbox.wakeup import was_woken
@@ -60,6 +63,12 @@ class SqlOutboxStore:
         tables: TableSettings = DEFAULT_TABLES,
         has_tenants: bool = False,
     ) -> None:
+        self._tables = outbox_tables(tables)
+        self._rows = rows_of(self._tables)
+        self._row = self._tables.message.c
+        self._claims = claims_on(engine, self._rows)
+        self._open_reader = reader_of(engine)
+
         self._is_sqlite = engine.dialect.name == "sqlite"
         if not self._is_sqlite:
             # At a stricter level, such as MySQL's default, one relay's claim would make other relays fail or wait
@@ -69,13 +78,8 @@ class SqlOutboxStore:
         self._relaying = engine.execution_options(**{REPEATED: True})  # a lost claim or settlement only resends (O4)
 
         self._max_attempts = max_attempts
-        self._tables = outbox_tables(tables)
-        self._rows = rows_of(self._tables)
-        self._row = self._tables.message.c
-
         self._sent = SentRows(engine, self._tables, keep) if keep else None
         self._linger = Linger(sleeps=self._is_sqlite)
-        self._claims = claims_on(engine, self._rows)
         self._later = LaterRows(engine, tables, has_tenants=has_tenants)
         self._clock_steps = ClockSteps(engine, self._tables)
 
@@ -127,14 +131,46 @@ class SqlOutboxStore:
         self, relay: str, limit: int, lease: timedelta, max_bytes: int, excluded: Sequence[str]
     ) -> Sequence[OutboxRow]:
         """Lease buckets to a relay, and return their first sendable rows, except those of `excluded` topics."""
-        rows: Sequence[OutboxRow] = []
+        claims = self._claims
         seconds = lease.total_seconds()
+        if isinstance(claims, PostgresqlClaims):
+            rows = await self._claim_in_statements(claims, relay, limit, seconds, max_bytes, excluded)
+        else:
+            rows = await self._claim_in_transactions(claims, relay, limit, seconds, max_bytes, excluded)
+
+        if rows is not None and not rows:  # another relay has just sent them, so release the empty buckets
+            await self.settle(relay, confirmed=(), rejected=())
+        return rows or []
+
+    async def _claim_in_statements(
+        self, claims: PostgresqlClaims, relay: str, limit: int, seconds: float, max_bytes: int, excluded: Sequence[str]
+    ) -> Sequence[OutboxRow] | None:
+        """Claim on PostgreSQL. Return None if no bucket was leased."""
+        async with claims.autocommit.connect() as connection:
+            lease = await claims.lease(connection, relay, seconds, excluded, take_half=not self._linger.is_active)
+            if lease.buckets:
+                # A separate statement, whose snapshot lacks the rows that the previous owner of a bucket has settled
+                rows = await self._first_rows(connection, lease.buckets, limit, max_bytes, excluded)
+                if rows and lease.has_standby:  # a failover must not roll back a message that was published
+                    await claims.confirm_replication(connection, lease)
+                return rows
+
+        if lease.lacks_rows:
+            async with self._relaying.connect() as repairing:
+                await self._check_leases(repairing)
+        return None
+
+    async def _claim_in_transactions(
+        self, claims: PlainClaims, relay: str, limit: int, seconds: float, max_bytes: int, excluded: Sequence[str]
+    ) -> Sequence[OutboxRow] | None:
+        """Claim on SQLite or MySQL. Return None if no bucket was leased."""
+        rows: Sequence[OutboxRow] = []
         take_half = not self._linger.is_active
 
         async with self._relaying.connect() as connection:
             # A short, separate transaction, because other relays cannot lease a bucket until it ends
             async with connection.begin():
-                buckets = await self._claims.lease(connection, relay, seconds, excluded, take_half=take_half)
+                buckets = await claims.lease(connection, relay, seconds, excluded, take_half=take_half)
                 # A second transaction costs more than reading a few rows here. Only on SQLite, because a server that
                 # cannot deliver a large result to a frozen relay would hold these locks forever
                 if buckets and self._is_sqlite and self._expects_few:
@@ -143,33 +179,22 @@ class SqlOutboxStore:
                 return rows
             if not buckets:
                 await self._check_leases(connection)
-                return []
+                return None
 
             await connection.execution_options(**{READING: True})
             rows = await self._first_rows(connection, buckets, limit, max_bytes, excluded)
-            if rows and await self._claims.has_synchronous_standby(connection):
+            if rows and await claims.has_synchronous_standby(connection):
                 await self._confirm_replication(connection, buckets[0])
-
-        if not rows:  # another relay has just sent them, so release the empty buckets
-            await self.settle(relay, confirmed=(), rejected=())
         return rows
 
     async def _confirm_replication(self, connection: AsyncConnection, bucket: int) -> None:
         """Commit a write, which waits until the standby has the rows that were read on this connection.
 
         Otherwise a message could be published for a transaction that a failover rolls back.
-
-        Raises:
-            UnreplicatedCommit: The wait was cancelled.
         """
         lease = self._tables.lease
-        until = touched(lease.c.until)
-        if connection.dialect.name == "postgresql":
-            until += SHOW_WARNINGS
-        await connection.execute(update(lease).where(lease.c.bucket == bucket).values(until=until))
-
-        with replicated_commit((await connection.get_raw_connection()).driver_connection):
-            await connection.commit()
+        await connection.execute(update(lease).where(lease.c.bucket == bucket).values(until=touched(lease.c.until)))
+        await connection.commit()
 
     async def _check_leases(self, connection: AsyncConnection) -> None:
         """Recreate missing rows in the lease table, which needs a row for each bucket."""
@@ -180,7 +205,7 @@ class SqlOutboxStore:
                 await connection.run_sync(add_missing_leases, self._tables)
 
     async def _first_rows(
-        self, connection: AsyncConnection, buckets: Sequence[int], limit: int, max_bytes: int, excluded: Sequence[str]
+        self, connection: Executor, buckets: Sequence[int], limit: int, max_bytes: int, excluded: Sequence[str]
     ) -> list[OutboxRow]:
         # A replay puts rows back below the low watermarks, so the rows are valid only if no new replay is found after
         # reading them
@@ -200,7 +225,7 @@ class SqlOutboxStore:
         return [replace(row, message=as_replayed(row.message)) for row in rows] if is_recent else rows
 
     async def _has_sendable_rows(self, excluded: Sequence[str]) -> bool:
-        async with self._reading.connect() as connection:  # no write lock, because idle relays poll many times a second
+        async with self._open_reader() as connection:
             return await self._claims.has_sendable_rows(connection, excluded)
 
     async def settle(
@@ -211,6 +236,11 @@ class SqlOutboxStore:
             await self._linger.yield_to_handlers()
         else:  # lingering may have used up the relay's deadline, and would do so on every claim
             self._linger.reset()
+
+        if isinstance(self._claims, PostgresqlClaims) and not rejected:
+            async with self._claims.autocommit.connect() as single:
+                if await settle_unchanged(single, self._tables, relay, confirmed, keeps=self._sent is not None):
+                    return
 
         table = self._tables.message
         parked: list[tuple[OutboxRow, Rejection]] = []
@@ -229,7 +259,7 @@ class SqlOutboxStore:
                     result = await connection.execute(self._retry_or_park(row, rejection))
                     if result.rowcount and self._is_last_attempt(row):
                         parked.append((row, rejection))
-            await connection.execute(_release_leases(self._tables), {"relay": relay})
+            await connection.execute(release_leases(self._tables), {"relay": relay})
 
         for row, rejection in parked:
             report_parked(row, rejection)
@@ -358,10 +388,3 @@ def _permission_probes(tables: OutboxTables) -> Sequence[Update | Delete]:
     outbox = tables.message
     lease = tables.lease
     return delete(outbox), update(outbox).values(attempts=outbox.c.attempts), update(lease).values(owner=lease.c.owner)
-
-
-@cache
-def _release_leases(tables: OutboxTables) -> Update:
-    """Return the statement that releases all leases of the relay in the bind parameter `relay`."""
-    lease = tables.lease
-    return update(lease).where(lease.c.owner == bindparam("relay")).values(owner=None, until=now_seconds())

@@ -15,7 +15,7 @@ from typing import Any
 from sqlalchemy import Select, func, select
 from sqlalchemy.ext.asyncio import AsyncConnection
 
-__all__ = ["INDEX_SCAN_SETTINGS", "force_index_scans", "set_idle_timeout", "set_local"]
+__all__ = ["IDLE_TIMEOUT", "INDEX_SCAN_SETTINGS", "set_idle_timeout", "set_local"]
 
 IDLE_TIMEOUT = "5s"
 DISABLED_PLANS = ("bitmapscan", "seqscan", "mergejoin", "hashjoin")
@@ -35,15 +35,9 @@ def set_local(**settings: str) -> Select[Any]:
 
 
 _SET_IDLE_TIMEOUT = set_local()
-_FORCE_INDEX_SCANS = set_local(**INDEX_SCAN_SETTINGS)
 
 
 async def set_idle_timeout(connection: AsyncConnection) -> None:
     """Make PostgreSQL abort the current transaction after 5 idle seconds. On other databases, do nothing."""
     if connection.dialect.name == "postgresql":
         await connection.execute(_SET_IDLE_TIMEOUT)
-
-
-async def force_index_scans(connection: AsyncConnection) -> None:
-    """Make PostgreSQL use index scans instead of table scans until the transaction ends."""
-    await connection.execute(_FORCE_INDEX_SCANS)

@@ -17,7 +17,7 @@ from sqlalchemy import event
 
 from reliamq.backends import open_backend
 from reliamq.database import open_engine
-from reliamq.outbox import Relay, SqlOutboxStore
+from reliamq.outbox import Relay, SqlOutboxStore, store as store_module
 from reliamq.spi import CLAIM_BYTES, OutboxRow, Rejection
 
 BEFORE = {"replaying": "DELETE", "settling": "UPDATE reliamq_outbox_lease"}
@@ -36,6 +36,10 @@ def halt_at(stage: str, beginning: str, _connection: object, _cursor: object, st
     """A listener to statements."""
     if statement.startswith(beginning):
         say_and_wait(stage)
+
+
+async def finds_changes(*_: object, **__: object) -> bool:
+    return False
 
 
 class HaltingStore(SqlOutboxStore):
@@ -73,6 +77,8 @@ async def main(database: str, broker: str, stage: str, lease: float, keep: float
         for moment, stages in {"before_cursor_execute": BEFORE, "after_cursor_execute": AFTER}.items():
             if stage in stages:
                 event.listen(engine.sync_engine, moment, partial(halt_at, stage, stages[stage]))
+        if stage == "settling":  # only a settlement that checks each row has a transaction to stand still in
+            store_module.settle_unchanged = finds_changes
         if stage == "replaying":
             await store.replay(since=timedelta(hours=1))
             return

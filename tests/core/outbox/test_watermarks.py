@@ -325,3 +325,17 @@ async def test_a_replay_by_another_process_during_a_claim_keeps_the_order_of_a_k
     monkeypatch.setattr(PostgresqlClaims, "first_rows", replay_first)
 
     assert numbers_of("a", await send_all(keeping)) == [0, 1, 2, 3]
+
+
+@on_postgresql
+async def test_a_claim_on_a_new_server_reads_from_the_start_without_waiting_for_a_refresh(
+    engine: AsyncEngine, store: SqlOutboxStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A promoted standby may reuse positions below the watermarks."""
+    await park_below_the_floors(engine, store)
+    await SqlOutboxStore(engine).requeue(None)
+    await add(engine, ("a", 2))
+    monkeypatch.setattr(watermarks, "REFRESH_SECONDS", 1e9)
+    store._claims._watermarks._server_started_at = None  # type: ignore[attr-defined]
+
+    assert numbers_of("a", await send_all(store)) == [1, 2]

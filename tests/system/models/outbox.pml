@@ -9,6 +9,7 @@
  *   src/reliamq/outbox/relay.py          Relay._claim_and_send, Relay._relay
  *   src/reliamq/outbox/store.py          SqlOutboxStore._claim, _first_rows, settle
  *   src/reliamq/outbox/sent.py           SentRows.block_replays, retain, replay
+ *   src/reliamq/outbox/settlement.py     settle_unchanged
  *   src/reliamq/outbox/claims/rows.py    Rows.free_buckets
  *   src/reliamq/outbox/claims/watermarks.py  LowWatermarks
  *

@@ -12,7 +12,9 @@ from typing import Any, Protocol
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 
 from reliamq.database import MYSQL
+from reliamq.outbox.autocommit import Executor
 from reliamq.outbox.claims.mysql import MysqlClaims
+from reliamq.outbox.claims.plain import PlainClaims
 from reliamq.outbox.claims.postgresql import PostgresqlClaims
 from reliamq.outbox.claims.rows import Rows
 from reliamq.outbox.claims.sqlite import SqliteClaims
@@ -23,7 +25,8 @@ __all__ = ["Claims", "claims_on"]
 class Claims(Protocol):
     """The database-specific queries with which a relay claims rows.
 
-    In all methods, `excluded` names the topics that are backing off. Their rows are ignored.
+    In all methods, `excluded` names the topics that are backing off. Their rows are ignored. Leasing is not
+    part of this protocol, because it takes one statement on PostgreSQL and a transaction on other databases.
     """
 
     async def prepare(self, *, idle: bool) -> None:
@@ -38,26 +41,12 @@ class Claims(Protocol):
         """Make the planner use indexes instead of table scans until the transaction ends."""
         ...
 
-    async def has_sendable_rows(self, connection: AsyncConnection, excluded: Sequence[str]) -> bool:
+    async def has_sendable_rows(self, connection: Executor, excluded: Sequence[str]) -> bool:
         """Return whether any row can be sent now."""
         ...
 
-    async def lease(
-        self, connection: AsyncConnection, relay: str, seconds: float, excluded: Sequence[str], *, take_half: bool
-    ) -> Sequence[int]:
-        """Lease the free buckets that have sendable rows, and return their numbers.
-
-        Args:
-            connection: A connection in a transaction.
-            relay: The name of the lease owner.
-            seconds: The lease duration.
-            excluded: The topics to ignore.
-            take_half: Lease only the half that has been free longest, leaving the rest for other relays.
-        """
-        ...
-
     async def first_rows(
-        self, connection: AsyncConnection, buckets: Sequence[int], limit: int, max_bytes: int, excluded: Sequence[str]
+        self, connection: Executor, buckets: Sequence[int], limit: int, max_bytes: int, excluded: Sequence[str]
     ) -> Sequence[Sequence[Any]]:
         """Return the first sendable rows of the buckets, ordered by position, as values of `Rows.columns`.
 
@@ -70,12 +59,8 @@ class Claims(Protocol):
         """
         ...
 
-    async def has_synchronous_standby(self, connection: AsyncConnection) -> bool:
-        """Return whether commits wait for a standby. Call this after `lease`."""
-        ...
 
-
-def claims_on(engine: AsyncEngine, rows: Rows) -> Claims:
+def claims_on(engine: AsyncEngine, rows: Rows) -> PostgresqlClaims | PlainClaims:
     """Return the claim queries for the engine's database."""
     if engine.dialect.name == "postgresql":
         return PostgresqlClaims(engine, rows)

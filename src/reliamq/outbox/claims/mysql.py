@@ -18,6 +18,7 @@ from sqlalchemy import Select, literal, or_, select, text
 from sqlalchemy.ext.asyncio import AsyncConnection
 
 from reliamq.database import now_seconds
+from reliamq.outbox.autocommit import Executor
 from reliamq.outbox.claims.plain import PlainClaims
 from reliamq.outbox.claims.rows import Rows, exclusion_parameters
 from reliamq.outbox.table import BUCKETS
@@ -35,7 +36,7 @@ class MysqlClaims(PlainClaims):
         self._row_limit = 0  # adapts to the size of the bodies; 0 means the claim's own limit
 
     async def first_rows(
-        self, connection: AsyncConnection, buckets: Sequence[int], limit: int, max_bytes: int, excluded: Sequence[str]
+        self, connection: Executor, buckets: Sequence[int], limit: int, max_bytes: int, excluded: Sequence[str]
     ) -> Sequence[Sequence[Any]]:
         """See `reliamq.outbox.claims.Claims.first_rows`."""
         row_limit = min(limit, self._row_limit or limit)
@@ -49,7 +50,7 @@ class MysqlClaims(PlainClaims):
         return found
 
     async def has_synchronous_standby(self, connection: AsyncConnection) -> bool:
-        """See `reliamq.outbox.claims.Claims.has_synchronous_standby`."""
+        """See `PlainClaims.has_synchronous_standby`."""
         variables = await connection.execute(SEMI_SYNCHRONOUS)
         return any(value == "ON" and ("source" in name or "master" in name) for name, value in variables)
 

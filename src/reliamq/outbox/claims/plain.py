@@ -11,6 +11,7 @@ from typing import Any
 from sqlalchemy import Integer, Select, bindparam, select, union_all
 from sqlalchemy.ext.asyncio import AsyncConnection
 
+from reliamq.outbox.autocommit import Executor
 from reliamq.outbox.claims.rows import (
     BUCKET_LIMIT,
     LIMIT,
@@ -49,7 +50,7 @@ class PlainClaims(ABC):
     async def plan_settlement(self, connection: AsyncConnection) -> None:  # noqa: B027
         """Do nothing: SQLite uses the index anyway, and the statements have an index hint for MySQL."""
 
-    async def has_sendable_rows(self, connection: AsyncConnection, excluded: Sequence[str]) -> bool:
+    async def has_sendable_rows(self, connection: Executor, excluded: Sequence[str]) -> bool:
         """See `reliamq.outbox.claims.Claims.has_sendable_rows`."""
         query = _any_sendable_row(self._rows, bool(excluded))
         return await connection.scalar(query, exclusion_parameters(excluded)) is not None
@@ -57,7 +58,15 @@ class PlainClaims(ABC):
     async def lease(
         self, connection: AsyncConnection, relay: str, seconds: float, excluded: Sequence[str], *, take_half: bool
     ) -> Sequence[int]:
-        """See `reliamq.outbox.claims.Claims.lease`."""
+        """Lease the free buckets that have sendable rows, and return their numbers.
+
+        Args:
+            connection: A connection in a transaction.
+            relay: The name of the lease owner.
+            seconds: The lease duration.
+            excluded: The topics to ignore.
+            take_half: Lease only the half that has been free longest, leaving the rest for other relays.
+        """
         free = await self.free_buckets(connection, relay, excluded)
         taken = free[: (len(free) + 1) // 2] if take_half else free
         if taken:
@@ -65,7 +74,7 @@ class PlainClaims(ABC):
         return taken
 
     async def has_synchronous_standby(self, connection: AsyncConnection) -> bool:
-        """Return False, because SQLite has no standby."""
+        """Return whether commits wait for a standby. SQLite has none."""
         del connection
         return False
 
@@ -77,7 +86,7 @@ class PlainClaims(ABC):
         """
 
     async def first_rows(
-        self, connection: AsyncConnection, buckets: Sequence[int], limit: int, max_bytes: int, excluded: Sequence[str]
+        self, connection: Executor, buckets: Sequence[int], limit: int, max_bytes: int, excluded: Sequence[str]
     ) -> Sequence[Sequence[Any]]:
         """See `reliamq.outbox.claims.Claims.first_rows`."""
         # Pad to a power of two with a nonexistent bucket, because each distinct query is slow to compile

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime
 from functools import cache
 from typing import Any
 
-from sqlalchemy import ARRAY, Integer, Select, bindparam, func, literal_column, select, true
+from sqlalchemy import ARRAY, Executable, Integer, Select, bindparam, case, func, literal_column, select, true, update
 from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from sqlalchemy.sql.dml import ReturningUpdate
 
+from reliamq.database.replication import SHOW_WARNINGS, touched
+from reliamq.outbox.autocommit import Autocommit, AutocommitConnection, Executor
 from reliamq.outbox.claims.rows import (
     BUCKET_LIMIT,
     COLUMNS,
@@ -22,18 +26,39 @@ from reliamq.outbox.claims.rows import (
 )
 from reliamq.outbox.claims.watermarks import LowWatermarks, watermark_of
 from reliamq.outbox.table import BUCKETS
-from reliamq.outbox.transaction_settings import INDEX_SCAN_SETTINGS, force_index_scans, set_local
+from reliamq.outbox.transaction_settings import set_local
 
-__all__ = ["PostgresqlClaims"]
+__all__ = ["Lease", "PostgresqlClaims"]
+
+
+@dataclass(frozen=True, slots=True)
+class Lease:
+    """The result of an attempt to lease buckets.
+
+    Attributes:
+        buckets: The numbers of the leased buckets.
+        lacks_rows: Whether no bucket was leased, and rows are missing from the lease table.
+        has_standby: Whether commits wait for a standby.
+        server_started_at: Identifies the server.
+    """
+
+    buckets: Sequence[int]
+    lacks_rows: bool
+    has_standby: bool
+    server_started_at: datetime
 
 
 class PostgresqlClaims:
-    """See `reliamq.outbox.claims.Claims`."""
+    """See `reliamq.outbox.claims.Claims`.
+
+    Attributes:
+        autocommit: Provides the connections for the queries, which depend on its planner settings.
+    """
 
     def __init__(self, engine: AsyncEngine, rows: Rows) -> None:
+        self.autocommit = Autocommit(engine)
         self._rows = rows
-        self._watermarks = LowWatermarks(engine, rows)
-        self._has_standby = True
+        self._watermarks = LowWatermarks(self.autocommit, rows)
 
     async def prepare(self, *, idle: bool) -> None:
         """See `reliamq.outbox.claims.Claims.prepare`."""
@@ -48,26 +73,25 @@ class PostgresqlClaims:
         # PostgreSQL keeps a plan that it cached for a small table, even after the table has grown
         await connection.execute(_SETTLEMENT_SETTINGS)
 
-    async def has_sendable_rows(self, connection: AsyncConnection, excluded: Sequence[str]) -> bool:
+    async def has_sendable_rows(self, connection: Executor, excluded: Sequence[str]) -> bool:
         """See `reliamq.outbox.claims.Claims.has_sendable_rows`."""
-        await force_index_scans(connection)
         parameters = {"watermarks": self._watermarks.positions, **exclusion_parameters(excluded)}
         return await connection.scalar(_any_sendable_row(self._rows, bool(excluded)), parameters) is not None
 
     async def lease(
-        self, connection: AsyncConnection, relay: str, seconds: float, excluded: Sequence[str], *, take_half: bool
-    ) -> Sequence[int]:
-        """See `reliamq.outbox.claims.Claims.lease`."""
-        self._has_standby = (await connection.execute(_LEASE_SETTINGS)).one().has_standby
+        self, connection: AutocommitConnection, relay: str, seconds: float, excluded: Sequence[str], *, take_half: bool
+    ) -> Lease:
+        """Lease the free buckets that have sendable rows, and commit. See `PlainClaims.lease` for the arguments."""
         parameters = {"relay": relay, "seconds": seconds, "watermarks": self._watermarks.positions}
         statement = _lease(self._rows, bool(excluded), take_half)
-        return (await connection.scalars(statement, {**parameters, **exclusion_parameters(excluded)})).all()
+        found = (await connection.execute(statement, {**parameters, **exclusion_parameters(excluded)})).one()
+        self._watermarks.record_server(found.server_started_at)
+        return Lease(found.buckets or (), found.lacks_rows, found.has_standby, found.server_started_at)
 
     async def first_rows(
-        self, connection: AsyncConnection, buckets: Sequence[int], limit: int, max_bytes: int, excluded: Sequence[str]
+        self, connection: Executor, buckets: Sequence[int], limit: int, max_bytes: int, excluded: Sequence[str]
     ) -> Sequence[Sequence[Any]]:
         """See `reliamq.outbox.claims.Claims.first_rows`."""
-        await force_index_scans(connection)
         parameters = {
             "buckets": buckets,
             "watermarks": self._watermarks.positions,
@@ -80,13 +104,18 @@ class PostgresqlClaims:
         query = _first_rows(self._rows, bool(excluded))
         found: Sequence[Any] = (await connection.execute(query, parameters)).all()
         if found:
-            self._watermarks.record_claim(found[-1].position)
+            self._watermarks.record_claim(found[-1].position, len(found))
         return found
 
-    async def has_synchronous_standby(self, connection: AsyncConnection) -> bool:
-        """See `reliamq.outbox.claims.Claims.has_synchronous_standby`."""
-        del connection  # `lease` has already read this, which saves a round trip
-        return self._has_standby
+    async def confirm_replication(self, connection: AutocommitConnection, lease: Lease) -> None:
+        """Commit a write, which waits until the standby has the rows that were read since `lease` was taken.
+
+        Raises:
+            ConnectionError: The wait was cancelled, or it proves nothing about these rows.
+        """
+        # A pooler keeps the client's connection open across a failover, and the new server may lack the rows
+        if await connection.scalar(_touch(self._rows), {"touched": lease.buckets[0]}) != lease.server_started_at:
+            raise ConnectionError("the server or its lease table changed during a claim; the rows are claimed again")
 
 
 def _first(rows: Rows, bucket: Any, has_excluded: bool) -> Select[Any]:
@@ -127,17 +156,31 @@ def _first_rows(rows: Rows, has_excluded: bool) -> Select[Any]:
 
 
 @cache
-def _lease(rows: Rows, has_excluded: bool, take_half: bool) -> ReturningUpdate[int]:
-    """Return the statement that leases the free buckets with sendable rows, and returns their numbers."""
+def _lease(rows: Rows, has_excluded: bool, take_half: bool) -> Executable:
+    """Return the statement that leases the free buckets with sendable rows, and returns the values of a `Lease`."""
     has_rows = _first(rows, rows.lease_row.bucket, has_excluded).limit(1).scalar_subquery().is_not(None)
     free = rows.free_buckets(has_rows).add_columns(rows.idle_since.label("since")).cte("free")
     half = select((func.count() + 1) // 2).select_from(free).scalar_subquery()
     chosen = select(free.c.bucket).order_by(free.c.since).limit(half if take_half else BUCKETS)
-    return rows.lease(rows.lease_row.bucket.in_(chosen)).returning(rows.lease_row.bucket)
+    leased = rows.lease(rows.lease_row.bucket.in_(chosen)).returning(rows.lease_row.bucket).cte("leased")
+
+    lease_rows = select(func.count()).select_from(rows.tables.lease).scalar_subquery()
+    return select(
+        func.array_agg(leased.c.bucket).label("buckets"),
+        case((func.count() == 0, lease_rows < BUCKETS), else_=False).label("lacks_rows"),
+        literal_column("current_setting('synchronous_standby_names') <> ''").label("has_standby"),
+        func.pg_postmaster_start_time().label("server_started_at"),
+        # A lease need not survive a database crash, because losing it only ends it early
+        literal_column("set_config('synchronous_commit', 'off', true)"),
+    )
 
 
-# A lease need not survive a database crash, because losing it only ends it early
-_LEASE_SETTINGS = set_local(**INDEX_SCAN_SETTINGS, synchronous_commit="off").add_columns(
-    literal_column("current_setting('synchronous_standby_names') <> ''").label("has_standby")
-)
+@cache
+def _touch(rows: Rows) -> ReturningUpdate[Any]:
+    """Return a statement that writes to the lease of the bucket `touched`, and returns the server's start time."""
+    lease_row = rows.lease_row
+    change = update(rows.tables.lease).where(lease_row.bucket == bindparam("touched"))
+    return change.values(until=touched(lease_row.until) + SHOW_WARNINGS).returning(func.pg_postmaster_start_time())
+
+
 _SETTLEMENT_SETTINGS = set_local(jit="off", enable_seqscan="off")

@@ -34,18 +34,20 @@ from sqlalchemy import (
     table,
 )
 from sqlalchemy.dialects.postgresql import REGCLASS
-from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from sqlalchemy.sql.elements import Grouping
 
 from reliamq.database import name_of
+from reliamq.outbox.autocommit import Autocommit, AutocommitConnection
 from reliamq.outbox.claims.rows import Rows
 from reliamq.outbox.table import BUCKETS
-from reliamq.outbox.transaction_settings import force_index_scans
 
 __all__ = ["LowWatermarks", "watermark_of"]
 
 REFRESH_SECONDS = 0.2
 """How often a busy relay advances its watermarks."""
+FEW_ROWS = 100
+FEW_ROWS_FACTOR = 25
+"""The interval is this much longer until `FEW_ROWS` were claimed. A refresh costs more than so few dead rows."""
 FULL_SCAN_SECONDS = 5.0
 """How often a relay checks for rows below its watermarks."""
 
@@ -65,20 +67,28 @@ class LowWatermarks:
         positions: The first position to read, indexed by bucket number.
     """
 
-    def __init__(self, engine: AsyncEngine, rows: Rows) -> None:
-        self._engine = engine
+    def __init__(self, autocommit: Autocommit, rows: Rows) -> None:
+        self._autocommit = autocommit
         self._rows = rows
         self._refreshed_at = float("-inf")
         self._full_scan_at = time.monotonic()
         self._server_started_at: datetime | None = None
         self._is_refreshing = False
+        self._claimed_rows = 0  # since the last refresh
         self._last = 0
         self._horizon: Horizon | None = None
         self.positions = [0] * BUCKETS
 
-    def record_claim(self, last: int) -> None:
-        """Record the position of the last row that a claim returned."""
+    def record_claim(self, last: int, count: int) -> None:
+        """Record that a claim returned `count` rows, up to the position `last`."""
+        self._claimed_rows += count
         self._last = max(self._last, last)
+
+    def record_server(self, started_at: datetime) -> None:
+        """Record which server has answered a claim. After a failover, start over without waiting for a refresh."""
+        if started_at != self._server_started_at:
+            self.reset()
+            self._refreshed_at = float("-inf")
 
     def reset(self) -> None:
         """Make the next claim read each bucket from the start."""
@@ -93,23 +103,22 @@ class LowWatermarks:
             idle: Whether the last claim was empty, which lengthens the interval.
         """
         now = time.monotonic()
+        busy_seconds = REFRESH_SECONDS * (FEW_ROWS_FACTOR if self._claimed_rows < FEW_ROWS else 1)
         # Only one refresh runs at a time, because each depends on the horizon that the previous one recorded
-        if self._is_refreshing or now < self._refreshed_at + (FULL_SCAN_SECONDS if idle else REFRESH_SECONDS):
+        if self._is_refreshing or now < self._refreshed_at + (FULL_SCAN_SECONDS if idle else busy_seconds):
             return
 
         self._refreshed_at = now
+        self._claimed_rows = 0
         self._is_refreshing = True
         try:
-            async with self._engine.connect() as connection:
-                # This level sees the rows of transactions that have just ended
-                await connection.execution_options(isolation_level="READ COMMITTED")
-                async with connection.begin():
-                    await force_index_scans(connection)
-                    await self._refresh(connection, now)
+            # Each statement has a new snapshot, and so sees the rows of transactions that have just ended
+            async with self._autocommit.connect() as connection:
+                await self._refresh(connection, now)
         finally:
             self._is_refreshing = False
 
-    async def _refresh(self, connection: AsyncConnection, now: float) -> None:
+    async def _refresh(self, connection: AutocommitConnection, now: float) -> None:
         started_at = await connection.scalar(select(func.pg_postmaster_start_time()))
         if started_at != self._server_started_at:  # a new server may reuse positions that the old server lost
             self._server_started_at = started_at
@@ -127,14 +136,14 @@ class LowWatermarks:
         last = self._last  # read before the writers, so that any transaction not among them gets a later position
         self._horizon = Horizon(last, await _writers(connection, self._rows))
 
-    async def _scan_below(self, connection: AsyncConnection) -> None:
+    async def _scan_below(self, connection: AutocommitConnection) -> None:
         """Reset all watermarks if a row is pending below any of them."""
         known = self.positions
         found = await connection.execute(_first_pending(self._rows), {"watermarks": [0] * BUCKETS})
         if any(row.position < known[row.number] for row in found):  # requeued, replayed, or the sequence restarted
             self.reset()
 
-    async def _advance(self, connection: AsyncConnection, limit: int) -> None:
+    async def _advance(self, connection: AutocommitConnection, limit: int) -> None:
         """Advance each watermark to its bucket's first row, but not beyond the position `limit`."""
         known = self.positions
         rows = await connection.execute(_first_pending(self._rows), {"watermarks": known})
@@ -144,7 +153,7 @@ class LowWatermarks:
             self.positions = [min(found.get(bucket, limit), limit) for bucket in range(BUCKETS)]
 
 
-async def _writers(connection: AsyncConnection, rows: Rows) -> frozenset[str]:
+async def _writers(connection: AutocommitConnection, rows: Rows) -> frozenset[str]:
     return frozenset(await connection.scalars(_table_lock_holders(rows)))
 
 

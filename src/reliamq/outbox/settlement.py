@@ -1,0 +1,96 @@
+"""The usual settlement as one PostgreSQL statement: it removes the confirmed rows and releases the relay's leases."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cache
+from typing import Any
+
+from sqlalchemy import ARRAY, BigInteger, ColumnElement, Select, String, Update, any_, bindparam, false, select, update
+
+from reliamq.database import now_seconds
+from reliamq.outbox.autocommit import AutocommitConnection
+from reliamq.outbox.sent import move_on_postgresql
+from reliamq.outbox.table import OutboxTables
+from reliamq.spi import OutboxRow
+
+__all__ = ["release_leases", "settle_unchanged"]
+
+
+@cache
+def release_leases(tables: OutboxTables) -> Update:
+    """Return the statement that releases all leases of the relay in the bind parameter `relay`."""
+    lease = tables.lease
+    return update(lease).where(lease.c.owner == bindparam("relay")).values(owner=None, until=now_seconds())
+
+
+async def settle_unchanged(
+    connection: AutocommitConnection, tables: OutboxTables, relay: str, confirmed: Sequence[OutboxRow], *, keeps: bool
+) -> bool:
+    """Settle a batch without rejections, unless its rows have changed since the claim.
+
+    Args:
+        connection: The connection.
+        tables: The outbox.
+        relay: The name of the lease owner.
+        confirmed: The rows that the broker has confirmed.
+        keeps: Whether to move the rows to the table of sent rows, instead of deleting them.
+
+    Returns:
+        False if nothing was done, because a takeover, a failover or a replay requires checking each row.
+    """
+    if not confirmed:
+        await connection.execute(release_leases(tables), {"relay": relay})
+        return True
+
+    in_order = sorted(confirmed, key=lambda row: row.position)
+    first = in_order[0]
+    last = in_order[-1]
+    if any(row.replays != first.replays for row in in_order):
+        return False
+
+    parameters = {
+        "relay": relay,
+        "positions": [row.position for row in in_order],
+        "first_position": first.position,
+        "first_id": first.message.id,
+        "last_position": last.position,
+        "last_id": last.message.id,
+        "replays": first.replays,
+    }
+    return bool(await connection.scalar(_settlement(tables, keeps), parameters))
+
+
+@cache
+def _settlement(tables: OutboxTables, keeps: bool) -> Select[Any]:
+    outbox = tables.message
+
+    # `without_reused_positions` explains why the first and the last row are enough
+    condition = _is_unchanged(tables, "first") & _is_unchanged(tables, "last")
+    if keeps:
+        condition &= _was_not_replayed(tables)
+    verdict = select(condition.label("unchanged")).cte("verdict")
+    unchanged = select(verdict.c.unchanged).scalar_subquery()
+
+    chosen = unchanged & (outbox.c.position == any_(bindparam("positions", type_=ARRAY(BigInteger))))
+    removal = move_on_postgresql(tables, chosen) if keeps else outbox.delete().where(chosen)
+    release = release_leases(tables).where(unchanged)
+
+    # PostgreSQL runs CTEs that nothing reads in reverse order. The rows come first, as in a settlement transaction,
+    # because the opposite lock order could deadlock with one
+    return select(verdict.c.unchanged).add_cte(release.cte("released"), removal.cte("removed"))
+
+
+def _is_unchanged(tables: OutboxTables, end: str) -> ColumnElement[bool]:
+    row = tables.message.alias(f"{end}_row").c
+    stored = select(row.message_id).where(row.position == bindparam(f"{end}_position", type_=BigInteger))
+    return stored.scalar_subquery() == bindparam(f"{end}_id", type_=String)
+
+
+def _was_not_replayed(tables: OutboxTables) -> ColumnElement[bool]:
+    """Return the condition that no replay has followed the claim. It blocks replays like `SentRows.block_replays`."""
+    # The locking clause locks no row, but it takes the table's ROW SHARE lock, and does so before the statement takes
+    # its snapshot. So the statement waits for a running replay, and then sees its number
+    number = select(tables.replay.c.number)
+    lock = number.where(false()).with_for_update(read=True)
+    return ~lock.exists() & (number.scalar_subquery() == bindparam("replays", type_=BigInteger))
