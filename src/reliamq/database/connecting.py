@@ -16,6 +16,7 @@ from sqlalchemy import URL, Engine, event
 from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.pool import ConnectionPoolEntry
 
+from reliamq.database.asyncpg_commits import connection_class
 from reliamq.database.credentials import current_url, has_provider
 from reliamq.database.faults import codes_of
 from reliamq.database.mysql import aiomysql_socket, connect_to_mysql, drop_writes_once_closed, pymysql_socket
@@ -118,6 +119,8 @@ def _connect(dialect: Any, arguments: Any, options: dict[str, Any]) -> Any:
     if dialect.driver not in (*UNPREPARED, "psycopg2"):
         return dialect.connect(*arguments, **options)
 
+    if dialect.driver == "asyncpg":
+        options = {"connection_class": connection_class(), **options}
     connection = connect_to_postgresql(dialect, arguments, options)
     try:
         _apply_session_settings(dialect.driver, connection)
@@ -164,7 +167,8 @@ def detect_lost_servers(engine: Engine) -> None:
     def enable_keepalive(connection: Any, record: ConnectionPoolEntry) -> None:
         record.info[CONNECTED_AT] = time.monotonic()
         driver = driver_of(connection)
-        descriptor = SOCKETS.get(type(driver).__module__.partition(".")[0])
+        package = "asyncpg" if engine.dialect.driver == "asyncpg" else type(driver).__module__.partition(".")[0]
+        descriptor = SOCKETS.get(package)
         if descriptor is None:
             return
         if engine.dialect.driver == "aiomysql":

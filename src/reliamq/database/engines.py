@@ -11,6 +11,7 @@ from sqlalchemy import Engine, create_engine, event
 from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 from sqlalchemy.pool import ConnectionPoolEntry
 
+from reliamq.database.asyncpg_commits import note_asyncpg_errors
 from reliamq.database.connecting import configure_connect, detect_lost_servers
 from reliamq.database.pinging import shorten_asyncpg_ping, skip_needless_pings
 from reliamq.database.replication import check_every_commit
@@ -28,6 +29,13 @@ DEFAULT_POOL_SIZE = 15
 MAX_IDLE_CONNECTIONS = 5
 _EXTRAS = {"postgresql": "postgres", "mysql": "mysql", "mariadb": "mysql"}
 """The reliamq extra that installs the drivers for each database."""
+_SERVER_SETUP = (
+    detect_lost_servers,
+    shorten_asyncpg_ping,
+    skip_needless_pings,
+    check_every_commit,
+    note_asyncpg_errors,
+)
 
 
 @asynccontextmanager
@@ -96,7 +104,7 @@ def _create(factory: Any, text: str, sqlite_arguments: dict[str, Any], stays_bus
             # LIFO, because the most recently used connection has its statements prepared
             engine = factory(url, pool_pre_ping=True, pool_use_lifo=True, pool_size=idle, max_overflow=pool_size - idle)
             configure_connect(getattr(engine, "sync_engine", engine), text)
-            for configure in (detect_lost_servers, shorten_asyncpg_ping, skip_needless_pings, check_every_commit):
+            for configure in _SERVER_SETUP:
                 configure(getattr(engine, "sync_engine", engine))
             return engine
 

@@ -12,6 +12,7 @@ from typing import Any
 from sqlalchemy import URL, Connection
 from sqlalchemy.exc import DataError, DBAPIError
 
+from reliamq.database.asyncpg_commits import defer_abort_check
 from reliamq.database.urls import shown
 from reliamq.spi import ConfigurationError, NotPermitted
 
@@ -88,8 +89,12 @@ def known_status(connection: Connection) -> int | None:
 
 
 def has_failed(connection: Connection) -> bool:
-    """Return whether PostgreSQL has aborted the connection's transaction, so that COMMIT would roll it back."""
-    if known_status(connection) in (IDLE, IN_TRANSACTION):
+    """Return whether PostgreSQL has aborted the connection's transaction, so that COMMIT would roll it back.
+
+    Call this just before the commit. With asyncpg, an abort that SQLAlchemy has not seen may go undetected here. The
+    commit then raises TransactionRequired.
+    """
+    if known_status(connection) in (IDLE, IN_TRANSACTION) or defer_abort_check(connection.connection.driver_connection):
         return False
     try:
         connection.exec_driver_sql("SELECT 1")

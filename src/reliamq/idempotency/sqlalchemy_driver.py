@@ -12,6 +12,7 @@ from sqlalchemy.exc import DBAPIError, IntegrityError, TimeoutError as PoolTimeo
 from sqlalchemy.orm import Session
 
 from reliamq.database import MYSQL, is_about_values
+from reliamq.database.asyncpg_commits import defer_abort_check
 from reliamq.database.faults import IN_TRANSACTION, known_status
 from reliamq.database.replication import UnreplicatedCommit, replicated_commit
 from reliamq.idempotency.drivers import ID_DISAPPEARED, Transaction, TransactionDriver
@@ -245,5 +246,8 @@ def _is_open(connection: Connection, table: Table, identity: ProcessedId) -> boo
     if connection.dialect.name == "postgresql":  # after a failed statement, COMMIT silently rolls back
         if (status := known_status(connection)) is not None:
             return status == IN_TRANSACTION
-        connection.execute(text("SELECT 1"))  # raises in an aborted transaction
+        if not defer_abort_check(driver):
+            connection.execute(text("SELECT 1"))  # raises in an aborted transaction
+        if connection.dialect.driver == "asyncpg":
+            return bool(driver.is_in_transaction())
     return True
