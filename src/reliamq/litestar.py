@@ -10,6 +10,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from reliamq.app import Reliamq
+from reliamq.handlers.connections import require_connection_name
 from reliamq.spi import ConfigurationError
 from reliamq.web import Outbox, Publisher, SyncOutbox
 from reliamq.web.extras import requires_extra
@@ -43,14 +44,23 @@ class ReliamqPlugin(InitPlugin):
         worker: Where the handlers run. See `reliamq.starlette.attach`.
         relay: Where the outbox relay runs. See `reliamq.starlette.attach`.
         tenant: A sync or async function that takes a request and returns the name of its tenant.
+        connection: `asyncpg.Connection`, `psycopg.AsyncConnection` or `psycopg.Connection`. This adds the dependency
+            `connection`, which is like `session`, but provides a native connection.
 
     Raises:
         ConfigurationError: An argument is invalid.
     """
 
     def __init__(
-        self, app: Reliamq, *, worker: Where | None = None, relay: Where = "here", tenant: TenantOf | None = None
+        self,
+        app: Reliamq,
+        *,
+        worker: Where | None = None,
+        relay: Where = "here",
+        tenant: TenantOf | None = None,
+        connection: type | None = None,
     ) -> None:
+        self._connection_class = "" if connection is None else require_connection_name("connection", connection)
         self._runner = LifespanRunner(app, worker, relay)
         self._resources = RequestResources(app, tenant)
         self._services: AsyncExitStack | None = None  # set while the lifespan runs
@@ -68,6 +78,9 @@ class ReliamqPlugin(InitPlugin):
             "outbox": _provide_outbox,
             "sync_outbox": _provide_sync_outbox,
         }
+        if self._connection_class:
+            providers["connection"] = self._provide_connection
+
         dependencies = {name: Provide(provider) for name, provider in providers.items()}
         if taken := sorted(dependencies.keys() & app_config.dependencies.keys()):
             raise ConfigurationError(f"ReliamqPlugin provides the dependency '{taken[0]}'; give yours another name")
@@ -112,6 +125,10 @@ class ReliamqPlugin(InitPlugin):
     async def _provide_sync_session(self, request: Request[Any, Any, Any]) -> AsyncIterator[Session]:
         async with _add_exit_stack(request) as stack:
             yield await stack.enter_async_context(self._resources.sync_transaction(request))
+
+    async def _provide_connection(self, request: Request[Any, Any, Any]) -> AsyncIterator[Any]:
+        async with _add_exit_stack(request) as stack:
+            yield await stack.enter_async_context(self._resources.native_transaction(request, self._connection_class))
 
     async def _provide_publisher(self, request: Request[Any, Any, Any]) -> Publisher:
         return Publisher(await self._resources.tenant_of(request))

@@ -5,13 +5,14 @@ from __future__ import annotations
 import inspect
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
-from functools import wraps
-from typing import Any
+from functools import partial, wraps
+from typing import Any, overload
 
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from reliamq.app import Reliamq
+from reliamq.handlers.connections import ASYNC_CONNECTIONS, require_connection_name
 from reliamq.spi import ConfigurationError
 from reliamq.spi.arguments import need
 from reliamq.web.extras import requires_extra
@@ -28,6 +29,7 @@ with requires_extra("starlette"):
 __all__ = ["attach", "transactional"]
 
 Endpoint = Callable[[Request, AsyncSession], Awaitable[Response]] | Callable[[Request, Session], Response]
+_Wrapped = Callable[[Request], Awaitable[Response]]
 LIFESPANS_ATTRIBUTE = "_starlette_lifespans"
 """The attribute of a `Reliamq` that lists the lifespans of all web applications to which it is attached."""
 
@@ -61,13 +63,24 @@ def attach(
     api.router.lifespan_context = lifespan.run_in_server
 
 
-def transactional(endpoint: Endpoint) -> Callable[[Request], Awaitable[Response]]:
+@overload
+def transactional(endpoint: Endpoint) -> _Wrapped: ...
+@overload
+def transactional(*, connection: type) -> Callable[[Callable[[Request, Any], Any]], _Wrapped]: ...
+def transactional(endpoint: Endpoint | None = None, *, connection: type | None = None) -> Callable[..., Any]:
     """Call `endpoint(request, session)` in a transaction that commits before the response is sent.
 
     An `async def` endpoint gets an `AsyncSession`, and a plain `def` endpoint gets a `Session`. Any exception,
     including `HTTPException`, rolls the transaction back. Returning a response commits it, whatever the status code.
     If the commit fails, the client gets a 500 response.
+
+    With `@transactional(connection=asyncpg.Connection)`, the endpoint gets a native connection instead of a session.
+    The other classes are `psycopg.AsyncConnection` and, for a plain `def`, `psycopg.Connection`.
     """
+    if endpoint is None or connection is not None:
+        decorate = partial(_with_connection, require_connection_name("transactional: connection", connection))
+        return decorate if endpoint is None else decorate(endpoint)
+
     call: Callable[[Request, Any], Any] = endpoint
 
     @wraps(endpoint)
@@ -78,6 +91,21 @@ def transactional(endpoint: Endpoint) -> Callable[[Request], Awaitable[Response]
 
         async with resources_for(request).sync_transaction(request) as sync_session:
             return await run_in_threadpool(call, request, sync_session)
+
+    return in_transaction
+
+
+def _with_connection(connection_class: str, endpoint: Callable[..., Any]) -> _Wrapped:
+    is_async = connection_class in ASYNC_CONNECTIONS
+    wanted = f"{'an async' if is_async else 'a plain'} def, because it takes {connection_class}"
+    need(inspect.iscoroutinefunction(endpoint) == is_async, "transactional: endpoint", wanted, endpoint)
+
+    @wraps(endpoint)
+    async def in_transaction(request: Request) -> Any:
+        async with resources_for(request).native_transaction(request, connection_class) as connection:
+            if is_async:
+                return await endpoint(request, connection)
+            return await run_in_threadpool(endpoint, request, connection)
 
     return in_transaction
 

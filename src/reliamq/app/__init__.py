@@ -18,7 +18,11 @@ from reliamq.app.guards import (
 )
 from reliamq.app.registry import Registry as Registry
 from reliamq.app.router import Router as Router
-from reliamq.app.transactions import Sessions as Sessions, sync_transaction as sync_transaction
+from reliamq.app.transactions import (
+    Sessions as Sessions,
+    native_sync_transaction as native_sync_transaction,
+    sync_transaction as sync_transaction,
+)
 from reliamq.monitoring import Status as Status
 from reliamq.stores.pauses import Paused as Paused
 

@@ -19,7 +19,7 @@ from dataclasses import replace
 from datetime import timedelta
 from functools import cached_property, partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 
 import anyio
 
@@ -46,6 +46,7 @@ from reliamq.brokers import (
 )
 from reliamq.consuming import DeadLetterDesk
 from reliamq.handlers import Handler
+from reliamq.handlers.connections import ASYNC_CONNECTIONS, require_connection_name
 from reliamq.handlers.handler import HandlerFactory
 from reliamq.monitoring import HealthMonitor, Status, observe_publisher, open_status_reader, poll_gauges
 from reliamq.settings import Settings
@@ -80,6 +81,8 @@ if TYPE_CHECKING:  # an application without a database starts faster without SQL
     from sqlalchemy.ext.asyncio import AsyncSession
 
 __all__ = ["Reliamq", "broker_optional", "databases_of", "sessions_of"]
+
+C = TypeVar("C")
 
 
 class Reliamq(Declarations):
@@ -368,20 +371,34 @@ class Reliamq(Declarations):
 
     # --- the outbox ------------------------------------------------------------------------------------------------
 
-    def transaction(self, *, tenant: str | None = None) -> AbstractAsyncContextManager[AsyncSession]:
+    @overload
+    def transaction(self, *, tenant: str | None = None) -> AbstractAsyncContextManager[AsyncSession]: ...
+    @overload
+    def transaction(self, connection: type[C], *, tenant: str | None = None) -> AbstractAsyncContextManager[C]: ...
+    def transaction(
+        self, connection: type | None = None, *, tenant: str | None = None
+    ) -> AbstractAsyncContextManager[Any]:
         """Open a session on the application's database, and commit it if the block ends without an exception.
 
         Messages that `outbox.add` adds to the session are part of the commit (O1). On cancellation, the transaction is
         rolled back unless its commit has begun. SQLAlchemy's errors are not translated.
 
         Args:
+            connection: `asyncpg.Connection` or `psycopg.AsyncConnection`, to get such a connection instead of a
+                session. Add messages with `outbox.insert_async`. Errors are then those of the driver.
             tenant: The tenant whose database to use.
 
         Raises:
-            ConfigurationError: No database is configured, or the application is closed.
-            TransactionRequired: A statement failed and the block continued.
+            ConfigurationError: No database is configured, the application is closed, or `connection` is given and the
+                database is not PostgreSQL.
+            TransactionRequired: A statement failed and the block continued, or the block tried to end the transaction
+                of a native connection.
         """
-        return sessions_of(self).transaction(tenant)
+        if connection is None:
+            return sessions_of(self).transaction(tenant)
+
+        connection_class = require_connection_name("transaction: connection", connection, ASYNC_CONNECTIONS)
+        return sessions_of(self).native_transaction(connection_class, tenant)
 
     def outbox_store(self, *, tenant: str | None = None) -> AbstractAsyncContextManager[OutboxStore]:
         """Open the outbox, to inspect, resend or remove its rows.

@@ -7,7 +7,8 @@ PostgreSQL answers its COMMIT with a silent rollback.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
+import threading
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from typing import TYPE_CHECKING, Any
 
@@ -22,7 +23,9 @@ if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncSession
     from sqlalchemy.orm import Session
 
-__all__ = ["Sessions", "sync_transaction"]
+    from reliamq.database.native import NativeSource
+
+__all__ = ["Sessions", "native_sync_transaction", "sync_transaction"]
 
 # Using a session after its block raises an error, because its writes would never be committed
 SESSION_OPTIONS: dict[str, Any] = {"expire_on_commit": False, "close_resets_only": False}
@@ -70,6 +73,55 @@ class Sessions:
                 with anyio.CancelScope(shield=True):
                     await anyio.to_thread.run_sync(session.close, limiter=limiter)
 
+    @asynccontextmanager
+    async def native_transaction(self, connection_class: str, tenant: str | None) -> AsyncIterator[Any]:
+        """Like `transaction`, with an async native connection of the named class."""
+        from reliamq.database.native import NativeTransaction
+
+        async with NativeTransaction(await self.native_source(connection_class, tenant)) as transaction:
+            await transaction.begin()
+            yield transaction.lend()
+            await transaction.commit()
+
+    @asynccontextmanager
+    async def native_transaction_for_threads(self, tenant: str | None) -> AsyncIterator[Any]:
+        """Like `transaction_for_threads`, with a `psycopg.Connection`."""
+        from reliamq.database.native import NativeTransaction, run_blocking
+
+        source = await self._databases.for_transaction(tenant)
+        transaction = NativeTransaction(await source.native_source("psycopg.Connection"))
+        limiter = anyio.CapacityLimiter(1)
+        lock = threading.Lock()  # a step keeps running in its thread if the task is cancelled
+        is_abandoned = False
+        failure = None
+
+        def run(step: Callable[[], Coroutine[Any, Any, None]]) -> None:
+            with lock:
+                if not is_abandoned:
+                    run_blocking(step())
+
+        def release(error: BaseException | None) -> None:
+            with lock:
+                run_blocking(transaction.release(error))
+
+        async with source.reserve_sync_connection():
+            try:
+                await anyio.to_thread.run_sync(run, transaction.begin, limiter=limiter)
+                yield transaction.lend()
+                await anyio.to_thread.run_sync(run, transaction.commit, limiter=limiter)
+            except Exception as error:
+                failure = error  # it may show that the server has become read-only
+                raise
+            finally:
+                is_abandoned = True
+                with anyio.CancelScope(shield=True):
+                    await anyio.to_thread.run_sync(release, failure, limiter=limiter)
+
+    async def native_source(self, connection_class: str, tenant: str | None) -> NativeSource:
+        """Return the pool for native connections of the named class. Raises the errors of `transaction`."""
+        source = await self._databases.for_transaction(tenant)
+        return await source.native_source(connection_class)
+
     async def sync_engine(self, tenant: str | None) -> Engine:
         """Return the engine for `sync_transaction`. Raises the errors of `transaction`."""
         source = await self._databases.for_transaction(tenant)
@@ -88,6 +140,22 @@ def sync_transaction(engine: Engine) -> Iterator[Session]:
     with Session(engine, **SESSION_OPTIONS) as session:
         yield session
         _commit(session)
+
+
+@contextmanager
+def native_sync_transaction(source: NativeSource) -> Iterator[Any]:
+    """Like `sync_transaction`, with a `psycopg.Connection`."""
+    from reliamq.database.native import NativeTransaction, run_blocking
+
+    transaction = NativeTransaction(source)
+    try:
+        run_blocking(transaction.begin())
+        yield transaction.lend()
+        run_blocking(transaction.commit())
+    except BaseException as error:
+        run_blocking(transaction.release(error))
+        raise
+    run_blocking(transaction.release())
 
 
 def _commit(session: Session) -> None:

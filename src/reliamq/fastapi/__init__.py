@@ -4,6 +4,24 @@ from reliamq.web.extras import requires_extra
 
 with requires_extra("fastapi"):
     from reliamq.fastapi.attachment import Attachment, attach
-    from reliamq.fastapi.dependencies import LifespanState, Outbox, Publisher, Session, SyncOutbox, SyncSession
+    from reliamq.fastapi.dependencies import (
+        LifespanState,
+        Outbox,
+        Publisher,
+        Session,
+        SyncOutbox,
+        SyncSession,
+        native_connection,
+    )
 
-__all__ = ["Attachment", "LifespanState", "Outbox", "Publisher", "Session", "SyncOutbox", "SyncSession", "attach"]
+__all__ = [
+    "Attachment",
+    "LifespanState",
+    "Outbox",
+    "Publisher",
+    "Session",
+    "SyncOutbox",
+    "SyncSession",
+    "attach",
+    "native_connection",
+]

@@ -5,8 +5,8 @@ if the commit failed. The sessions therefore have `scope="function"`. Their depe
 because they could be used without that scope.
 """
 
-from collections.abc import AsyncIterator
-from typing import Annotated, TypeAlias
+from collections.abc import AsyncIterator, Callable
+from typing import Annotated, Any, TypeAlias
 
 from fastapi import Depends
 from fastapi.requests import HTTPConnection
@@ -15,9 +15,10 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from starlette.datastructures import State
 
 from reliamq import web
+from reliamq.handlers.connections import CONNECTIONS, require_connection_name
 from reliamq.starlette import resources_for
 
-__all__ = ["LifespanState", "Outbox", "Publisher", "Session", "SyncOutbox", "SyncSession"]
+__all__ = ["LifespanState", "Outbox", "Publisher", "Session", "SyncOutbox", "SyncSession", "native_connection"]
 
 
 async def get_session(request: HTTPConnection) -> AsyncIterator[AsyncSession]:
@@ -37,6 +38,32 @@ Any exception, including `HTTPException`, rolls it back. Returning a response co
 """
 SyncSession: TypeAlias = Annotated[orm.Session, Depends(get_sync_session, scope="function")]
 """Like `Session`, but for a plain `def`."""
+
+
+def _connection_dependency(connection_class: str) -> Callable[..., Any]:
+    async def get_connection(request: HTTPConnection) -> AsyncIterator[Any]:
+        async with resources_for(request).native_transaction(request, connection_class) as connection:
+            yield connection
+
+    return get_connection
+
+
+GET_CONNECTION = {name: _connection_dependency(name) for name in CONNECTIONS}
+
+
+def native_connection(connection: type) -> Any:
+    """Return a dependency that is like `Session`, but provides a native connection.
+
+    Use it as `Annotated[asyncpg.Connection, native_connection(asyncpg.Connection)]`.
+
+    Args:
+        connection: `asyncpg.Connection`, `psycopg.AsyncConnection` or, for a plain `def`, `psycopg.Connection`.
+
+    Raises:
+        ConfigurationError: `connection` is not one of these classes.
+    """
+    name = require_connection_name("native_connection: connection", connection)
+    return Depends(GET_CONNECTION[name], scope="function")
 
 
 async def get_outbox(session: Session) -> web.Outbox:

@@ -14,8 +14,9 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 from starlette.datastructures import State
 
-from reliamq.fastapi.dependencies import get_publisher, get_session, get_state, get_sync_session
+from reliamq.fastapi.dependencies import GET_CONNECTION, get_publisher, get_session, get_state, get_sync_session
 from reliamq.fastapi.plan import WORKER_PROVIDED, Call, DependencyPlan, Step
+from reliamq.handlers.connections import connection_classes
 from reliamq.handlers.functions import check_runs, label_of
 from reliamq.spi import ConfigurationError
 from reliamq.tenancy.context import CURRENT
@@ -27,7 +28,11 @@ __all__ = ["inject_dependencies"]
 STATE_PARAMETER = "state_for_dependencies"
 SESSION_PARAMETER = "session_for_dependencies"
 
-SESSION_TYPES: Mapping[Call, type] = {get_session: AsyncSession, get_sync_session: Session}
+
+def _session_types() -> Mapping[Call, type]:
+    """Return the class of the session or native connection that each dependency provides."""
+    connections = {GET_CONNECTION[name]: kind for kind, name in connection_classes().items()}
+    return {get_session: AsyncSession, get_sync_session: Session, **connections}
 
 
 def inject_dependencies(handler: Call, api: FastAPI) -> Call:
@@ -51,9 +56,11 @@ def inject_dependencies(handler: Call, api: FastAPI) -> Call:
 
 def _set_signature(wrapper: Any, plan: DependencyPlan) -> Call:
     """Replace the `Depends` parameters in the wrapper's signature with the values that the dependencies need."""
-    session_types = [session_type for call, session_type in SESSION_TYPES.items() if plan.uses(call)]
+    session_types = [session_type for call, session_type in _session_types().items() if plan.uses(call)]
     if len(session_types) > 1:
-        raise ConfigurationError(f"handler {label_of(wrapper)} needs both Session and SyncSession; use only one")
+        is_native = session_types != [AsyncSession, Session]
+        both = "several types of session or connection" if is_native else "both Session and SyncSession"
+        raise ConfigurationError(f"handler {label_of(wrapper)} needs {both}; use only one")
 
     added: dict[str, type] = {STATE_PARAMETER: State}
     if session_types:
@@ -150,8 +157,9 @@ class _Attempt:
             tenant_db = CURRENT.get()
             return Publisher(None if tenant_db is None else tenant_db.tenant.name)
 
+        session_type = _session_types()[call]
         for value in self._provided.values():
-            if isinstance(value, SESSION_TYPES[call]):
+            if isinstance(value, session_type):
                 return value
         raise ConfigurationError("a dependency override needs the session; add a session parameter to the handler")
 

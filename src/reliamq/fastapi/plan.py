@@ -14,7 +14,7 @@ from typing import Annotated, Any, get_args, get_origin
 from fastapi.params import Depends
 from pydantic.fields import FieldInfo
 
-from reliamq.fastapi.dependencies import get_publisher, get_session, get_state, get_sync_session
+from reliamq.fastapi.dependencies import GET_CONNECTION, get_publisher, get_session, get_state, get_sync_session
 from reliamq.fastapi.limits import ConcurrencyLimit, limit_for
 from reliamq.handlers.functions import label_of
 from reliamq.spi import HandlerSignatureError
@@ -22,7 +22,7 @@ from reliamq.spi import HandlerSignatureError
 __all__ = ["WORKER_PROVIDED", "Call", "DependencyPlan", "Step"]
 
 Call = Callable[..., Any]
-WORKER_PROVIDED = (get_session, get_sync_session, get_publisher, get_state)
+WORKER_PROVIDED = (get_session, get_sync_session, get_publisher, get_state, *GET_CONNECTION.values())
 """These dependencies are not called for a handler, because the worker provides their values."""
 
 

@@ -7,13 +7,14 @@ import atexit
 import concurrent.futures.thread  # noqa: F401  # its fork hook blocks threads, so it must be registered before ours
 import os
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar, overload
 
 from pydantic import BaseModel
 
-from reliamq.app import Reliamq, sync_transaction
+from reliamq.app import Reliamq, native_sync_transaction, sync_transaction
+from reliamq.handlers.connections import require_connection_name
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Confirmation, Rejected
 from reliamq.spi.arguments import check_time, need
 from reliamq.spi.messages import NO_HEADERS
@@ -26,6 +27,7 @@ if TYPE_CHECKING:  # an application without a database starts faster without SQL
 
 __all__ = ["close", "publish", "transaction"]
 
+C = TypeVar("C")
 M = TypeVar("M", bound=BaseModel)
 MIN_DEADLINE = timedelta(milliseconds=1)
 
@@ -75,17 +77,30 @@ def publish(
     return _background.call(open_and_publish)
 
 
+@overload
+def transaction(app: Reliamq, *, tenant: str | None = None) -> AbstractContextManager[Session]: ...
+@overload
+def transaction(app: Reliamq, connection: type[C], *, tenant: str | None = None) -> AbstractContextManager[C]: ...
 @contextmanager
-def transaction(app: Reliamq, *, tenant: str | None = None) -> Iterator[Session]:
+def transaction(app: Reliamq, connection: type | None = None, *, tenant: str | None = None) -> Iterator[Any]:
     """Open a transaction with a synchronous session, for `outbox.add(session, …)`.
 
     It behaves like `reliamq.Reliamq.transaction`, and raises the same errors. The broker is not contacted (O1). If
     `app` is closed, the first call creates any missing tables.
 
+    With `connection=psycopg.Connection`, it yields such a connection instead, for `outbox.insert(connection, …)`.
+
     Raises:
         ConfigurationError: An event loop is running in the calling thread.
     """
     _check_call(app, "transaction", "async with app.transaction()")
+    if connection is not None:
+        require_connection_name("transaction: connection", connection, ["psycopg.Connection"])
+        source = _background.call(lambda resources: resources.native_source(app, tenant))
+        with native_sync_transaction(source) as lent:
+            yield lent
+        return
+
     engine = _background.call(lambda resources: resources.sync_engine(app, tenant))
     with sync_transaction(engine) as session:
         yield session

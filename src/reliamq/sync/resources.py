@@ -6,9 +6,10 @@ import asyncio
 import contextvars
 import logging
 import time
+from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack, aclosing
 from datetime import timedelta
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from reliamq.app import Reliamq, Sessions, databases_of, sessions_of
 from reliamq.runtime.errors import summarize_error
@@ -18,10 +19,13 @@ from reliamq.spi import BrokerUnavailable
 if TYPE_CHECKING:
     from sqlalchemy import Engine
 
+    from reliamq.database.native import NativeSource
+
 __all__ = ["Resources"]
 
 logger = logging.getLogger("reliamq.sync")
 
+T = TypeVar("T")
 ENGINE_TIMEOUT_SECONDS = 90.0
 """How long a transaction waits for its engine and tables. It is longer than SQLite's wait for the write lock."""
 
@@ -66,9 +70,16 @@ class Resources:
         Raises:
             TimeoutError: The database or the event loop of `app` is not responding.
         """
+        return await self._ask_sessions(app, lambda sessions: sessions.sync_engine(tenant))
+
+    async def native_source(self, app: Reliamq, tenant: str | None) -> NativeSource:
+        """Return the pool for a transaction on a `psycopg.Connection`. Raises the errors of `sync_engine`."""
+        return await self._ask_sessions(app, lambda sessions: sessions.native_source("psycopg.Connection", tenant))
+
+    async def _ask_sessions(self, app: Reliamq, ask: Callable[[Sessions], Coroutine[Any, Any, T]]) -> T:
         async with asyncio.timeout(ENGINE_TIMEOUT_SECONDS):
             sessions = sessions_of(app) if app.is_open else await self._standalone_sessions(app)
-            future = asyncio.run_coroutine_threadsafe(sessions.sync_engine(tenant), sessions.loop)
+            future = asyncio.run_coroutine_threadsafe(ask(sessions), sessions.loop)
             return await asyncio.wrap_future(future)
 
     async def aclose(self) -> None:

@@ -11,6 +11,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
 from reliamq.app import Reliamq, sessions_of
+from reliamq.handlers.connections import ASYNC_CONNECTIONS
 from reliamq.spi import ConfigurationError
 from reliamq.spi.arguments import need
 
@@ -23,6 +24,10 @@ SESSION_TYPE_KEY = "reliamq.session"  # in the ASGI scope of a request
 MIXED_SESSIONS = (
     "the request uses both an async and a sync session, which would be two transactions; use the sync session and "
     "outbox in a plain def, and the async session and outbox in an async def"
+)
+MIXED_CONNECTIONS = (
+    "the request uses a native connection together with a session or another type of connection, which would be two "
+    "transactions; use only the connection, and add messages with reliamq.outbox.insert_async or insert"
 )
 NOT_OPEN = (
     "the application is not open, because its lifespan has not run; in a test, use reliamq.testing.run(app), or the "
@@ -58,8 +63,27 @@ class RequestResources:
         async with sessions_of(self._app).transaction_for_threads(await self.tenant_of(request)) as session:
             yield session
 
-    def _check_can_begin(self, request: Any, session_type: type) -> None:
+    @asynccontextmanager
+    async def native_transaction(self, request: Any, connection_class: str) -> AsyncIterator[Any]:
+        """Like `transaction` or `sync_transaction`, with a native connection of the named class."""
+        self._check_can_begin(request, connection_class)
+        tenant = await self.tenant_of(request)
+        sessions = sessions_of(self._app)
+
+        if connection_class in ASYNC_CONNECTIONS:
+            transaction = sessions.native_transaction(connection_class, tenant)
+        else:
+            transaction = sessions.native_transaction_for_threads(tenant)
+
+        async with transaction as connection:
+            yield connection
+
+    def _check_can_begin(self, request: Any, kind: type | str) -> None:
+        """`kind` is a class of sessions, or the name of a class of native connections."""
         if not self._app.is_open:
             raise ConfigurationError(NOT_OPEN)
-        if request.scope.setdefault(SESSION_TYPE_KEY, session_type) is not session_type:
-            raise ConfigurationError(MIXED_SESSIONS)
+
+        first = request.scope.setdefault(SESSION_TYPE_KEY, kind)
+        if first != kind:
+            is_native = isinstance(first, str) or isinstance(kind, str)
+            raise ConfigurationError(MIXED_CONNECTIONS if is_native else MIXED_SESSIONS)

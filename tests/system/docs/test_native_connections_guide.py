@@ -21,10 +21,11 @@ async def test_the_shop_bills_an_order(postgresql_url: str, monkeypatch: pytest.
     exec(titled("guides/native-connections.md", "native_shop.py"), vars(shop))  # noqa: S102  # our own manual
 
     metadata = MetaData()
+    Table("purchase", metadata, Column("id", Text))
     Table("invoice", metadata, Column("id", Text), Column("amount", Integer))
 
     async with run(shop.app, metadata=metadata, database=postgresql_url) as stage:
-        await stage.publish(shop.orders, shop.Order(id="a", amount=5))
+        await shop.place(shop.Order(id="a", amount=5))
         await stage.settled()
 
         assert stage.published(shop.invoices) == [shop.Invoice(order_id="a")]
