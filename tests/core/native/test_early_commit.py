@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
@@ -14,6 +15,7 @@ import pytest
 from psycopg import sql
 
 from reliamq.database.native import loan
+from reliamq.database.native.asyncpg_link import SQL_PARAMETERS
 from reliamq.database.native.sql import controls_transaction
 from reliamq.spi import TransactionRequired
 from tests.support.servers.postgresql import PostgresqlServer, run_postgresql
@@ -87,6 +89,12 @@ async def pipelined(connection: Any, text: str) -> None:
         await done(connection.execute(LATE))
 
 
+def with_client_cursors(connection: Any, text: str) -> Any:
+    is_sync = isinstance(connection, psycopg.Connection)
+    connection.cursor_factory = psycopg.ClientCursor if is_sync else psycopg.AsyncClientCursor
+    return connection.execute(text)
+
+
 async def discard(_: bytes) -> None:
     pass
 
@@ -112,6 +120,7 @@ PSYCOPG_WAYS: list[Any] = [
     lambda connection, text: connection.cursor().execute(query=text),
     lambda connection, text: connection.cursor().executemany(text, [()]),
     lambda connection, text: connection.cursor().connection.execute(text),
+    with_client_cursors,
     streamed,
     copied,
     pipelined,
@@ -281,6 +290,17 @@ async def test_a_task_that_outlives_the_handler_fails_the_attempt(kind: str, url
         await asyncio.gather(*tasks, return_exceptions=True)
 
     assert effects(url) == ["m"]
+
+
+def test_every_method_of_asyncpg_that_takes_sql_is_checked() -> None:
+    methods = inspect.getmembers(asyncpg.Connection, inspect.isfunction)
+    found = {
+        name: parameter
+        for name, method in methods
+        for parameter in inspect.signature(method).parameters
+        if parameter in ("query", "command") and not name.startswith("_")
+    }
+    assert found == SQL_PARAMETERS
 
 
 async def test_the_features_of_the_driver_work(kind: str, url: str) -> None:

@@ -13,7 +13,11 @@ import psycopg
 import pytest
 
 from reliamq import ConfigurationError
-from reliamq.database.native import NativePool, transaction
+from reliamq.database import open_engine
+from reliamq.database.native import NativePool, NativeSource, transaction
+from reliamq.idempotency import TransactionGuard
+from reliamq.idempotency.inbox import add_native_drivers
+from reliamq.idempotency.native_guard import NativeGuard
 from reliamq.spi import EffectBusy
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.mariadb import PORTS
@@ -21,7 +25,7 @@ from tests.support.servers.pgbouncer import run_pgbouncer
 from tests.support.servers.postgresql import PostgresqlServer, run_postgresql
 from tests.support.servers.proxy import Proxy
 
-from .conftest import column, done, effects, open_inbox, processed, value_of, write
+from .conftest import Inbox, column, done, effects, open_inbox, processed, value_of, write
 
 pytestmark = pytest.mark.anyio
 
@@ -142,6 +146,17 @@ async def test_a_commit_that_the_standby_lacks_is_not_acknowledged(kind: str, ur
                 await attempt
 
     assert effects(url) == ["m"]
+
+
+async def test_a_commit_that_the_database_has_lost_is_noticed(kind: str, url: str) -> None:
+    async with open_inbox(kind, url), open_engine(url) as engine, NativePool.open(url, kind, 1) as pool:
+        guard = add_native_drivers(TransactionGuard(engine), {kind: NativeSource(pool)})
+        assert guard.commits is not None
+        assert await Inbox(kind, NativeGuard(guard, kind)).apply("m")
+        assert await guard.commits.verify() is None
+
+        column(url, "DELETE FROM reliamq_processed")
+        assert await guard.commits.verify() is not None
 
 
 async def test_a_read_only_server_is_left_for_the_next_host(

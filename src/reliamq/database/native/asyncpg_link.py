@@ -20,7 +20,12 @@ __all__ = ["AsyncpgLink"]
 
 RESOURCES = {Cursor, CursorFactory, CursorIterator, PreparedStatement, Transaction}
 """The objects through which statements can be executed later."""
-SQL_PARAMETERS = {"query", "command"}
+SQL_PARAMETERS = {
+    **dict.fromkeys(("execute", "fetch", "fetchmany", "fetchrow", "fetchval"), "query"),
+    **dict.fromkeys(("copy_from_query", "cursor", "prepare"), "query"),
+    "executemany": "command",
+}
+"""The name of the first parameter of each method that takes SQL. Instrumentation may hide the signatures."""
 REFUSED = {"close", "reset", "terminate"}
 
 
@@ -114,6 +119,8 @@ class _LentResource:
 def _call(loan: Loan, method: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     loan.check_not_over()
     result = method(*args, **kwargs)
+    if inspect.iscoroutine(result):  # instrumentation has wrapped the method in a plain function
+        return _run(loan, lambda: result, (), {})
     return _LentResource(result, loan) if type(result) in RESOURCES else result
 
 
@@ -125,7 +132,7 @@ async def _run(loan: Loan, method: Callable[..., Any], args: tuple[Any, ...], kw
 
 def _forwarding(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
     """Return the method of `LentConnection` that replaces one of asyncpg."""
-    sql_parameter = next((found for found in inspect.signature(function).parameters if found in SQL_PARAMETERS), None)
+    sql_parameter = SQL_PARAMETERS.get(name)
 
     def checked(loan: Loan, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, ...]:
         if name in REFUSED:

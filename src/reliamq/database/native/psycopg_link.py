@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 from collections.abc import Callable
 from contextlib import suppress
+from functools import lru_cache
 from typing import Any, NoReturn
 
 import anyio
@@ -52,11 +53,11 @@ class _PsycopgLink(Link):
         ):
             duplicate.shutdown(socket.SHUT_RDWR)
 
-    def _copy(self, connection_class: type, cursor_class: type, loan: Loan) -> Any:
+    def _copy(self, connection_class: type, loan: Loan) -> Any:
         """Return a shallow copy of the connection. Its cursors refer to the copy, and so does a new `row_factory`."""
         self._loan = loan
         lent: Any = object.__new__(connection_class)
-        vars(lent).update(vars(self.connection), cursor_factory=cursor_class, _reliamq_loan=loan)
+        vars(lent).update(vars(self.connection), _reliamq_loan=loan)
         return lent
 
 
@@ -79,7 +80,7 @@ class AsyncPsycopgLink(_PsycopgLink):
             await self.connection.rollback()
 
     def lend(self, loan: Loan) -> Any:
-        return self._copy(LentAsyncConnection, _AsyncCursor, loan)
+        return self._copy(LentAsyncConnection, loan)
 
 
 class PsycopgLink(_PsycopgLink):
@@ -98,7 +99,7 @@ class PsycopgLink(_PsycopgLink):
         self.connection.rollback()
 
     def lend(self, loan: Loan) -> Any:
-        return self._copy(LentConnection, _Cursor, loan)
+        return self._copy(LentConnection, loan)
 
 
 def _refuse(*_: object, **__: object) -> NoReturn:
@@ -124,6 +125,14 @@ class _Lent:
     def pgconn(self) -> Any:
         self._reliamq_loan.check_not_over()
         return vars(self)["pgconn"]
+
+    @property
+    def cursor_factory(self) -> Any:
+        return _checking_cursor(vars(self)["cursor_factory"])
+
+    @cursor_factory.setter
+    def cursor_factory(self, cursor_class: type) -> None:
+        vars(self)["cursor_factory"] = cursor_class
 
     @property
     def closed(self) -> bool:
@@ -178,15 +187,17 @@ def _checking(base: type, name: str, parameter: str = "query") -> Callable[..., 
     return method
 
 
-class _AsyncCursor(psycopg.AsyncCursor[Any]):
-    execute = _checking(psycopg.AsyncCursor, "execute")
-    executemany = _checking(psycopg.AsyncCursor, "executemany")
-    stream = _checking(psycopg.AsyncCursor, "stream")
-    copy = _checking(psycopg.AsyncCursor, "copy", "statement")
+class _Checking:
+    """Marks the results of `_checking_cursor`."""
+
+    __slots__ = ()
 
 
-class _Cursor(psycopg.Cursor[Any]):
-    execute = _checking(psycopg.Cursor, "execute")
-    executemany = _checking(psycopg.Cursor, "executemany")
-    stream = _checking(psycopg.Cursor, "stream")
-    copy = _checking(psycopg.Cursor, "copy", "statement")
+@lru_cache(maxsize=256)  # instrumentation creates a class for each connection
+def _checking_cursor(base: type) -> type:
+    """Return a subclass of a cursor class, whose methods check their SQL text."""
+    if issubclass(base, _Checking):
+        return base
+
+    methods = {name: _checking(base, name) for name in ("execute", "executemany", "stream")}
+    return type(base.__name__, (base, _Checking), {**methods, "copy": _checking(base, "copy", "statement")})
