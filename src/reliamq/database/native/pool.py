@@ -53,6 +53,7 @@ class NativePool:
         self._size = size
         self._idle: list[Link] = []
         self._is_closed = False
+        self._has_connected = False
         self._slots = threading.Semaphore(size) if isinstance(engine, Engine) else asyncio.Semaphore(size)
 
     @classmethod
@@ -154,16 +155,24 @@ class NativePool:
             return False
 
     async def _connect(self) -> Link:
-        engine = self._engine
-        pooled = engine.raw_connection() if isinstance(engine, Engine) else await engine.raw_connection()
-        link = self._link_to(pooled.driver_connection)
-        pooled.detach()
+        if not self._has_connected:
+            # The engine detects PgBouncer with its first connection. One that is opened meanwhile lacks the options
+            (await self._open_link()).close()
+            self._has_connected = True
 
+        link = await self._open_link()
         try:
             await link.set_up()
         except BaseException:
             link.close()
             raise
+        return link
+
+    async def _open_link(self) -> Link:
+        engine = self._engine
+        pooled = engine.raw_connection() if isinstance(engine, Engine) else await engine.raw_connection()
+        link = self._link_to(pooled.driver_connection)
+        pooled.detach()
         return link
 
     def _link_to(self, connection: Any) -> Link:
