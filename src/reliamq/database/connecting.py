@@ -16,6 +16,7 @@ from sqlalchemy import URL, Engine, event
 from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.pool import ConnectionPoolEntry
 
+from reliamq.database.asyncpg_commits import connection_class
 from reliamq.database.credentials import current_url, has_provider
 from reliamq.database.faults import codes_of
 from reliamq.database.mysql import aiomysql_socket, connect_to_mysql, drop_writes_once_closed, pymysql_socket
@@ -24,7 +25,7 @@ from reliamq.database.sqlalchemy_internals import await_in_listener
 from reliamq.database.urls import shown
 from reliamq.spi import ConfigurationError
 
-__all__ = ["REFUSES_WRITES", "configure_connect", "detect_lost_servers", "driver_of", "shorten_asyncpg_ping"]
+__all__ = ["REFUSES_WRITES", "configure_connect", "detect_lost_servers", "driver_of"]
 
 UNPREPARED: dict[str, dict[str, Any]] = {
     "psycopg": {"prepare_threshold": None},
@@ -118,6 +119,8 @@ def _connect(dialect: Any, arguments: Any, options: dict[str, Any]) -> Any:
     if dialect.driver not in (*UNPREPARED, "psycopg2"):
         return dialect.connect(*arguments, **options)
 
+    if dialect.driver == "asyncpg":
+        options = {"connection_class": connection_class(), **options}
     connection = connect_to_postgresql(dialect, arguments, options)
     try:
         _apply_session_settings(dialect.driver, connection)
@@ -156,21 +159,6 @@ def _is_pooled(driver: str, connection: Any) -> bool:
     return row is not None
 
 
-def shorten_asyncpg_ping(engine: Engine) -> None:
-    """Make the pool's pre-ping take one round trip with asyncpg, instead of three."""
-    default_ping = engine.dialect.do_ping
-
-    def ping(connection: Any) -> bool:
-        try:  # a statement without parameters is not prepared, so a pooler needs no transaction around it
-            connection.run_async(lambda plain: plain.execute("SELECT 1"))
-        except Exception:  # the default ping hits the same error, and raises it in a form that the pool recognizes
-            return default_ping(connection)
-        return True
-
-    if engine.dialect.driver == "asyncpg":
-        setattr(engine.dialect, "do_ping", ping)  # noqa: B010  # SQLAlchemy has no event for it
-
-
 def detect_lost_servers(engine: Engine) -> None:
     """Make an engine discard connections to a server that is unreachable, or read-only after a failover."""
 
@@ -179,7 +167,8 @@ def detect_lost_servers(engine: Engine) -> None:
     def enable_keepalive(connection: Any, record: ConnectionPoolEntry) -> None:
         record.info[CONNECTED_AT] = time.monotonic()
         driver = driver_of(connection)
-        descriptor = SOCKETS.get(type(driver).__module__.partition(".")[0])
+        package = "asyncpg" if engine.dialect.driver == "asyncpg" else type(driver).__module__.partition(".")[0]
+        descriptor = SOCKETS.get(package)
         if descriptor is None:
             return
         if engine.dialect.driver == "aiomysql":
