@@ -1,12 +1,14 @@
-"""Starts a fault at the worst moment: while a process has an open transaction.
+"""Starts a fault at the worst moment: while a process has an open transaction or a claim.
 
-A table lock stops the process at the right statement. The lock is released once the process is paused.
+A table lock stops a worker at the right statement. The lock is released once the process is paused.
 """
 
+import random
 import time
 from contextlib import ExitStack, contextmanager
 
 WAIT_SECONDS = 15
+_LEASES = "SELECT owner, until FROM reliamq_outbox_lease WHERE owner IS NOT NULL AND until > extract(epoch FROM now())"
 _BLOCKED = """
     SELECT 1 FROM pg_stat_activity
     WHERE client_addr = %s::inet AND wait_event_type = 'Lock' AND query LIKE '%%INSERT INTO%%'
@@ -18,9 +20,30 @@ def paused_in_handler(scene):
     return _paused_at_insert(scene, scene.worker, "effects")
 
 
+@contextmanager
 def paused_with_claim(scene):
-    """Pause the relay after it has sent the rows of a claim, and before it has committed the result."""
-    return _paused_at_insert(scene, scene.relay, "reliamq_outbox_sent")
+    """Pause the relay again and again, until it is caught between leasing rows and settling them."""
+    deadline = time.monotonic() + WAIT_SECONDS
+    while True:
+        with scene.relay.paused():
+            has_claim = _has_frozen_lease(scene)
+            if has_claim or time.monotonic() > deadline:
+                scene.note(f"{scene.relay} is paused {'with a claim' if has_claim else 'without work'}")
+                yield
+                return
+        time.sleep(random.uniform(0.02, 0.1))
+
+
+def _has_frozen_lease(scene):
+    """Return whether a lease stays unchanged for much longer than a running relay holds one."""
+    with scene.database.connect() as connection:
+        leases = set(connection.execute(_LEASES).fetchall())
+        for _ in range(20):
+            if not leases:
+                break
+            time.sleep(0.05)
+            leases &= set(connection.execute(_LEASES).fetchall())
+    return bool(leases)
 
 
 @contextmanager
