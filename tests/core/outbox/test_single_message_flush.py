@@ -42,6 +42,7 @@ def test_both_ways_write_the_same_row(sync_engine: Engine, monkeypatch: pytest.M
 
         session.add(Booking(number=1))
         outbox.add(session, orders, ORDER, headers={"h": "ü"})
+        session.flush()
         direct, by_unit = session.execute(select(*columns)).all()
 
     assert units
