@@ -32,6 +32,7 @@ SCHEME = re.compile(r"postgres(?:ql)?(?:\+\w+)?://")
 WAIT_SECONDS = 30.0
 """How long a transaction waits for a free connection, as in SQLAlchemy's pools."""
 CHECK_SECONDS = 3.0
+FIRST_TURN_SECONDS = 10.0
 
 
 def require_postgresql(url: str, subject: str) -> None:
@@ -42,6 +43,20 @@ def require_postgresql(url: str, subject: str) -> None:
             f"{subject} needs PostgreSQL, but has {shown(parse_url(url))}; use a session instead, or a PostgreSQL "
             "database. In the test harness, pass database='postgresql://…' or set RELIAMQ_TEST_DATABASE"
         )
+
+
+async def _wait_for(semaphore: asyncio.Semaphore | threading.Semaphore, seconds: float) -> bool:
+    """Acquire a semaphore, or return False after the time."""
+    if isinstance(semaphore, threading.Semaphore):
+        return semaphore.acquire(timeout=seconds)
+    if not semaphore.locked():  # saves a timer
+        return await semaphore.acquire()
+
+    try:
+        async with asyncio.timeout(seconds):
+            return await semaphore.acquire()
+    except TimeoutError:
+        return False
 
 
 class NativePool:
@@ -55,6 +70,7 @@ class NativePool:
         self._is_closed = False
         self._has_connected = False
         self._slots = threading.Semaphore(size) if isinstance(engine, Engine) else asyncio.Semaphore(size)
+        self._first_turn = type(self._slots)(1)
 
     @classmethod
     @asynccontextmanager
@@ -103,7 +119,7 @@ class NativePool:
         Raises:
             sqlalchemy.exc.TimeoutError: No connection became free in time.
         """
-        if not await self._wait_for_slot():
+        if not await _wait_for(self._slots, WAIT_SECONDS):
             raise PoolTimeout(
                 f"no connection to the database became free within {WAIT_SECONDS:g} s, because all {self._size} are "
                 "in use; shorten the transactions, or raise database_pool_size"
@@ -142,23 +158,21 @@ class NativePool:
         except IndexError:
             return None
 
-    async def _wait_for_slot(self) -> bool:
-        if isinstance(self._slots, threading.Semaphore):
-            return self._slots.acquire(timeout=WAIT_SECONDS)
-        if not self._slots.locked():  # saves a timer
-            return await self._slots.acquire()
-
+    async def _detect_pooler(self) -> None:
+        """Open and close one connection, with which the engine detects PgBouncer."""
+        # A connection that is opened meanwhile prepares statements. The wait is limited, for the sake of outages
+        has_turn = await _wait_for(self._first_turn, FIRST_TURN_SECONDS)
         try:
-            async with asyncio.timeout(WAIT_SECONDS):
-                return await self._slots.acquire()
-        except TimeoutError:
-            return False
+            if not self._has_connected:
+                (await self._open_link()).close()
+                self._has_connected = True
+        finally:
+            if has_turn:
+                self._first_turn.release()
 
     async def _connect(self) -> Link:
         if not self._has_connected:
-            # The engine detects PgBouncer with its first connection. One that is opened meanwhile lacks the options
-            (await self._open_link()).close()
-            self._has_connected = True
+            await self._detect_pooler()
 
         link = await self._open_link()
         try:
