@@ -81,9 +81,10 @@ def configure_connect(engine: Engine, url: str) -> None:
         try:
             if has_provider(url):
                 arguments, options = dialect.create_connect_args(_current_url(url, is_async=dialect.is_async))
-            connection = _connect(dialect, arguments, {**options, **(pooler_options or {})})
+            known_options = pooler_options  # a concurrent connection may finish the detection while this one opens
+            connection = _connect(dialect, arguments, {**options, **(known_options or {})})
 
-            if pooler_options is None:
+            if known_options is None:
                 detected = None
                 try:
                     detected = UNPREPARED[dialect.driver] if _is_pooled(dialect.driver, connection) else {}

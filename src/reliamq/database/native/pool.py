@@ -32,7 +32,6 @@ SCHEME = re.compile(r"postgres(?:ql)?(?:\+\w+)?://")
 WAIT_SECONDS = 30.0
 """How long a transaction waits for a free connection, as in SQLAlchemy's pools."""
 CHECK_SECONDS = 3.0
-FIRST_TURN_SECONDS = 10.0
 
 
 def require_postgresql(url: str, subject: str) -> None:
@@ -68,9 +67,7 @@ class NativePool:
         self._size = size
         self._idle: list[Link] = []
         self._is_closed = False
-        self._has_connected = False
         self._slots = threading.Semaphore(size) if isinstance(engine, Engine) else asyncio.Semaphore(size)
-        self._first_turn = type(self._slots)(1)
 
     @classmethod
     @asynccontextmanager
@@ -158,22 +155,7 @@ class NativePool:
         except IndexError:
             return None
 
-    async def _detect_pooler(self) -> None:
-        """Open and close one connection, with which the engine detects PgBouncer."""
-        # A connection that is opened meanwhile prepares statements. The wait is limited, for the sake of outages
-        has_turn = await _wait_for(self._first_turn, FIRST_TURN_SECONDS)
-        try:
-            if not self._has_connected:
-                (await self._open_link()).close()
-                self._has_connected = True
-        finally:
-            if has_turn:
-                self._first_turn.release()
-
     async def _connect(self) -> Link:
-        if not self._has_connected:
-            await self._detect_pooler()
-
         link = await self._open_link()
         try:
             await link.set_up()
