@@ -1,7 +1,7 @@
 """All of reliamq's uses of SQLAlchemy's private and undocumented names.
 
-None has a public equivalent. `pyproject.toml` has an upper bound on SQLAlchemy for them, and
-`tests/core/database/test_private_names.py` fails if one of them disappears.
+Each is needed for correctness and has no public equivalent. `pyproject.toml` has an upper bound on SQLAlchemy for them,
+and `tests/core/database/test_private_names.py` fails if one of them disappears.
 """
 
 from __future__ import annotations
@@ -13,22 +13,11 @@ from sqlalchemy import Dialect
 from sqlalchemy.util import await_only
 
 if TYPE_CHECKING:  # an engine does not need the ORM
-    from sqlalchemy.orm import Mapper, Session
+    from sqlalchemy.orm import Mapper
 
-__all__ = ["await_in_listener", "cache_flush_tables", "engine_isolation_level", "flush_last", "flush_listeners"]
+__all__ = ["await_in_listener", "cache_flush_tables", "engine_isolation_level", "flush_last"]
 
 T = TypeVar("T")
-SESSION_EVENTS = (
-    "before_flush",
-    "after_flush",
-    "after_flush_postexec",
-    "before_attach",
-    "after_attach",
-    "transient_to_pending",
-    "pending_to_transient",
-    "pending_to_persistent",
-)
-MAPPER_EVENTS = ("before_insert", "after_insert")
 
 
 def await_in_listener(coroutine: Coroutine[Any, Any, T]) -> T:
@@ -47,13 +36,6 @@ def flush_last(mapper: Mapper[Any]) -> None:
     """Make a flush write the tables of this mapper after all unrelated tables."""
     # A flush orders unrelated mappers by this key, which defaults to the qualified class name
     mapper._sort_key = "~"
-
-
-def flush_listeners(session: Session, mapper: Mapper[Any]) -> int:
-    """Count the event listeners that can observe how a session flushes a new object of this mapper."""
-    # The public `event.contains` only finds a function that the caller already knows
-    of_session = sum(len(getattr(session.dispatch, name)) for name in SESSION_EVENTS)
-    return of_session + sum(len(getattr(mapper.dispatch, name)) for name in MAPPER_EVENTS)
 
 
 def cache_flush_tables(mapper: Mapper[Any]) -> None:

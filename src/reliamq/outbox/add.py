@@ -7,28 +7,17 @@ be rolled back. Relays publish the messages of a key in the commit order of thei
 from __future__ import annotations
 
 import threading
-import weakref
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Any, ClassVar, TypeVar, overload
 
 from pydantic import BaseModel
-from sqlalchemy import (
-    BigInteger,
-    BindParameter,
-    ColumnElement,
-    Connection,
-    Insert,
-    MetaData,
-    Table,
-    TypeDecorator,
-    event,
-)
+from sqlalchemy import BigInteger, BindParameter, ColumnElement, Connection, MetaData, Table, TypeDecorator, event
 from sqlalchemy.ext.asyncio import AsyncSession
-from sqlalchemy.orm import Mapper, Session, class_mapper, object_mapper, object_session
+from sqlalchemy.orm import Session, class_mapper, object_session
 
 from reliamq.database import has_table
-from reliamq.database.sqlalchemy_internals import cache_flush_tables, flush_last, flush_listeners
+from reliamq.database.sqlalchemy_internals import cache_flush_tables, flush_last
 from reliamq.outbox.awaiting import explain_if_awaited
 from reliamq.outbox.connections import refuse_autocommit, require_transaction
 from reliamq.outbox.due import Due, cancellation, checked_id, due_of, explain_missing_table, missing_table, replacement
@@ -49,11 +38,6 @@ ADDED_TARGETS = "reliamq_has_added"
 """The `Session.info` key for the outboxes that a session has written to since its last commit."""
 KNOWN_TABLES = "reliamq_has_found"
 """The `Connection.info` key for the tables of delayed messages that are known to exist."""
-HAS_NEW_MESSAGE = "reliamq_has_new_message"
-"""The `Session.info` key that is set from `add` until the next flush, so that other flushes need no inspection."""
-OWN_LISTENERS = 2
-"""How many of the listeners that `flush_listeners` counts are this module's: `_before_flush` and `_before_insert`."""
-PLAIN_TYPES = (str, bytes, int, type(None))
 
 
 class _Position(TypeDecorator[int]):
@@ -76,13 +60,11 @@ class _NewMessage:
     """A pending outbox row in a session. Each outbox has its own mapped subclass."""
 
     target: ClassVar[Target]
-    insertion: ClassVar[Insert]
     message_id: str | IgnorableId
     topic: str
     key: bytes | None
     position: int
     locked = False  # True once the keys of all messages in the flush are locked, or the INSERT will lock the key
-    failure: BaseException | None = None  # the error of `_insert_directly`, which the flush must raise
 
 
 class _NewDelayedMessage:
@@ -114,8 +96,7 @@ def _new_class(target: Target) -> type:
 
     # With the position as the primary key, SQLAlchemy would fetch each row's position from the database
     mapper_args = {"concrete": True, "primary_key": [table.c.message_id, table.c.topic], "eager_defaults": False}
-    insertion = table.insert().inline()
-    namespace = {"__table__": table, "__mapper_args__": mapper_args, "target": target, "insertion": insertion}
+    namespace = {"__table__": table, "__mapper_args__": mapper_args, "target": target}
     mapped = type(f"_NewMessage{len(_CLASSES)}", (OutboxMessage, _NewMessage), namespace)
     event.listen(mapped, "before_insert", _before_insert)
     return mapped
@@ -219,7 +200,6 @@ def _add(
     if due is None:
         new_message = _CLASSES.get(target) or _map_class(_CLASSES, _new_class, target)
         sync_session.add_all([new_message(**columns_of(message)) for message in messages])
-        sync_session.info[HAS_NEW_MESSAGE] = True
         return
 
     new_message = _DELAYED_CLASSES.get(target) or _map_class(_DELAYED_CLASSES, _new_delayed_class, target)
@@ -309,11 +289,6 @@ def _require_table(connection: Connection, table: Table) -> None:
 
 def _before_insert(_mapper: object, connection: Connection, message: _NewMessage) -> None:
     """Lock the keys of all messages that a session is about to insert, until its transaction ends."""
-    if message.failure is not None:
-        failure = message.failure
-        message.failure = None
-        raise failure
-
     if isinstance(message.message_id, IgnorableId):
         ignore_duplicates_on(connection)
 
@@ -340,74 +315,8 @@ def _lock_keys(connection: Connection, added: Sequence[_NewMessage]) -> None:
     # Every process locks in the same order, so that two flushes cannot deadlock
     for target in sorted({row.target for row in added}, key=lambda target: target.tables.message.fullname):
         numbers = {lock_number(row.topic, row.key) for row in added if row.key is not None and row.target is target}
-        _take_locks(connection, target, numbers)
-
-
-def _take_locks(connection: Connection, target: Target, numbers: set[int]) -> None:
-    for lock in key_locks(target, numbers, connection.dialect):
-        check_locked(target, len(connection.execute(lock).all()))
-
-
-@event.listens_for(Session, "before_flush")
-def _before_flush(session: Session, _context: object, chosen: object) -> None:
-    """If a flush has nothing to write but one message, write it without the unit of work, which costs twice as much.
-
-    This is the usual flush of a transaction that has executed its other statements already. Wherever the application
-    could notice the difference, the row is left to the unit of work.
-    """
-    if not session.info.pop(HAS_NEW_MESSAGE, False) or chosen is not None:
-        return
-    row = _only_message(session)
-    if row is None:
-        return
-
-    mapper = object_mapper(row)
-    values = {name: value for name, value in vars(row).items() if name in mapper.columns}
-    if not all(isinstance(value, PLAIN_TYPES) for value in values.values()):  # an `IgnorableId`, or an SQL expression
-        return
-    if flush_listeners(session, mapper) != OWN_LISTENERS:
-        return
-
-    connection = session.connection(bind_arguments={"mapper": mapper.base_mapper})
-    reference = weakref.ref(row)
-    session.expunge(row)
-    del row
-    if (held := reference()) is not None:  # the application took it from `session.new`, and may use it after the flush
-        session.add(held)
-        return
-
-    try:
-        _insert_directly(session, connection, mapper, values)
-    except BaseException as error:
-        # Only an error inside the unit of work rolls the transaction back. Otherwise a caller that catches it could
-        # commit the business change without its message
-        failed = mapper.class_(**values)
-        failed.failure = error
-        session.add(failed)
-
-
-def _only_message(session: Session) -> _NewMessage | None:
-    """Return the session's new message if that is its only pending change."""
-    new = session.new
-    if len(new) != 1 or session.dirty or session.deleted or session.connection_callable is not None:
-        return None
-    (row,) = new
-    return row if isinstance(row, _NewMessage) and not row.locked else None
-
-
-def _insert_directly(session: Session, connection: Connection, mapper: Mapper[Any], values: dict[str, Any]) -> None:
-    """Lock the key of a message and insert its row, as `_before_insert` and the unit of work would."""
-    target: Target = mapper.class_.target
-    _require_transaction(connection)
-    session.info.setdefault(ADDED_TARGETS, set()).add(target)
-
-    if values["key"] is not None:
-        number = lock_number(values["topic"], values["key"])
-        if connection.dialect.name == "postgresql":  # the INSERT itself takes the lock
-            values = {**values, "position": number}
-        else:
-            _take_locks(connection, target, {number})
-    connection.execute(mapper.class_.insertion, values)
+        for lock in key_locks(target, numbers, connection.dialect):
+            check_locked(target, len(connection.execute(lock).all()))
 
 
 # One listener for all sessions, because registering a listener per session would cost half as much as an INSERT

@@ -22,7 +22,6 @@ from sqlalchemy import create_engine, event
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, class_mapper, mapped_column
 
 from reliamq.database import open_engine, open_sync_engine
-from reliamq.database.sqlalchemy_internals import MAPPER_EVENTS, SESSION_EVENTS, flush_listeners
 from tests.support.databases import MARIADB, database_url
 
 pytestmark = pytest.mark.anyio
@@ -78,26 +77,6 @@ def test_sqlalchemy_flushes_by_sort_key_and_caches_the_tables() -> None:
     assert tables == ["banana", "apple"]
     assert list(mapper._sorted_tables) == [Apple.__table__]
     assert mapper._sorted_tables is mapper._sorted_tables
-
-
-@pytest.mark.parametrize("name", [*SESSION_EVENTS, *MAPPER_EVENTS])
-def test_sqlalchemy_can_count_the_listeners_of_a_flush(name: str) -> None:
-    class Base(DeclarativeBase):
-        pass
-
-    class Apple(Base):
-        __tablename__ = "apple"
-        id: Mapped[int] = mapped_column(primary_key=True)
-
-    class Own(Session):
-        pass
-
-    session = Own()
-    before = flush_listeners(session, class_mapper(Apple))
-    for target in (Own, session) if name in SESSION_EVENTS else (Apple, Apple):
-        event.listen(target, name, lambda *_: None)
-
-    assert flush_listeners(session, class_mapper(Apple)) == before + 2
 
 
 async def test_aiosqlite_has_a_thread_and_a_running_flag() -> None:
