@@ -37,8 +37,8 @@ from tests.backends.redis.conftest import KINDS
 from tests.backends.redis.steps import LEASE, declare, drain, message, soon
 from tests.backends.redis.test_sentinel_and_cluster import holder, migrate, primaries
 from tests.support.broker_app import Order
-from tests.support.servers.cluster import PASSWORD
-from tests.support.servers.own_redis import OwnPair, OwnServer
+from tests.support.servers.cluster import PASSWORD, free_ports
+from tests.support.servers.own_redis import PORTS, OwnPair, OwnServer
 from tests.support.servers.process import wait_until
 from tests.support.servers.redis import RedisServers
 
@@ -561,7 +561,8 @@ async def test_sentinels_that_are_away_are_named_and_so_is_a_replica_that_only_t
 async def test_a_cluster_that_lacks_a_part_of_the_data_is_named_and_its_topics_are_unseen(
     own_pair: OwnPair, tmp_path: Path
 ) -> None:
-    more = "cluster-enabled yes\ncluster-port 0\ncluster-require-full-coverage yes\n"
+    (bus_port,) = free_ports(1, PORTS)  # the default, 10,000 above the port, may belong to another server
+    more = f"cluster-enabled yes\ncluster-port {bus_port}\ncluster-require-full-coverage yes\n"
     node = OwnServer(tmp_path / "node", own_pair.kind, more)
     try:
         node("CLUSTER ADDSLOTSRANGE", 0, 16_000)
