@@ -120,7 +120,7 @@ def test_prometheus_counts_what_happened_loads_the_alerts_and_fills_every_panel(
 def test_alerts_dashboard_and_manual_name_only_metrics_that_exist() -> None:
     known = {metric.in_prometheus for metric in METRICS.values()}
     labels = {"reliamq_outcome", "reliamq_message_type", "messaging_destination_name", "messaging_consumer_group_name"}
-    labels |= {"reliamq_broker"}
+    labels |= {"reliamq_broker", "reliamq_tenant"}
 
     def named(*paths: Path) -> set[str]:
         found = re.findall(r"\b(?:reliamq|messaging)_\w+", "".join(path.read_text("utf-8") for path in paths))
