@@ -34,6 +34,7 @@ def ui(
     try:
         import uvicorn
 
+        from reliamq.cli.ui_server import server_config
         from reliamq.ui import Page
         from reliamq.ui.access import NO_LOGIN, is_loopback
     except (ModuleNotFoundError, MissingExtra):
@@ -47,10 +48,7 @@ def ui(
 
     with _listen(host, port) as listener:
         page = Page(app, _with_generated_password(settings), open_on_loopback=not settings.has_login)
-        # The user header is trusted by the proxy's own address, so uvicorn must not replace that with the client's
-        config = uvicorn.Config(page, log_config=None, access_log=False, proxy_headers=False, server_header=False)
-        config.timeout_graceful_shutdown = SHUTDOWN_TIMEOUT_SECONDS
-        server = uvicorn.Server(config)
+        server = uvicorn.Server(server_config(page, shutdown_seconds=SHUTDOWN_TIMEOUT_SECONDS))
 
         for number in (signal.SIGINT, signal.SIGTERM):  # uvicorn raises the signal again after its graceful shutdown
             signal.signal(number, server.handle_exit)

@@ -11,6 +11,7 @@ import uvicorn
 from pydantic import SecretStr
 
 from reliamq.app import Reliamq
+from reliamq.cli.ui_server import server_config
 from reliamq.ui import Page
 
 __all__ = ["Dashboard"]
@@ -39,15 +40,8 @@ class Dashboard:
             settings = settings.model_copy(update={"password": SecretStr(password)})
 
         self._page = Page(app, settings, open_on_loopback=open_on_loopback)
-        config = uvicorn.Config(
-            self._page,
-            lifespan="off",  # polling starts at the first request, and not before the tables are created
-            log_config=None,
-            access_log=False,
-            proxy_headers=False,  # the user header is trusted by the proxy's own address, not by the client's
-            server_header=False,
-            timeout_graceful_shutdown=SHUTDOWN_TIMEOUT_SECONDS,
-        )
+        # No lifespan, so that polling starts at the first request, and not before the tables are created
+        config = server_config(self._page, shutdown_seconds=SHUTDOWN_TIMEOUT_SECONDS, lifespan="off")
         self._server = _Server(config)
         self._listener = listener
 
