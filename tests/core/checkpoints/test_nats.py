@@ -153,9 +153,13 @@ async def test_groups_that_read_the_same_partition_keep_their_consumers(server):
 
 
 class DelayedPull:
-    """Delays the next pull that returns records, as a server does that fails before it has ended the batch."""
+    """Once armed, delays the next pull that returns records, as a server does that fails before it has ended the batch.
+
+    It must exist before the worker starts, because a pull that is already waiting would not be intercepted.
+    """
 
     def __init__(self, monkeypatch):
+        self.is_armed = False
         self.has_records = anyio.Event()
         self.may_return = anyio.Event()
         pull = Reader._pull
@@ -163,7 +167,7 @@ class DelayedPull:
         async def delayed_pull(reader, stream, name):
             messages = await pull(reader, stream, name)
             records = [message for message in messages if message.reply]
-            if not records or self.has_records.is_set():
+            if not records or not self.is_armed or self.has_records.is_set():
                 return messages
 
             self.has_records.set()
@@ -184,6 +188,7 @@ async def test_lost_records_that_arrive_after_a_reconnect_do_not_hide_their_succ
     payments = app.topic("payments", Payment, key=lambda payment: "account")
     groups_by_number = defaultdict(set)
     may_finish = anyio.Event()
+    delayed = DelayedPull(monkeypatch)
 
     async def book(payment: Payment, delivery: Delivery) -> None:
         groups_by_number[payment.number].add(delivery.group)
@@ -210,9 +215,9 @@ async def test_lost_records_that_arrive_after_a_reconnect_do_not_hide_their_succ
         only_stream(server, "reliamq-topic-payments")
         await anyio.to_thread.run_sync(server.snapshot)
 
-        delayed = DelayedPull(monkeypatch)
+        delayed.is_armed = True
         await publish_and_wait(100, groups=1)
-        await delayed.has_records.wait()
+        await eventually(delayed.has_records.is_set, seconds=RECOVERY_SECONDS)
         await anyio.to_thread.run_sync(server.restore)
         await publish_and_wait(200, groups=1)
 
