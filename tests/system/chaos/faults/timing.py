@@ -8,6 +8,8 @@ import time
 from contextlib import ExitStack, contextmanager
 
 WAIT_SECONDS = 15
+GATHER_SECONDS = 4
+"""Long enough for a message of every key, so that the handlers of all drivers run into the lock."""
 _LEASES = "SELECT owner, until FROM reliamq_outbox_lease WHERE owner IS NOT NULL AND until > extract(epoch FROM now())"
 _BLOCKED = """
     SELECT 1 FROM pg_stat_activity
@@ -16,7 +18,7 @@ _BLOCKED = """
 
 
 def paused_in_handler(scene):
-    """Pause the worker after a handler has written its effect, and before the commit."""
+    """Pause the worker after its handlers have written their effects, and before the commits."""
     return _paused_at_insert(scene, scene.worker, "effects")
 
 
@@ -67,6 +69,7 @@ def _paused_at_insert(scene, host, table):
         with scene.database.connect() as locker, scene.database.connect() as observer, locker.transaction():
             locker.execute(f"LOCK TABLE {table} IN EXCLUSIVE MODE")
             is_blocked = _wait_until_blocked(observer, host)
+            time.sleep(GATHER_SECONDS)
             stack.enter_context(host.paused())
 
         time.sleep(0.2)  # the reply to the insert reaches the paused host

@@ -49,6 +49,7 @@ def _totals(results):
     unready = [result.unready_seconds for result in results if result.unready_seconds is not None]
     rows = {
         "Cells run": f"{len(results)} of {applicable}",
+        "Cells run with native connections as well as sessions": total("native_connections"),
         "Cells failed": sum(bool(result.failures) for result in results),
         "Effects expected": total("produced"),
         "Lost silently, or not recovered": total("lost"),
@@ -99,12 +100,18 @@ def _describe(broker, results):
     minutes = sum(result.seconds for result in results.values()) / 60
     paragraph = f"**{cluster.title}** (`{broker}`, {minutes:.0f} min for the cells that ran). {cluster.description}"
 
-    notes = _reasons("Not applicable", cluster.not_applicable) + _reasons("May lose messages", cluster.may_lose)
+    notes = _without_native_connections(results)
+    notes += _reasons("Not applicable", cluster.not_applicable) + _reasons("May lose messages", cluster.may_lose)
     notes += [f"Failed: `{result.fault}`. {_first_failure(result)}" for result in results.values() if result.failures]
     notes += [
         f"`{result.fault}`, seed {result.seed}: {result.details}." for result in results.values() if result.details
     ]
     return "\n".join([_wrap(paragraph), "", *(_wrap(f"- {note}", "  ") for note in notes)]).rstrip()
+
+
+def _without_native_connections(results):
+    count = sum(not result.native_connections for result in results.values())
+    return [f"{count} of the {len(results)} results are from a workload with sessions only."] if count else []
 
 
 def _first_failure(result):

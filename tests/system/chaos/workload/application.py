@@ -1,14 +1,16 @@
-"""Topics and handlers. Each handler records its effect."""
+"""Topics and handlers, with sessions and with each native driver. Each handler records its effect."""
 
 import time
 
 import anyio
+import asyncpg
+import psycopg
 from pydantic import BaseModel
 from sqlalchemy import text
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
-from reliamq import Batch, Reliamq
+from reliamq import Batch, Reliamq, outbox
 from reliamq.schedules import ScheduledRun
 from tests.system.chaos.workload.streams import SCHEDULE_SECONDS, append_record
 
@@ -16,6 +18,8 @@ WORK_SECONDS = 0.02
 """Keeps a transaction open long enough for a fault to hit it."""
 
 INSERT_EFFECT = text("INSERT INTO effects (stream, number, key, at) VALUES (:stream, :number, :key, :at)")
+INSERT_EFFECT_ASYNCPG = "INSERT INTO effects (stream, number, key, at) VALUES ($1, $2, $3, $4)"
+INSERT_EFFECT_PSYCOPG = "INSERT INTO effects (stream, number, key, at) VALUES (%(stream)s, %(number)s, %(key)s, %(at)s)"
 
 
 class Event(BaseModel):
@@ -29,6 +33,7 @@ class Reminder(Event):
 
 app = Reliamq()
 orders = app.topic("orders", Event, key=lambda event: event.key)
+invoices = app.topic("invoices", Event, key=lambda event: event.key)
 clicks = app.topic("clicks", Event, key=lambda event: event.key)
 reminders = app.topic("reminders", Reminder)
 
@@ -46,6 +51,29 @@ async def book(order: Event, session: AsyncSession) -> None:
 @app.handler(orders, group="reporting", effects="transaction", batch=Batch())
 async def report(batch: list[Event], session: AsyncSession) -> None:
     await session.execute(INSERT_EFFECT, [effect("batch", order.number, order.key) for order in batch])
+
+
+@app.handler(orders, group="billing", effects="transaction")
+async def bill(order: Event, connection: asyncpg.Connection) -> None:
+    await connection.execute(INSERT_EFFECT_ASYNCPG, *effect("asyncpg", order.number, order.key).values())
+    await anyio.sleep(WORK_SECONDS)
+
+    # After a restore of the database, the handler adds the message again. Its id lets the inbox skip the second copy.
+    await outbox.insert_async(connection, invoices, order, id=f"invoice-{order.number}", ignore_duplicate=True)
+
+
+@app.handler(invoices, group="archive", effects="transaction", batch=Batch())
+async def archive(batch: list[Event], connection: psycopg.AsyncConnection) -> None:
+    rows = [effect("psycopg-batch", invoice.number, invoice.key) for invoice in batch]
+    async with connection.cursor() as cursor:
+        await cursor.executemany(INSERT_EFFECT_PSYCOPG, rows)
+    await anyio.sleep(WORK_SECONDS)
+
+
+@app.handler(orders, group="shipping", effects="transaction")
+def ship(order: Event, connection: psycopg.Connection) -> None:
+    connection.execute(INSERT_EFFECT_PSYCOPG, effect("psycopg-sync", order.number, order.key))
+    time.sleep(WORK_SECONDS)
 
 
 @app.handler(orders, group="mail", effects="lease")

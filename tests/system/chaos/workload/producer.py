@@ -5,54 +5,36 @@ It adds no timeout of its own, so a call that hangs inside reliamq shows as a st
 
 import itertools
 import logging
-from datetime import timedelta
 
 import anyio
-from sqlalchemy import text
-from sqlalchemy.exc import SQLAlchemyError
 
-from reliamq import BrokerUnavailable, Rejected, Unconfirmed, outbox
-from tests.system.chaos.workload.application import Event, Reminder, app, clicks, orders, reminders
+from reliamq import BrokerUnavailable, Rejected, Unconfirmed
+from tests.system.chaos.workload.application import Event, Reminder, app, clicks, reminders
 from tests.system.chaos.workload.streams import KEYS, append_record, next_number
+from tests.system.chaos.workload.transactions import DATABASE_ERRORS, DELAY, TRANSACTIONS, Cancelled
 
 INTERVAL_SECONDS = 0.6
-DELAY = timedelta(seconds=3)
 ROLL_BACK_EVERY = 19
-
-# A commit with an unknown outcome may still be running. The lock keeps the next order of its key behind it.
-LOCK_KEY = text("SELECT pg_advisory_xact_lock(hashtext(:key))")
-INSERT_ORDER = text("INSERT INTO orders VALUES (:number, :key)")
 
 logger = logging.getLogger("producer")
 
 
-class Cancelled(Exception):
-    """Rolls an order back. Its messages must have no effect."""
-
-
-async def place_order(order, *, roll_back):
-    async with app.transaction() as session:
-        await session.execute(LOCK_KEY, {"key": order.key})
-        await session.execute(INSERT_ORDER, order.model_dump())
-        outbox.add(session, orders, order)
-        outbox.add(session, reminders, Reminder(stream="delayed-outbox", **order.model_dump()), delay=DELAY)
-
-        if roll_back:
-            await session.flush()
-            raise Cancelled
-
-
 async def place_orders():
+    transactions = itertools.cycle(TRANSACTIONS)
+    place_order = next(transactions)
+
     for count, key in enumerate(itertools.cycle(KEYS), start=1):
         order = Event(number=next_number(), key=key)
         try:
-            await place_order(order, roll_back=count % ROLL_BACK_EVERY == 0)
+            await place_order(order, count % ROLL_BACK_EVERY == 0)
         except Cancelled:
             append_record("produced", "rolled-back", order.number, key)
-        except (SQLAlchemyError, OSError) as error:
-            logger.warning("order %s failed: %.200r", order.number, error)
+        except DATABASE_ERRORS as error:
+            logger.warning("order %s failed in %s: %.200r", order.number, place_order.__name__, error)
         else:
             append_record("produced", "order", order.number, key)
+            # Only a commit moves on, so a driver that does not recover from a fault shows as a stall.
+            place_order = next(transactions)
 
         await anyio.sleep(INTERVAL_SECONDS)
 

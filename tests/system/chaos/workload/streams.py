@@ -40,6 +40,9 @@ class Stream:
 STREAMS = [
     Stream("transaction", "outbox"),
     Stream("batch", "outbox"),
+    Stream("asyncpg", "outbox"),
+    Stream("psycopg-batch", "outbox"),  # the messages that the asyncpg handler adds
+    Stream("psycopg-sync", "outbox"),
     Stream("lease", "outbox", transactional=False),
     Stream("delayed-outbox", "outbox", timed=True),
     Stream("direct", "direct"),
