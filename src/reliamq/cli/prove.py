@@ -20,7 +20,7 @@ from reliamq.cli.terminal import fail
 from reliamq.proving.bodies import copy_bodies
 from reliamq.proving.brokers import BrokerKiller
 from reliamq.proving.output import print_introduction, print_result, progress_reporter, result_json
-from reliamq.proving.plan import Plan, Rule
+from reliamq.proving.plan import ConnectionClass, Plan, Rule
 from reliamq.proving.processes import ProcessPool
 from reliamq.proving.proof import Result, prepare, run
 from reliamq.proving.report import write_report
@@ -91,6 +91,10 @@ def prove(
     broken: Annotated[
         Rule | None, typer.Option("--break", help="Break this rule on purpose, to show that the violation is detected.")
     ] = None,
+    connection: Annotated[
+        ConnectionClass | None,
+        typer.Option(help="Place and handle orders on this native connection instead of sessions; needs PostgreSQL."),
+    ] = None,
 ) -> None:
     """Start processes that place, relay and handle test orders, kill some of them, and account for every message.
 
@@ -129,6 +133,7 @@ def prove(
             deadline=deadline,
             broken=broken,
             bodies=bodies,
+            connection=connection,
         )
         brokers = BrokerKiller(kill_broker, every=kill_broker_every or DEFAULT_BROKER_KILL_INTERVAL, seed=seed)
         console = Console(stderr=as_json)

@@ -24,9 +24,10 @@ def print_introduction(plan: Plan, console: Console) -> None:
     """Print what the run will do, and when it ends."""
     count = sum(plan.processes.values())
     kills = f" One of them is killed (SIGKILL) every {plan.kill_every:g} s." if plan.kill_every else ""
+    driver = f" with {plan.connection}" if plan.connection else ""
     limit = f"for {plan.seconds:g} s" if plan.messages is None else f"until there are {plan.messages}"
     console.print(
-        f"{count} processes place orders, relay their messages and apply their effects.{kills}\n"
+        f"{count} processes place orders, relay their messages and apply their effects{driver}.{kills}\n"
         f"Orders are placed {limit}. Then every committed order must have been applied exactly once, in order.",
         highlight=False,
         soft_wrap=True,

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path
 
-__all__ = ["Plan", "Rule"]
+__all__ = ["ConnectionClass", "Plan", "Rule"]
 
 
 class Rule(StrEnum):
@@ -26,6 +26,14 @@ class Rule(StrEnum):
     def victim(self) -> str:
         """The role whose crash reveals the broken rule: `application`, `relay` or `worker`."""
         return {"commit-then-send": "application", "forget-confirm": "relay"}.get(self.value, "worker")
+
+
+class ConnectionClass(StrEnum):
+    """A class of native connections that a run can use instead of sessions."""
+
+    ASYNCPG = "asyncpg.Connection"
+    ASYNC_PSYCOPG = "psycopg.AsyncConnection"
+    PSYCOPG = "psycopg.Connection"
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +55,7 @@ class Plan:
             new effect.
         broken: The rule to break, if any.
         bodies: The validated copy of `--input`, with one JSON object per line, if any.
+        connection: The native connection on which orders are placed and applied, or None for sessions.
     """
 
     broker: str = field(repr=False)
@@ -62,6 +71,7 @@ class Plan:
     deadline: float
     broken: Rule | None = None
     bodies: Path | None = None
+    connection: ConnectionClass | None = None
 
     @property
     def ledger(self) -> Path:

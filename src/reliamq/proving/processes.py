@@ -191,7 +191,7 @@ def _execute(command: tuple[str, Child], processes: dict[int, BaseProcess], plan
     """Execute `start`, `kill` or `terminate` for a child, given the running processes by number."""
     action, child = command
     if action == "start":
-        preload(plan.broker, plan.database)
+        preload(plan.broker, plan.database, plan.connection)
         ledger = Ledger(plan.ledger, child.ledger)
         arguments = (child.role, child.index, plan, ledger, _log_path(plan, child))
         processes[child.number] = get_context("fork").Process(target=run_role, args=arguments, daemon=True)

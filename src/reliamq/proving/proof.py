@@ -18,9 +18,10 @@ import anyio
 from sqlalchemy import Connection, Engine, Table, select
 
 from reliamq.database import READING, open_engine, open_sync_engine
+from reliamq.database.native import NativePool
 from reliamq.proving.brokers import BrokerKiller
 from reliamq.proving.checker import Entry, Facts, Verdict, check
-from reliamq.proving.plan import Plan
+from reliamq.proving.plan import ConnectionClass, Plan
 from reliamq.proving.processes import Child, ProcessPool
 from reliamq.proving.scenario import GROUP, accounts, effects, make_app, orders, remove_unsent, reset_tables
 from reliamq.proving.traffic import Traffic
@@ -115,6 +116,9 @@ async def prepare(plan: Plan, brokers: BrokerKiller) -> None:
         raise ConfigurationError(f"--kill-broker: {masked(plan.broker)} is a file, not a server; pass --broker")
 
     async with open_engine(plan.database) as engine:
+        if plan.connection is not None:
+            await _check_driver(plan.connection, plan.database, engine.dialect.name)
+
         await app.create_tables()
         await remove_unsent(engine)
 
@@ -130,6 +134,17 @@ async def prepare(plan: Plan, brokers: BrokerKiller) -> None:
 
     async with app:  # opening the application checks the broker
         pass
+
+
+async def _check_driver(connection: ConnectionClass, database: str, dialect: str) -> None:
+    if dialect != "postgresql":
+        raise ConfigurationError(
+            f"--connection: {connection} needs PostgreSQL, but the database is {dialect}; "
+            "pass --database postgresql://…"
+        )
+
+    async with NativePool.open(database, connection.value, 1) as pool:  # reports a driver that is not installed
+        await pool.check_options()
 
 
 def run(plan: Plan, pool: ProcessPool, brokers: BrokerKiller, show: Callable[[Progress], None]) -> Result:

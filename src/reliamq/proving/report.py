@@ -63,6 +63,7 @@ def write_report(path: Path, plan: Plan, result: Result) -> None:
     settings = {
         "broker": masked(plan.broker),
         "database": masked(plan.database),
+        "connection": plan.connection or "SQLAlchemy session",
         "messages": plan.messages,
         "keys": plan.keys,
         "processes": ", ".join(f"{count} {role}s" for role, count in plan.processes.items()),

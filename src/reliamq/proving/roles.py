@@ -9,10 +9,11 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Iterator
-from contextlib import nullcontext
-from functools import cache
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, nullcontext
+from functools import cache, partial
 from pathlib import Path
+from typing import Any
 
 import anyio
 from sqlalchemy import Engine, func, select
@@ -23,13 +24,16 @@ from reliamq import outbox
 from reliamq.app import Reliamq
 from reliamq.backends import open_backend
 from reliamq.database import READING, open_engine, open_sync_engine
+from reliamq.database.native import NativePool
 from reliamq.proving.ledger import Ledger
-from reliamq.proving.plan import Plan, Rule
+from reliamq.proving.native import native_handler, place_natively
+from reliamq.proving.plan import ConnectionClass, Plan, Rule
 from reliamq.proving.scenario import (
     GROUP,
     RETRY,
     Order,
     PlannedOrder,
+    accounts,
     make_app,
     orders,
     orders_of,
@@ -47,13 +51,17 @@ MAX_UNSENT = 10
 
 
 @cache
-def preload(broker: str, database: str) -> None:
+def preload(broker: str, database: str, connection: ConnectionClass | None = None) -> None:
     """Preload the backend, the database drivers and the event loop's modules, so that forked children start quickly."""
 
     async def open_and_close() -> None:
         async with open_engine(database):
             open_backend(broker)
             configure_mappers()
+
+        if connection is not None:
+            async with NativePool.open(database, connection.value, 1):
+                pass
 
     # This opens no connection and leaves no event loop, so it is safe to fork afterwards
     with open_sync_engine(database):
@@ -117,26 +125,48 @@ async def _run_application(app: Reliamq, topic: Topic[Order], index: int, plan: 
 
     async with app if bypasses_outbox else nullcontext():  # the outbox needs no broker
         with open_sync_engine(plan.database) as engine:  # this blocks the event loop, on which nothing else runs
-            for planned in _remaining_orders(engine, index, plan):
-                with Session(engine) as session:
-                    placed = _place(session, topic, plan, planned)
-                if placed is None:
-                    ledger.write("rolled_back", [str(planned.order)])
-                    continue
+            async with _placing(engine, topic, plan) as place_order:
+                for planned in _remaining_orders(engine, index, plan):
+                    placed = await place_order(planned)
+                    if placed is None:
+                        ledger.write("rolled_back", [str(planned.order)])
+                        continue
 
-                ledger.write("committed", [placed[0]])
-                if bypasses_outbox:
-                    unsent.append(placed)
+                    ledger.write("committed", [placed[0]])
+                    if bypasses_outbox:
+                        unsent.append(placed)
                     if len(unsent) >= MAX_UNSENT:
                         await _publish_directly(topic, unsent)
 
         await _publish_directly(topic, unsent)
 
 
+@asynccontextmanager
+async def _placing(
+    engine: Engine, topic: Topic[Order], plan: Plan
+) -> AsyncIterator[Callable[[PlannedOrder], Awaitable[tuple[str, Order] | None]]]:
+    """Yield a function that places an order like `_place`, with a session or on the run's native connection."""
+
+    async def place_with_session(planned: PlannedOrder) -> tuple[str, Order] | None:
+        with Session(engine) as session:
+            return _place(session, topic, plan, planned)
+
+    if plan.connection is None:
+        yield place_with_session
+    else:
+        async with NativePool.open(plan.database, plan.connection.value, 1) as pool:
+            yield partial(place_natively, pool, topic, plan)
+
+
 def _remaining_orders(engine: Engine, index: int, plan: Plan) -> Iterator[PlannedOrder]:
     """Yield the orders that the application process `index` must still place."""
     applications = plan.processes["application"]
     is_own = orders.c.order % applications == index
+    if engine.dialect.name != "sqlite":
+        with engine.connect() as connection:
+            # The server may still be committing the last order of a killed process, which has locked an account
+            connection.execute(select(accounts.c.name).order_by(accounts.c.name).with_for_update())
+
     with engine.connect() as connection:
         # A killed predecessor with the same index may have placed some already
         last = connection.execution_options(**{READING: True}).scalar(select(func.max(orders.c.order)).where(is_own))
@@ -199,9 +229,15 @@ async def _run_worker(app: Reliamq, topic: Topic[Order], index: int, plan: Plan,
             app.handler(topic, group=GROUP, effects="repeatable", concurrency=8, retry=RETRY)(apply_without_inbox)
         else:
             handler = app.handler(topic, group=GROUP, effects="transaction", concurrency=8, retry=RETRY)
-            # Odd workers use an async handler and even workers a threaded one, so that a run covers both
-            handler(_apply_async if index % 2 else record_effect)
+            handler(_transactional_handler(index, plan))
         await app.run_worker(stop)
+
+
+def _transactional_handler(index: int, plan: Plan) -> Callable[..., Any]:
+    if plan.connection is not None:
+        return native_handler(plan.connection)
+    # Odd workers use an async handler and even workers a threaded one, so that a run covers both
+    return _apply_async if index % 2 else record_effect
 
 
 async def _apply_async(order: Order, session: AsyncSession, delivery: Delivery) -> None:

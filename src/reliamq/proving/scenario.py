@@ -70,6 +70,15 @@ class PlannedOrder(NamedTuple):
         """True if the order's transaction is rolled back on purpose."""
         return self.order % ROLLED_BACK_EVERY == ROLLED_BACK_EVERY - 1
 
+    @property
+    def amount(self) -> int:
+        """The amount by which the order changes the account's balance."""
+        return self.order % 97 + 1
+
+    def numbered(self, number: int) -> Order:
+        """Return the message about the order, given its sequence number within its account."""
+        return Order(order=self.order, account=self.account, amount=self.amount, number=number, body=self.body)
+
 
 tables = sa.MetaData()
 orders = sa.Table(
@@ -189,9 +198,9 @@ def place(session: Session, message_id: str, planned: PlannedOrder) -> Order:
     connection.execute(INCREMENT_NUMBER, {"account": account})
     number = connection.scalars(READ_NUMBER, {"account": account}).one()
 
-    row = {"order": planned.order, "account": account, "number": number, "amount": planned.order % 97 + 1}
+    row = {"order": planned.order, "account": account, "number": number, "amount": planned.amount}
     connection.execute(INSERT_ORDER, {**row, "message_id": message_id})
-    return Order(**row, body=planned.body)
+    return planned.numbered(number)
 
 
 def record_effect(session: Session, order: Order, delivery: Delivery) -> None:

@@ -163,6 +163,7 @@ def test_an_id_or_a_name_that_is_not_there_is_named(run: Run, folder: Path, argu
         (["prove", "--broker", "carrier-pigeon://loft"], "no backend serves 'carrier-pigeon://'"),
         (["prove", "--input", "nosuch.ndjson"], "nosuch.ndjson"),
         (["prove", "--database", "not a url"], "not a SQLAlchemy URL"),
+        (["prove", "--connection", "asyncpg.Connection"], "needs PostgreSQL, but the database is sqlite"),
         (["prove", "--messages", "-1"], "--messages"),
         (["prove", "--messages", "5", "--input", "x"], "--messages and --input"),
         (["prove", "--broker", "foo"], "setting 'broker' in code is not a URL"),

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -14,12 +16,16 @@ from sqlalchemy.orm import Session
 from reliamq import outbox
 from reliamq.database import open_engine, open_sync_engine
 from reliamq.outbox import OutboxMessage
+from reliamq.proving.plan import Plan
+from reliamq.proving.roles import _remaining_orders
 from reliamq.proving.scenario import (
     Order,
+    PlannedOrder,
     accounts,
     effects,
     order_topic,
     orders,
+    place,
     record_effect,
     remove_unsent,
     tables,
@@ -59,6 +65,30 @@ def test_places_of_effects_are_in_the_order_of_their_commits(postgresql_url: str
 
         with Session(engine) as session:
             assert list(session.scalars(select(effects.c.number).order_by(effects.c.place))) == committed
+
+
+def test_a_restarted_application_does_not_repeat_an_order_whose_commit_is_still_running(
+    postgresql_url: str, tmp_path: Path
+) -> None:
+    plan = Plan("", postgresql_url, tmp_path, "prove-1", 2, 1, {"application": 1}, 1, 1, 0, 60)
+    blocked = text("SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'")
+
+    with open_sync_engine(postgresql_url) as engine, ThreadPoolExecutor(1) as threads:
+        tables.create_all(engine)
+        with engine.begin() as connection:
+            connection.execute(insert(accounts).values(name="account-0"))
+
+        def is_blocked() -> bool:
+            with engine.connect() as connection:
+                return connection.scalar(blocked) is not None
+
+        with Session(engine) as predecessor, predecessor.begin():
+            place(predecessor, "m0", PlannedOrder(0, "account-0", None))
+            remaining = threads.submit(lambda: [planned.order for planned in _remaining_orders(engine, 0, plan)])
+            while not remaining.done() and not is_blocked():
+                time.sleep(0.01)
+
+        assert remaining.result() == [1]
 
 
 @pytest.mark.anyio
