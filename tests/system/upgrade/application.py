@@ -7,7 +7,7 @@ test can account for every order by account and number.
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from datetime import timedelta
 from pathlib import Path
@@ -22,7 +22,7 @@ from reliamq import Backoff, DeadLetter, Delivery, FencingToken, Reliamq, RetryA
 from reliamq.topics import Topic
 from tests.system.upgrade.released import TODAY
 
-__all__ = ["GROUPS", "LATE", "SHARED", "VERSION", "Order", "Shop", "accounts", "effects", "tables"]
+__all__ = ["GROUPS", "LATE", "SHARED", "VERSION", "Order", "Shop", "accounts", "effect_of", "effects", "tables"]
 
 GROUPS = ("books", "mail", "archive")
 """Their effects are in the database, elsewhere, and in the database."""
@@ -53,6 +53,7 @@ effects = Table(
     Column("attempt", Integer, nullable=False),
     Column("version", String(20), nullable=False),
     Column("process", Integer, nullable=False),
+    Column("connection", String(30), comment="The class of the handler's native connection, if it has one"),
 )
 
 
@@ -80,20 +81,25 @@ class Shop:
     def handle(self, topic: Topic[Order]) -> None:
         """Register a handler for each group, which writes down its effect."""
 
-        async def book(order: Order, session: AsyncSession, delivery: Delivery) -> None:
-            self._fail_as_told(order, delivery)
-            await session.execute(insert(effects).values(_effect(order, delivery)))
-
         async def mail(order: Order, token: FencingToken, delivery: Delivery) -> None:
             self._fail_as_told(order, delivery)
             async with self._engine.begin() as elsewhere:
-                await elsewhere.execute(insert(effects).values(_effect(order, delivery)))
+                await elsewhere.execute(insert(effects).values(effect_of(order, delivery)))
 
         for group in self.groups:
             if group == "mail":
                 self.app.handler(topic, group=group, effects="lease", retry=PATIENT)(mail)
             else:
-                self.app.handler(topic, group=group, effects="transaction", retry=PATIENT)(book)
+                self.app.handler(topic, group=group, effects="transaction", retry=PATIENT)(self._bookkeeper())
+
+    def _bookkeeper(self) -> Callable[..., object]:
+        """Return the handler of the transactional groups."""
+
+        async def book(order: Order, session: AsyncSession, delivery: Delivery) -> None:
+            self._fail_as_told(order, delivery)
+            await session.execute(insert(effects).values(effect_of(order, delivery)))
+
+        return book
 
     def _fail_as_told(self, order: Order, delivery: Delivery) -> None:
         if order.fails_in != self.process:
@@ -147,7 +153,8 @@ async def _next(connection: AsyncConnection, account: str) -> int:
     return (await connection.execute(last)).scalar_one()
 
 
-def _effect(order: Order, delivery: Delivery) -> dict[str, object]:
+def effect_of(order: Order, delivery: Delivery) -> dict[str, object]:
+    """Return the row that records an order's effect in this process."""
     return {
         "for_group": delivery.group,
         "account": order.account,

@@ -36,6 +36,7 @@ class Effect:
     attempt: int
     version: str
     process: int
+    connection: str | None
 
 
 class Running:
@@ -77,9 +78,11 @@ class Surroundings:
     """A broker, a database and a folder that processes of both versions share.
 
     late_seconds: how long a retry waits that gives way to others.
+    connection: the class of native connections that today's processes use instead of sessions, if any.
     """
 
     late_seconds = 4.0
+    connection = ""
 
     def __init__(self, folder: Path, broker: str, database: str, leases: str | None) -> None:
         self.folder, self.database = folder, database
@@ -115,6 +118,7 @@ class Surroundings:
                     **self._settings,
                     "RELIAMQ_SOURCE": f"service {name}",  # messages come from other services, too
                     "UPGRADE_LATE": str(self.late_seconds),
+                    "UPGRADE_CONNECTION": self.connection if version == "today" else "",
                 },
                 stdout=log,
                 stderr=log,

@@ -111,11 +111,21 @@ def leave_early() -> None:
         vars(import_module(f"reliamq_{backend}.consuming.subscription"))["LONG"] = timedelta(seconds=1)
 
 
+def shop_class() -> type[Shop]:
+    """Return the application with native connections if the environment asks for it. No release can import that."""
+    if not os.environ["UPGRADE_CONNECTION"]:
+        return Shop
+
+    from tests.system.upgrade.native import NativeShop
+
+    return NativeShop
+
+
 async def main(topic: str, process: str, role: str, before: str = "") -> None:
     """The surroundings are in the environment."""
     is_first = role == "leaves" and not before  # it declares a group whose first worker comes later
     async with open_engine(os.environ["RELIAMQ_DATABASE"]) as engine:
-        shop = Shop(topic, engine, process, GROUPS[:2] if is_first else GROUPS)
+        shop = shop_class()(topic, engine, process, GROUPS[:2] if is_first else GROUPS)
         if before:
             shop.handle(shop.topic(f"{topic}-to-{before}"))
         returns = shop.topic(f"{topic}-to-{process}", groups=()) if role == "leaves" else None

@@ -22,6 +22,10 @@ GAVE_WAY = ("late", "dead")
 def test_each_version_finishes_what_the_other_has_stored_and_both_share_the_work(
     surroundings: Surroundings, release: str, direction: str
 ) -> None:
+    take_turns(surroundings, release, direction)
+
+
+def take_turns(surroundings: Surroundings, release: str, direction: str) -> None:
     """The second takes over from the first, the first takes over again, and then the second joins it."""
     one, other = (release, "today") if direction == "upgrade" else ("today", release)
     surroundings.late_seconds = 4 if direction == "upgrade" else 31
