@@ -23,6 +23,13 @@ from configurations import Configuration
 
 Production = type("Production", (Configuration,), {k: v for k, v in vars(trial_settings).items() if k.isupper()})
 """
+NATIVE_HANDLER = """
+import psycopg
+
+@app.handler(orders, group="native", effects="transaction")
+def bill_natively(order: OrderPlaced, connection: psycopg.Connection) -> None:
+    pass
+"""
 LOGGING = {
     "version": 1,
     "handlers": {"console": {"class": "logging.StreamHandler"}},
@@ -99,6 +106,15 @@ def test_logging_that_disables_existing_loggers_does_not_silence_the_worker(proj
     with project.running("reliamq", "run") as run:
         eventually(lambda: "consuming from" in run.log.read_text() and run.workers(), seconds=45)
         assert run.stop() == 0
+
+
+def test_a_handler_with_a_native_connection_is_refused(project: Project) -> None:
+    with (project.folder / "shop" / "handlers.py").open("a") as handlers:
+        handlers.write(NATIVE_HANDLER)
+
+    output = project.manage("check", code=1)
+
+    assert "bill_natively: parameter 'connection' is a native connection, but" in output
 
 
 def test_the_outbox_needs_no_broker(project: Project) -> None:
