@@ -94,13 +94,14 @@ reference: $(VENV)/.installed-dev
 docs: $(VENV)/.installed-dev
 	NO_MKDOCS_2_WARNING=1 $(BIN)/python -m mkdocs build --strict --site-dir build/site
 
-# Beside bare clients and peers, which have an environment of their own; writes docs/about/performance.md.  The servers are
-# started anew, because what tests leave there slows them down.  It takes half an hour, most of it for the million.
-# Some parts alone: make bench PARTS="kafka redis"
+# Compares reliamq with hand-written code, bare clients and peers, in an environment that has the peers. It takes less than
+# 20 minutes, and writes docs/about/performance.md and the README's figures. Running clusters are stopped first: each
+# starts empty, and runs only for its own parts.
+# Selected parts, without changing the page: make bench PARTS="job kafka". All options: make bench PARTS=--help
 BENCH := build/bench
 bench: $(VENV)/.installed-dev $(BENCH)/.installed
 	$(BIN)/python -m tests.support.servers stop
-	$(BIN)/python -m tests.support.servers run $(BENCH)/bin/python -m benchmarks $(PARTS)
+	$(BENCH)/bin/python -m benchmarks $(PARTS)
 
 # Today's tree beside the last release, in two minutes.  Before and after a change to a hot path.
 # Beside another commit: make bench-short BASE=COMMIT

@@ -91,6 +91,7 @@ nav:
           - operations/deployment.md
           - operations/kubernetes.md
           - operations/databases.md
+          - operations/tuning.md
           - operations/personal-data.md
       - Observe:
           - operations/consumer-lag.md

@@ -15,9 +15,9 @@ from functools import partial
 from typing import Self
 
 from benchmarks.broker import BATCH, Broker, gathering
-from benchmarks.contest import main, measure_on
 from benchmarks.measuring import Send
 from benchmarks.orders import Order, order
+from benchmarks.throughput import main, measure_on
 from reliamq.spi import Message, cloudevent_attributes
 
 __all__ = ["BROKER", "Order", "measure", "order"]

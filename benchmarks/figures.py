@@ -12,14 +12,14 @@ from benchmarks.measuring import Reading
 
 OURS = "reliamq"
 CPU = ", µs of CPU"
-PATIENCE_SECONDS = 40.0
+PEER_TIMEOUT_SECONDS = 40.0
 """A peer that takes longer for one turn counts as stuck."""
 
 
 class Figures(dict[str, list[float]]):
     """The values by their labels.  A contestant's rate has the label ``WORK: CONTESTANT``.
 
-    absent: why a peer has no figures, by its name.  versions: those of the servers, by their names.
+    absent: why a contestant has no figures, by its name.  versions: those of the servers, by their names.
     """
 
     def __init__(
@@ -43,7 +43,7 @@ class Figures(dict[str, list[float]]):
     async def of_peer(self, peer: str) -> AsyncIterator[None]:
         """If the ``with`` block fails or is stuck, keep the cause in the place of the peer's figures, and go on."""
         try:
-            async with asyncio.timeout(PATIENCE_SECONDS):
+            async with asyncio.timeout(PEER_TIMEOUT_SECONDS):
                 yield
         except Exception as error:
             self.absent[peer] = cause_of(error)
@@ -79,7 +79,7 @@ class Figures(dict[str, list[float]]):
         return f"{line}   reliamq is {spread(ratios)} of it" if ratios else line
 
 
-def cause_of(error: BaseException, seconds: float = PATIENCE_SECONDS) -> str:
+def cause_of(error: BaseException, seconds: float = PEER_TIMEOUT_SECONDS) -> str:
     """Return one line that says why a peer did not run.  seconds: how long it was given."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]

@@ -20,9 +20,9 @@ from tests.support.servers.installing import kafka_jars
 from tests.support.servers.kafka import KafkaCluster
 
 from benchmarks.broker import BATCH, Broker
-from benchmarks.contest import main, measure_on
 from benchmarks.measuring import Send
 from benchmarks.orders import TEXT
+from benchmarks.throughput import main, measure_on
 from reliamq.spi import Message
 from reliamq_kafka.wire.partition_queue import MAX_BATCH_BYTES
 from reliamq_kafka.wire.records import headers_of

@@ -2,9 +2,8 @@
 
 A new process publishes and consumes 10,000 messages five times, and then builds up a backlog on another topic. It then
 repeats these steps three times: publish the last 100,000 of the million, publish and consume 10,000 on the first topic,
-and consume the first 100,000 of the million. Memory is the peak RSS after the first five rounds, and at the end. The
-run takes a quarter of an hour. Memory grows only in bounded buffers, such as SQLite's cache and the prefetched records
-of each partition.
+and consume the first 100,000 of the million. Memory is the peak RSS after the first five rounds, and at the end.
+Memory grows only in bounded buffers, such as SQLite's cache and the prefetched records of each partition.
 
 ``python -m benchmarks.million BROKER`` measures one broker, and consumes the whole million before it takes the memory.
 """

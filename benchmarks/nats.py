@@ -18,8 +18,8 @@ from nats.js.api import AckPolicy, ConsumerConfig
 from tests.support.servers.nats import NatsCluster
 
 from benchmarks.broker import BATCH, Broker
-from benchmarks.contest import main, measure_on
 from benchmarks.measuring import Send
+from benchmarks.throughput import main, measure_on
 from reliamq.logkit import Record
 from reliamq.spi import Message, cloudevent_attributes
 from reliamq_nats.records import encode_headers

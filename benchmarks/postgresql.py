@@ -17,8 +17,8 @@ from tests.support.servers.cluster import free_ports
 from tests.support.servers.postgresql import PORTS, run_postgresql
 
 from benchmarks.broker import BATCH, Broker, gathering
-from benchmarks.contest import main, measure_on
 from benchmarks.measuring import Send
+from benchmarks.throughput import main, measure_on
 from reliamq.spi import Message, cloudevent_attributes
 
 TABLES = """CREATE TABLE "{0}" (seq bigserial PRIMARY KEY, key bytea, attributes text, body bytea);

@@ -19,9 +19,9 @@ from aio_pika.abc import AbstractChannel, AbstractIncomingMessage
 from tests.support.servers.rabbitmq import RabbitmqCluster
 
 from benchmarks.broker import BATCH, Broker
-from benchmarks.contest import main, measure_on
 from benchmarks.figures import OURS
 from benchmarks.measuring import Send
+from benchmarks.throughput import main, measure_on
 from reliamq.spi import Message, cloudevent_attributes
 
 POLICY, LEADERS = "leaders-of-the-benchmark", '{"queue-leader-locator": "client-local"}'

@@ -17,8 +17,8 @@ from redis.asyncio import Redis as Client
 from tests.support.servers.redis import RedisServers, ValkeyServers
 
 from benchmarks.broker import BATCH, BarePublishing, Broker, gathering
-from benchmarks.contest import main, measure_on
 from benchmarks.measuring import CALLERS, Send
+from benchmarks.throughput import main, measure_on
 from reliamq.spi import Message
 from reliamq_redis.wire.records import DATA, fields_of
 

@@ -14,18 +14,18 @@ from tests.system.upgrade.released import LATEST_RELEASE, environment
 
 from benchmarks.broker import running
 from benchmarks.figures import CPU, spread
-from benchmarks.ways import WORKS, Way, compare
+from benchmarks.variants import WORKS, Variant, compare
 
 MESSAGES, SECONDS = {"embedded": 10_000, "kafka": 20_000, "rabbitmq": 8_000, "redis": 15_000}, 22.0
 """For a turn on each broker that the release has; and for all turns on one."""
 
 
 def show(name: str, base: str, quick: bool) -> None:
-    ways = {version: Way(environment=environment(version)) for version in ("today", base)}
+    variants = {version: Variant(environment=environment(version)) for version in ("today", base)}
     with running(name) as broker:
-        figures = asyncio.run(compare(broker, ways, *((2_000, 0) if quick else (MESSAGES[name], SECONDS))))
+        figures = asyncio.run(compare(broker, variants, *((2_000, 0) if quick else (MESSAGES[name], SECONDS))))
     for work in (f"{one} on {broker.title}" for one in WORKS):
-        today, released = (f"{work}: {version}" for version in ways)
+        today, released = (f"{work}: {version}" for version in variants)
         by_rate, by_cpu = figures.ratios(today, released), figures.ratios(released + CPU, today + CPU)
         print(f"{work:22} {spread(figures[today]):28} {spread(by_rate):20} {spread(by_cpu)}", flush=True)
 

@@ -1,4 +1,4 @@
-"""What uvloop, metrics and traces change, on the embedded broker and on Redis.
+"""What uvloop, metrics and traces change, on Redis.
 
 uvloop, ``--metrics`` and traces sampled at 1% each run in a separate process, alternating with a process that uses none
 of them. The handler does nothing, so the effect on a real application is smaller.
@@ -14,9 +14,10 @@ from importlib.util import find_spec
 
 from benchmarks.broker import running
 from benchmarks.figures import Figures
-from benchmarks.ways import Way, compare
+from benchmarks.variants import Variant, compare
 
-BROKERS, MESSAGES, SECONDS = ("embedded", "redis"), 8_000, 12.0
+MESSAGES = 8_000
+SECONDS = 20.0
 PLAIN = "nothing"
 SWITCHES = {"uvloop": "uvloop", "metrics": "prometheus_client", "traces": "opentelemetry.sdk"}
 """The functions below, each with the module that it needs."""
@@ -53,10 +54,11 @@ def measure(quick: bool = False) -> Figures:
     figures = Figures(
         absent={name: "it is not installed" for name, needs in SWITCHES.items() if not _is_installed(needs)}
     )
-    ways = {PLAIN: Way()} | {one: Way(f"benchmarks.switches:{one}") for one in SWITCHES if one not in figures.absent}
-    for name in BROKERS:
-        with running(name) as broker:
-            figures |= asyncio.run(compare(broker, ways, *((2_000, 0) if quick else (MESSAGES, SECONDS))))
+    variants = {PLAIN: Variant()} | {
+        name: Variant(f"benchmarks.switches:{name}") for name in SWITCHES if name not in figures.absent
+    }
+    with running("redis") as broker:
+        figures |= asyncio.run(compare(broker, variants, *((2_000, 0) if quick else (MESSAGES, SECONDS))))
     return figures
 
 

@@ -1,1 +1,1 @@
-"""The benchmarks judge their results correctly, and write a page that belongs in the manual."""
+"""The benchmarks check the effects of the main job, and write a page that reports their results faithfully."""

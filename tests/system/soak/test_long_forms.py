@@ -46,7 +46,7 @@ def test_a_broken_rule_is_caught_whatever_the_seed(rule: str, counter: str, seed
 
 
 def test_a_backlog_of_a_million_costs_no_memory(record_property: Note) -> None:
-    """Its rates are not judged: they are a benchmark's business, `make bench`."""
+    """Its rates are not judged: `python -m benchmarks.million` reports them."""
     judge_backlog("embedded", record_property)
 
 

@@ -1,6 +1,6 @@
-"""reliamq beside itself: the same work in processes that differ in one thing, such as the version or the event loop.
+"""Compares variants of reliamq: processes that differ in one thing, such as the version or the event loop.
 
-The processes stay up and take turns, so that whatever else the machine does meets them alike.  In a turn a process
+The processes stay up and take turns, so that other load on the machine affects them equally. In a turn, a process
 publishes some orders to its own topic, and consumes them.
 """
 
@@ -26,25 +26,30 @@ WORKS = ("publish", "consume")
 
 
 @dataclass(frozen=True)
-class Way:
-    """switch: ``MODULE:NAME`` of a function that the process calls first; it may return a factory of event loops."""
+class Variant:
+    """How a process differs from the others.
+
+    Attributes:
+        switch: `MODULE:NAME` of a function that the process calls first. It may return an event loop factory.
+        environment: The environment variables of the process.
+    """
 
     switch: str = ""
     environment: Mapping[str, str] = field(default_factory=lambda: os.environ)
 
 
-async def compare(broker: Broker, ways: Mapping[str, Way], messages: int, seconds: float) -> Figures:
-    """Return the figures of each way, with labels such as ``publish on Redis: WAY``."""
+async def compare(broker: Broker, variants: Mapping[str, Variant], messages: int, seconds: float) -> Figures:
+    """Return the figures of each variant, with labels such as ``publish on Redis: VARIANT``."""
     figures = Figures()
     async with broker.fresh_name() as prefix, AsyncExitStack() as stack:
         processes = {
-            name: await stack.enter_async_context(_running(way, broker.url, f"{prefix}-{index}", str(messages)))
-            for index, (name, way) in enumerate(ways.items())
+            name: await stack.enter_async_context(_running(variant, broker.url, f"{prefix}-{index}", str(messages)))
+            for index, (name, variant) in enumerate(variants.items())
         }
         for name, process in processes.items():
             await _answer(name, process)
         for number in rounds(seconds):
-            for name in in_turn(list(ways), number):
+            for name in in_turn(list(variants), number):
                 processes[name].stdin.write(b"\n")
                 for work, reading in zip(WORKS, await _answer(name, processes[name]), strict=True):
                     figures.note(f"{work} on {broker.title}", name, reading)
@@ -52,9 +57,9 @@ async def compare(broker: Broker, ways: Mapping[str, Way], messages: int, second
 
 
 @asynccontextmanager
-async def _running(way: Way, *arguments: str) -> AsyncIterator[asyncio.subprocess.Process]:
-    command, pipe = (sys.executable, "-m", "benchmarks.ways", way.switch, *arguments), asyncio.subprocess.PIPE
-    environment = {**way.environment, "PYTHONHASHSEED": "0"}
+async def _running(variant: Variant, *arguments: str) -> AsyncIterator[asyncio.subprocess.Process]:
+    command, pipe = (sys.executable, "-m", "benchmarks.variants", variant.switch, *arguments), asyncio.subprocess.PIPE
+    environment = {**variant.environment, "PYTHONHASHSEED": "0"}
     process = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe, env=environment)
     try:
         yield process
@@ -72,13 +77,13 @@ async def _answer(name: str, process: asyncio.subprocess.Process) -> list[Readin
 
 async def take_turns(url: str, topic: str, messages: int) -> None:
     """Take a short turn to warm up, and then a turn for each line of input.  Print a line for each turn."""
-    _tell(await ours.round_trip(url, topic, WARMING))
+    _report(await ours.round_trip(url, topic, WARMING))
     gc.freeze()  # as ``reliamq run`` does
     while await asyncio.to_thread(sys.stdin.readline):
-        _tell(await ours.round_trip(url, topic, messages))
+        _report(await ours.round_trip(url, topic, messages))
 
 
-def _tell(readings: Sequence[Reading]) -> None:
+def _report(readings: Sequence[Reading]) -> None:
     print(json.dumps([astuple(reading) for reading in readings]), flush=True)
 
 

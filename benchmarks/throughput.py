@@ -1,4 +1,4 @@
-"""Publishing and consuming on one broker: reliamq beside the bare client and FastStream.
+"""Raw throughput of one broker: reliamq beside the bare client and FastStream.
 
 Each round has fresh topics.  The publishers take short turns, and then each consumer reads what its publisher wrote.
 A shared machine changes its speed from second to second, so only ratios within a round count.
@@ -27,19 +27,29 @@ if TYPE_CHECKING:
 
 PEER = "FastStream"
 WITH_PEER = ("Kafka", "RabbitMQ", "Redis", "Valkey", "NATS")
-FEWEST = 4_000
-"""Fewer messages are handled in a few batches, and say nothing."""
+MIN_MESSAGES = 4_000
+"""Fewer messages are handled in a few batches, so their rate is meaningless."""
 
 
-class Contest:
-    """All contestants on one broker.  messages: how many each of them publishes and consumes in a round."""
+class Comparison:
+    """Measures all contestants on one broker.
 
-    def __init__(self, broker: Broker, messages: int) -> None:
-        self._broker, self._messages, self._figures = broker, messages, Figures()
+    Args:
+        broker: The running broker.
+        messages: The number of messages that each contestant publishes and consumes in a round.
+        detailed: Also measure large messages, and a bare consumer that validates the model.
+    """
+
+    def __init__(self, broker: Broker, messages: int, *, detailed: bool) -> None:
+        self._broker = broker
+        self._messages = messages
+        self._detailed = detailed
+        self._figures = Figures()
         self._peer: FastStream | None = None
         self._ready = {
             work: messages_of(range(messages if work == "publish" else min(TURN, messages)), text)
             for work, text in broker.texts.items()
+            if detailed or work == "publish"
         }
 
     async def run(self, seconds: float) -> Figures:
@@ -50,7 +60,7 @@ class Contest:
                 from benchmarks.peers.faststream import faststream_on
 
                 self._peer = faststream_on(self._broker)
-        gc.freeze()  # as ``reliamq run`` does; else the ready-made messages would slow everybody down
+        gc.freeze()  # as ``reliamq run`` does; otherwise every collection would scan the prebuilt messages
         for number in rounds(seconds):
             async with self._broker.fresh_name() as prefix:
                 await self._round(prefix, number)
@@ -75,7 +85,9 @@ class Contest:
         return topics
 
     async def _publish(self, work: str, topics: Mapping[str, str], number: int, stack: AsyncExitStack) -> None:
-        ready, text, sends = self._ready[work], self._broker.texts[work], dict[str, Send]()
+        ready = self._ready[work]
+        text = self._broker.texts[work]
+        sends: dict[str, Send] = {}
         for name, url in self._broker.our_urls().items():
             sends[name] = await stack.enter_async_context(ours.publishing(url, topics[name], text))
         for name, publishing in self._broker.bare_publishers().items():
@@ -89,11 +101,13 @@ class Contest:
             self._figures.note(work, name, reading)
 
     def _consumers(self, topics: Mapping[str, str]) -> Mapping[str, Callable[[], Awaitable[Reading]]]:
-        urls, bare = self._broker.our_urls(), topics["bare"]
+        urls = self._broker.our_urls()
+        bare = topics["bare"]
+        validating = {"bare, validating": partial(self._bare_consume, bare, validates=True)}
         return {
             **{name: partial(ours.consume, url, topics[name], self._messages) for name, url in urls.items()},
             "bare": partial(self._bare_consume, bare, validates=False),
-            "bare, validating": partial(self._bare_consume, bare, validates=True),
+            **(validating if self._detailed else {}),
             **(self._peer.consumers(topics[PEER], self._messages) if self._peer else {}),
         }
 
@@ -116,13 +130,14 @@ class Contest:
 
 
 def measure_on(kind: type[Broker], quick: bool = False) -> Figures:
-    """Hold the contest on a kind of broker.  quick: one round of few messages."""
+    """Measure a broker for the performance page. A quick run has one round of few messages."""
     with kind.running() as broker:
-        return asyncio.run(Contest(broker, FEWEST if quick else kind.messages).run(0 if quick else kind.seconds))
+        comparison = Comparison(broker, MIN_MESSAGES if quick else kind.messages, detailed=False)
+        return asyncio.run(comparison.run(0 if quick else kind.seconds))
 
 
 def main(kind: type[Broker], **others: type[Broker]) -> None:
-    """Hold three rounds, and print their figures.  others: kinds of broker that a flag of that name chooses."""
+    """Run three detailed rounds, and print their figures. Each keyword adds a flag that selects another broker."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("messages", nargs="?", type=int, default=kind.messages, help="for each contestant and round")
     for flag, other in others.items():
@@ -130,4 +145,4 @@ def main(kind: type[Broker], **others: type[Broker]) -> None:
     given = parser.parse_args(namespace=argparse.Namespace(kind=kind))
     logging.disable()
     with given.kind.running() as broker:
-        asyncio.run(Contest(broker, max(FEWEST, given.messages)).run(seconds=1)).show()
+        asyncio.run(Comparison(broker, max(MIN_MESSAGES, given.messages), detailed=True).run(seconds=1)).show()

@@ -1,0 +1,30 @@
+"""Formats the generated parts of the documentation."""
+
+from __future__ import annotations
+
+import statistics
+import textwrap
+from collections.abc import Iterable, Sequence
+
+from benchmarks.figures import rounded
+
+COLUMNS = 100
+
+
+def paragraph(text: str, indent: str = "") -> str:
+    line = " ".join(filter(None, text.replace("\n", " ").split(" ")))  # a no-break space is not a separator
+    lines = textwrap.fill(line, COLUMNS, subsequent_indent=indent, break_on_hyphens=False, break_long_words=False)
+    return lines.replace("\N{NO-BREAK SPACE}", " ")
+
+
+def bullets(*items: str) -> str:
+    return "\n".join(paragraph(f"- {item}", indent="  ") for item in items)
+
+
+def table(head: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+    return "\n".join(f"| {' | '.join(row)} |" for row in (head, ["---"] * len(head), *rows))
+
+
+def median(values: Sequence[float] | None) -> str:
+    """Return the rounded median, or a dash if nothing was measured."""
+    return rounded(statistics.median(values)) if values else "–"
