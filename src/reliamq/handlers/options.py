@@ -7,12 +7,13 @@ from datetime import timedelta
 
 from reliamq.spi.arguments import check_time, check_whole_number, need
 
-__all__ = ["Batch", "CircuitBreaker", "Outage", "Rate", "RateLimit"]
+__all__ = ["Batch", "CircuitBreaker", "Outage", "Rate", "RateLimit", "waits_when_idle"]
 
 MAX_BATCH_WAIT = timedelta(minutes=1)
 MAX_BREAKER_PAUSE = timedelta(days=1)
 MAX_RATE_PERIOD = timedelta(days=1)
 MAX_RATE_CALLS = 10**9
+DEFAULT_BATCH_WAIT = timedelta(milliseconds=100)
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,19 +23,25 @@ class Batch:
     Attributes:
         size: The maximum number of messages in a batch. A worker never holds more than `worker.prefetch` messages
             across all batches, and logs a warning at startup if that is less than `size`.
-        within: How long the first message waits for others. At most one minute.
+        within: How long the first message waits for others. At most one minute. Unless you pass a value, a batch
+            waits only while its consumer is busy with other messages, so an idle worker adds no delay.
 
     Raises:
         ConfigurationError: A field is invalid.
     """
 
     size: int = 100
-    within: timedelta = timedelta(milliseconds=100)
+    within: timedelta = DEFAULT_BATCH_WAIT
 
     def __post_init__(self) -> None:
         check_whole_number("Batch: size", self.size, least=1)
         check_time("Batch: within", self.within, may_be_zero=True)
         need(self.within <= MAX_BATCH_WAIT, "Batch: within", "a minute at most", self.within)
+
+
+def waits_when_idle(batch: Batch) -> bool:
+    """Return whether the user has passed `within`, which asks for larger batches at the cost of latency."""
+    return batch.within is not DEFAULT_BATCH_WAIT
 
 
 @dataclass(frozen=True, slots=True)

@@ -81,6 +81,54 @@ async def test_a_batch_waits_for_messages_that_come_later_and_a_stop_releases_it
     assert calls == [[1, 2, 3], [4, 5, 6]]
 
 
+async def test_by_default_a_batch_waits_only_while_another_is_running(
+    app: Reliamq, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    endless = timedelta(minutes=1)  # longer than `eventually` waits, so that no result depends on the timer
+    monkeypatch.setattr("reliamq.handlers.options.DEFAULT_BATCH_WAIT", endless)
+    orders = app.topic("orders", Order)
+    calls: list[list[int]] = []
+    may_return = anyio.Event()
+
+    @app.handler(orders, group="g", effects="repeatable", batch=Batch(3, endless))
+    async def take(some: list[Order]) -> None:
+        calls.append(sorted(numbers(some)))
+        if numbers(some) == [0]:
+            await may_return.wait()
+
+    async with working(app):
+        await orders.publish(Order(number=0))
+        await eventually(lambda: calls == [[0]])
+
+        for number in range(1, 5):
+            await orders.publish(Order(number=number))
+        await eventually(lambda: len(calls) == 2)
+
+        may_return.set()
+        await eventually(lambda: len(calls) == 3)
+
+    assert calls == [[0], [1, 2, 3], [4]]
+
+
+async def test_a_slow_batch_delays_the_next_one_only_briefly(app: Reliamq) -> None:
+    orders = app.topic("orders", Order)
+    started: list[int] = []
+    may_return = anyio.Event()
+
+    @app.handler(orders, group="g", effects="repeatable")
+    async def take(some: list[Order]) -> None:
+        started.extend(numbers(some))
+        await may_return.wait()
+
+    async with working(app):
+        for number in range(2):
+            await orders.publish(Order(number=number))
+            await eventually(lambda number=number: number in started)
+        may_return.set()
+
+    assert started == [0, 1]
+
+
 @pytest.mark.parametrize("kind", ["async", "plain"])
 async def test_when_a_batch_fails_only_the_guilty_message_counts_attempts(app: Reliamq, kind: str) -> None:
     """C3 C4 I2"""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import replace
+from datetime import timedelta
 from functools import partial
 
 from reliamq.app.environment import Environment
@@ -68,7 +69,10 @@ def _limit_batching(handler: Handler) -> Handler:
     """Cap the time for collecting a batch at its default, because it elapses in real time."""
     if handler.batch is None or not handler.takes_list:  # the harness's middleware runs around each message's commit
         return replace(handler, batch=None)
-    return replace(handler, batch=replace(handler.batch, within=min(handler.batch.within, Batch().within)))
+
+    # An explicit time applies to an idle worker too, so messages that a test publishes together form one batch
+    seconds = min(handler.batch.within, Batch().within).total_seconds()
+    return replace(handler, batch=replace(handler.batch, within=timedelta(seconds=seconds)))
 
 
 class _RegistryWithOverrides(Registry):
