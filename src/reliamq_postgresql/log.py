@@ -5,7 +5,6 @@ import time
 from collections.abc import AsyncGenerator, Mapping, Sequence
 
 import asyncpg
-from pydantic_core import from_json
 
 from reliamq.logkit import Extent, Note, Record, Refused
 from reliamq.logkit.history import History
@@ -14,6 +13,7 @@ from reliamq.spi import BrokerUnavailable, RejectionReason
 from reliamq_postgresql import audit, statements
 from reliamq_postgresql.notifications import Notifier
 from reliamq_postgresql.pool import CommitInDoubt, Pool, Replication
+from reliamq_postgresql.reading import Reader
 
 TRIM_BATCH_SIZE = 5_000  # keeps transactions short
 
@@ -27,6 +27,7 @@ class PostgresqlLog:
     def __init__(self, url: str, dsns: Sequence[str], connections: int, replication: Replication) -> None:
         self._pool = Pool(url, dsns, connections, replication)
         self._notifier = Notifier(self._pool)
+        self._reader = Reader(self._pool)
         self.history = History(lambda: self._pool.connects)
 
     async def create(self, topics: Sequence[str]) -> None:
@@ -60,8 +61,8 @@ class PostgresqlLog:
             reason = RejectionReason.STORAGE_FULL if is_full else RejectionReason.UNAVAILABLE
             return [Refused(reason, str(error))] * len(records)
 
-        self._notifier.notify(topic, started_at)
         ends = {row[0]: row[1] for row in rows}
+        self._notifier.notify(topic, ends, started_at)
         return [ends[share] - following for share, following in zip(shares, successors, strict=True)]
 
     async def read(self, topic: str, share: int, after: int) -> Sequence[Record]:
@@ -69,10 +70,10 @@ class PostgresqlLog:
         if end is None:
             return ()
 
-        rows = await self._pool.run(statements.READ, topic, share, after)
-        if not rows:  # all records up to the end have been trimmed
+        records = await self._reader.read(topic, share, after)
+        if not records:  # all records up to the end have been trimmed
             await self._notifier.wait_for_records(topic, share, end)
-        return [Record(share, key, from_json(attributes), body, position) for position, key, attributes, body in rows]
+        return records
 
     async def measure(self, topic: str, share: int, after: int) -> Extent:
         return Extent(*(await self._pool.run(statements.MEASURE, topic, share, after))[0])
@@ -118,6 +119,7 @@ class PostgresqlLog:
         return [revisions.get(note.place) for note in notes]
 
     async def aclose(self) -> None:
+        await self._reader.aclose()
         await self._notifier.aclose()
         await self._pool.aclose()
 

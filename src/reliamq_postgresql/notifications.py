@@ -2,11 +2,13 @@
 
 A publisher sends `NOTIFY` only after its commit, because the commits of all notifying transactions on a server are
 serialized. A notification is therefore lost if the process crashes in between, so readers also poll.
+Readers in the publisher's own process are woken directly.
 """
 
 import asyncio
 import logging
 import time
+from collections.abc import Mapping
 from math import inf
 
 from reliamq.parts.pause import wait_for_event
@@ -41,16 +43,20 @@ class Notifier:
         self._listener: Session | None = None
         self._wakeup = asyncio.Event()
         self._ends: dict[str, dict[int, int]] = {}  # the last positions of the topics that are read
-        self._waiters: dict[asyncio.Future[Exception | None], tuple[str, int, int]] = {}
+        self._waiters: dict[asyncio.Future[int | Exception], tuple[str, int, int]] = {}
         self._grown_at = -inf
 
-    def notify(self, topic: str, started_at: float) -> None:
+    def notify(self, topic: str, ends: Mapping[int, int], started_at: float) -> None:
         """Make sure that readers learn of a commit.
 
         Args:
             topic: The topic that has new records.
+            ends: The last position of each partition that has new records.
             started_at: When the statement was sent, in monotonic seconds.
         """
+        # `_ends` is left to the poll, which must see the growth in order to keep polling quickly
+        self._wake_readers({topic: ends})
+
         previous = self._last_append_at.get(topic, -inf)
         self._last_append_at[topic] = started_at
         if time.monotonic() - previous < BUSY_SECONDS:  # readers are still polling because of the previous commit
@@ -77,34 +83,42 @@ class Notifier:
             self._ends[topic] = {}
             self._wakeup.set()
 
-        if self._ends[topic].get(share, 0) <= position:
-            waiter: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
-            self._waiters[waiter] = topic, share, position
-            try:
-                await asyncio.wait([waiter], timeout=MAX_WAIT_SECONDS)
-            finally:
-                del self._waiters[waiter]
+        if (end := self._ends[topic].get(share, 0)) > position:
+            return end
 
+        waiter: asyncio.Future[int | Exception] = asyncio.get_running_loop().create_future()
+        self._waiters[waiter] = topic, share, position
+        try:
+            await asyncio.wait([waiter], timeout=MAX_WAIT_SECONDS)
+        finally:
+            del self._waiters[waiter]
+
+        result = waiter.result() if waiter.done() else None
+        if isinstance(result, Exception):
+            raise result
+        return result
+
+    def _wake_readers(self, ends: Mapping[str, Mapping[int, int]]) -> None:
+        """Wake the readers whose partition ends beyond their position. `ends` is by topic and partition."""
+        for waiter, (topic, share, position) in self._waiters.items():
+            if topic in ends and not waiter.done() and (end := ends[topic].get(share, 0)) > position:
+                waiter.set_result(end)
+
+    def _fail_readers(self, error: Exception) -> None:
+        for waiter in self._waiters:
             if not waiter.done():
-                return None
-            if (error := waiter.result()) is not None:
-                raise error
-
-        return self._ends[topic][share]
+                waiter.set_result(error)
 
     async def _watch(self) -> None:
         while True:
             self._wakeup.clear()
             started_at = time.monotonic()
-            failure = None
             try:
                 await self._poll()
             except Exception as error:  # each waiting reader raises it
-                failure = error
-
-            for waiter, (topic, share, position) in self._waiters.items():
-                if not waiter.done() and (failure or self._ends[topic].get(share, 0) > position):
-                    waiter.set_result(failure)
+                self._fail_readers(error)
+            else:
+                self._wake_readers(self._ends)
 
             if started_at < self._grown_at + BUSY_SECONDS:
                 interval = BUSY_POLL_SECONDS

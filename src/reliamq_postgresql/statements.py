@@ -40,21 +40,22 @@ FROM ends
 
 END_POSITIONS = "SELECT topic, share, last_position FROM reliamq_share WHERE topic = ANY ($1::text[])"
 NOTIFY = "SELECT pg_notify('reliamq_broker', topic) FROM unnest($1::text[]) AS topic"
-RECORDS_AFTER = "FROM reliamq_record WHERE topic = $1 AND share = $2 AND position > $3 ORDER BY position"
 
-# Up to 500 records, ending with the one that reaches 2 MiB
-READ = f"""
-SELECT position, key, attributes, body
-FROM (
+# For each requested partition, up to 500 records, ending with the one that reaches 2 MiB
+READ = """
+SELECT request.ordinal - 1, position, key, attributes, body
+FROM unnest($2::smallint[], $3::bigint[]) WITH ORDINALITY AS request (share, after, ordinal)
+CROSS JOIN LATERAL (
   SELECT *, sum(size) OVER (ORDER BY position) - size AS before
   FROM (
     SELECT *, length(body) + octet_length(attributes) AS size
-    {RECORDS_AFTER}
+    FROM reliamq_record
+    WHERE topic = $1 AND share = request.share AND position > request.after
+    ORDER BY position
     LIMIT 500
   ) AS next
 ) AS sized
 WHERE before < 2097152
-ORDER BY position
 """
 
 MEASURE = f"""
@@ -65,7 +66,13 @@ SELECT
   now::float8 / 1e6
 FROM (SELECT {NOW} AS now) AS clock
 LEFT JOIN reliamq_share ON topic = $1 AND share = $2
-LEFT JOIN (SELECT position, number {RECORDS_AFTER} LIMIT 1) AS first ON true
+LEFT JOIN (
+  SELECT position, number
+  FROM reliamq_record
+  WHERE topic = $1 AND share = $2 AND position > $3
+  ORDER BY position
+  LIMIT 1
+) AS first ON true
 """
 
 TRIM = """

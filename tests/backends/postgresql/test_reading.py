@@ -1,0 +1,68 @@
+"""How readers of the PostgreSQL log are woken, and how their reads are combined."""
+
+import asyncio
+from contextlib import aclosing
+
+import anyio
+import pytest
+
+from reliamq.backends import open_backend
+from reliamq.logkit import Record
+from reliamq_postgresql import notifications, statements
+
+pytestmark = [pytest.mark.anyio, pytest.mark.server]
+
+
+@pytest.fixture
+async def log(postgresql_url, monkeypatch):
+    monkeypatch.setattr(notifications, "MAX_WAIT_SECONDS", 60)
+    async with aclosing(open_backend(postgresql_url, {}).make_log()) as log:
+        await log.create(["orders"])
+        yield log
+
+
+async def append(log, share, *bodies):
+    return await log.append("orders", [Record(share, None, {}, body) for body in bodies])
+
+
+def bodies_of(records):
+    return [record.body for record in records]
+
+
+async def test_concurrent_reads_get_their_own_records_and_limits(log):
+    large = bytes(2**20)
+    first, *_ = await append(log, 0, b"a", b"b", b"c")
+    await append(log, 1, large, large, large)
+    for share in range(2, 40):
+        await append(log, share, b"%d" % share)
+
+    reads = [log.read("orders", 0, first), *[log.read("orders", share, 0) for share in range(40)]]
+    after_first, from_start, limited, *others = await asyncio.gather(*reads)
+
+    assert (bodies_of(after_first), bodies_of(from_start), len(limited)) == ([b"b", b"c"], [b"a", b"b", b"c"], 2)
+    assert [(record.share, record.body) for (record,) in others] == [(share, b"%d" % share) for share in range(2, 40)]
+
+
+async def test_cancelling_one_read_does_not_affect_another(log):
+    await append(log, 0, b"a")
+    await append(log, 1, b"b")
+    await log.read("orders", 0, 0)  # so that the following reads need not wait for a poll
+
+    cancelled, kept = [asyncio.create_task(log.read("orders", share, 0)) for share in (0, 1)]
+    await asyncio.sleep(0)
+    cancelled.cancel()
+
+    with anyio.fail_after(30):
+        assert bodies_of(await kept) == [b"b"]
+    assert cancelled.cancelled()
+
+
+async def test_an_append_wakes_readers_of_the_same_process_directly(log, monkeypatch):
+    # Polls never find anything
+    monkeypatch.setattr(statements, "END_POSITIONS", f"{statements.END_POSITIONS} AND false")
+    reading = asyncio.create_task(log.read("orders", 0, 0))
+
+    await append(log, 0, b"a")
+
+    with anyio.fail_after(30):
+        assert bodies_of(await reading) == [b"a"]
