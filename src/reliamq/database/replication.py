@@ -17,6 +17,7 @@ from reliamq.database.connecting import driver_of
 
 __all__ = [
     "SHOW_WARNINGS",
+    "CancelledWait",
     "UnreplicatedCommit",
     "check_every_commit",
     "replicated_commit",
@@ -52,6 +53,25 @@ def touched(seconds: ColumnElement[float]) -> ColumnElement[float]:
     return seconds + 0.001
 
 
+class CancelledWait:
+    """Notice handlers for the warning with which PostgreSQL reports success after a cancelled wait.
+
+    Attributes:
+        is_reported: Whether the warning has arrived.
+    """
+
+    def __init__(self) -> None:
+        self.is_reported = False
+
+    def note_psycopg(self, notice: Any) -> None:
+        """The callback for psycopg's `add_notice_handler`."""
+        self.is_reported |= notice.source_function == WAITING_FUNCTION
+
+    def note_asyncpg(self, _connection: object, notice: Any) -> None:
+        """The callback for asyncpg's `add_log_listener`."""
+        self.is_reported |= notice.server_source_function == WAITING_FUNCTION
+
+
 @contextmanager
 def watch_for_cancelled_wait(driver: Any) -> Iterator[Callable[[], bool]]:
     """Watch a connection for the warning with which PostgreSQL reports success after a cancelled wait.
@@ -62,26 +82,19 @@ def watch_for_cancelled_wait(driver: Any) -> Iterator[Callable[[], bool]]:
     Yields:
         A function that returns whether a wait has been cancelled since the block began.
     """
-    functions: set[str | None] = set()
-
-    def note_psycopg(notice: Any) -> None:
-        functions.add(notice.source_function)
-
-    def note_asyncpg(_connection: object, notice: Any) -> None:
-        functions.add(notice.server_source_function)
-
+    wait = CancelledWait()
     if hasattr(driver, "add_notice_handler"):
-        driver.add_notice_handler(note_psycopg)
+        driver.add_notice_handler(wait.note_psycopg)
         try:
-            yield lambda: WAITING_FUNCTION in functions
+            yield lambda: wait.is_reported
         finally:
-            driver.remove_notice_handler(note_psycopg)
+            driver.remove_notice_handler(wait.note_psycopg)
     elif hasattr(driver, "add_log_listener") and not driver.is_closed():
-        driver.add_log_listener(note_asyncpg)
+        driver.add_log_listener(wait.note_asyncpg)
         try:
-            yield lambda: WAITING_FUNCTION in functions
+            yield lambda: wait.is_reported
         finally:
-            driver.remove_log_listener(note_asyncpg)
+            driver.remove_log_listener(wait.note_asyncpg)
     else:
         notices = getattr(driver, "notices", [])  # psycopg2 and pg8000 collect them
         notices.clear()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 import typing
 from collections.abc import Sequence
+from functools import lru_cache
 
 from reliamq.spi.arguments import need
 
@@ -27,6 +28,11 @@ def connection_classes() -> dict[type, str]:
 def connection_name(hint: object) -> str | None:
     """Return the name of the supported class that a type hint refers to, with or without type arguments, or None."""
     kind = typing.get_origin(hint) or hint
+    return _name_of_class(kind) if isinstance(kind, type) else None
+
+
+@lru_cache(maxsize=64)  # each transaction asks
+def _name_of_class(kind: type) -> str | None:
     return next((name for known, name in connection_classes().items() if known is kind), None)
 
 

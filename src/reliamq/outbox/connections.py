@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import lru_cache
 from typing import Any
 
 from sqlalchemy import Dialect
@@ -89,7 +90,12 @@ def _would_autocommit(connection: Any) -> bool:
     return False
 
 
-def drivers_of(connection: Any) -> set[str]:
+def drivers_of(connection: Any) -> frozenset[str]:
     """Return the names of the packages that define the connection's class and its base classes, such as `psycopg`."""
     # Unlike `type()`, `__class__` sees through proxies, such as those of OpenTelemetry's instrumentation
-    return {kind.__module__.partition(".")[0] for kind in connection.__class__.__mro__}
+    return _packages_of(connection.__class__)
+
+
+@lru_cache(maxsize=64)  # bounded, because instrumentation may create a class for each connection
+def _packages_of(connection_class: type) -> frozenset[str]:
+    return frozenset(kind.__module__.partition(".")[0] for kind in connection_class.__mro__)

@@ -179,7 +179,7 @@ async def cancel_inserted_async(connection: Any, topic: Topic[Any], id: str) -> 
 def _wake_on_commit(connection: Any, target: Target) -> None:
     """Make the commit wake the relays, if reliamq performs it."""
     if (loan := loan_of(connection)) is not None:
-        loan.on_commit[target.tables.settings] = partial(wake_relays, target.tables.settings)
+        loan.on_commit[target] = partial(wake_relays, target.tables.settings)
 
 
 @contextmanager

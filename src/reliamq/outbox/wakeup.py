@@ -26,7 +26,8 @@ class Wakeup:
 
     def notify(self) -> None:
         """Wake the relay. If it is not waiting, its next `wait` returns immediately."""
-        if not self._loop.is_closed():
+        # While the event is set, the relay has yet to clear it and then claim, so it will see the caller's commit
+        if not self._event.is_set() and not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._event.set)
 
     async def wait(self) -> None:

@@ -7,6 +7,7 @@ import inspect
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
+from operator import methodcaller
 from typing import Any
 
 import asyncpg
@@ -73,13 +74,13 @@ async def prepared(connection: Any, text: str) -> None:
     await (await connection.prepare(text)).fetch()
 
 
-async def streamed(connection: Any, text: str) -> None:
-    rows = connection.cursor().stream(text)
+async def streamed(connection: Any, text: str, new_cursor: Any = methodcaller("cursor")) -> None:
+    rows = new_cursor(connection).stream(text)
     await done(anext(rows) if hasattr(rows, "__anext__") else next(rows))
 
 
-async def copied(connection: Any, text: str) -> None:
-    async with entered(connection.cursor().copy(text)):
+async def copied(connection: Any, text: str, new_cursor: Any = methodcaller("cursor")) -> None:
+    async with entered(new_cursor(connection).copy(text)):
         pass
 
 
@@ -93,6 +94,12 @@ def with_client_cursors(connection: Any, text: str) -> Any:
     is_sync = isinstance(connection, psycopg.Connection)
     connection.cursor_factory = psycopg.ClientCursor if is_sync else psycopg.AsyncClientCursor
     return connection.execute(text)
+
+
+def constructed_cursor(connection: Any, name: str = "ClientCursor") -> Any:
+    """Return a cursor that does not come from the connection's `cursor_factory`."""
+    prefix = "" if isinstance(connection, psycopg.Connection) else "Async"
+    return getattr(psycopg, prefix + name)(connection)
 
 
 async def discard(_: bytes) -> None:
@@ -121,6 +128,13 @@ PSYCOPG_WAYS: list[Any] = [
     lambda connection, text: connection.cursor().executemany(text, [()]),
     lambda connection, text: connection.cursor().connection.execute(text),
     with_client_cursors,
+    lambda connection, text: constructed_cursor(connection).execute(text),
+    lambda connection, text: constructed_cursor(connection).executemany(text, [()]),
+    lambda connection, text: constructed_cursor(connection, "Cursor").execute(sql.SQL(text)),
+    lambda connection, text: constructed_cursor(connection, "RawCursor").execute(text.encode()),
+    partial(streamed, new_cursor=constructed_cursor),
+    partial(copied, new_cursor=constructed_cursor),
+    lambda connection, text: connection.pgconn.exec_(text.encode()),
     streamed,
     copied,
     pipelined,
@@ -182,18 +196,10 @@ async def test_methods_cannot_end_the_transaction(kind: str, url: str) -> None:
         async with entered(connection):
             pass
 
-    def client_cursor(connection: Any) -> Any:
-        cursor = psycopg.ClientCursor if kind == "psycopg.Connection" else psycopg.AsyncClientCursor
-        return cursor(connection).execute("COMMIT")
-
-    def through_libpq(connection: Any) -> Any:
-        connection.pgconn.exec_(b"COMMIT")
-        return connection.execute(LATE)
-
     names = ["close", "reset", "terminate"] if kind == "asyncpg.Connection" else ["close", "commit", "rollback"]
     attempts: list[Any] = [lambda connection, name=name: getattr(connection, name)() for name in names]
     if kind != "asyncpg.Connection":
-        attempts += [with_block, client_cursor, through_libpq, lambda connection: connection.tpc_prepare()]
+        attempts += [with_block, lambda connection: connection.tpc_prepare()]
         attempts += [lambda connection: connection.tpc_commit("half"), lambda connection: connection.tpc_begin("half")]
 
     async with open_inbox(kind, url) as inbox:
@@ -314,6 +320,9 @@ async def test_the_features_of_the_driver_work(kind: str, url: str) -> None:
             return
 
         assert await value_of(connection, "SELECT '[1]'::jsonb") == [1]
+        assert connection.info.transaction_status == psycopg.pq.TransactionStatus.INTRANS
+        assert psycopg.adapt.Transformer(connection).get_dumper("a", psycopg.adapt.PyFormat.TEXT).dump("a") == b"a"
+        await done(constructed_cursor(connection).execute("SELECT %s", ["COMMIT"]))
         async with entered(connection.cursor().copy("COPY effect FROM STDIN")) as copy:
             await done(copy.write_row(["copied"]))
         async with entered(connection.pipeline()):

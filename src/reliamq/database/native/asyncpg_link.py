@@ -34,6 +34,7 @@ class AsyncpgLink(Link):
 
     async def set_up(self) -> None:
         connection = self.connection
+        connection.add_log_listener(self.cancelled_wait.note_asyncpg)
 
         # asyncpg allows cursors and savepoints only in a transaction of its own `transaction()`, whose BEGIN takes a
         # separate round trip. So one such transaction is started and, as far as asyncpg knows, never finished.

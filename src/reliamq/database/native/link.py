@@ -7,6 +7,7 @@ from abc import ABC, abstractmethod
 from typing import Any
 
 from reliamq.database.native.loan import Loan
+from reliamq.database.replication import CancelledWait
 
 __all__ = ["ROLLBACK_SECONDS", "Link"]
 
@@ -22,6 +23,7 @@ class Link(ABC):
         connected_at: When it was opened, on the monotonic clock.
         is_reused: Whether it has been idle in the pool, where the server may have closed it.
         search_path: The quoted schemas of its own `search_path`, once a tenant has needed them.
+        cancelled_wait: Receives the connection's notices, from `set_up` on.
     """
 
     def __init__(self, connection: Any) -> None:
@@ -29,6 +31,7 @@ class Link(ABC):
         self.connected_at = time.monotonic()
         self.is_reused = False
         self.search_path: list[str] | None = None
+        self.cancelled_wait = CancelledWait()
 
     @abstractmethod
     async def set_up(self) -> None:

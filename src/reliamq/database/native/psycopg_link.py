@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import inspect
 import socket
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Generator
 from contextlib import suppress
 from functools import lru_cache
+from types import FrameType
 from typing import Any, NoReturn
 
 import anyio
@@ -18,6 +21,11 @@ from reliamq.database.native.loan import MUST_NOT_END, Loan
 from reliamq.spi import TransactionRequired
 
 __all__ = ["AsyncPsycopgLink", "PsycopgLink"]
+
+NO_PGCONN = (
+    "connection.pgconn is not available, because commands that are sent through it could end reliamq's transaction. "
+    "Use connection.execute() for statements, and connection.info for the state of the connection"
+)
 
 
 class _PsycopgLink(Link):
@@ -65,6 +73,7 @@ class AsyncPsycopgLink(_PsycopgLink):
     """A `psycopg.AsyncConnection`."""
 
     async def set_up(self) -> None:
+        self.connection.add_notice_handler(self.cancelled_wait.note_psycopg)
         await self.connection.set_autocommit(True)
 
     async def execute(self, text: str) -> str:
@@ -87,6 +96,7 @@ class PsycopgLink(_PsycopgLink):
     """A `psycopg.Connection`. Its coroutines block."""
 
     async def set_up(self) -> None:
+        self.connection.add_notice_handler(self.cancelled_wait.note_psycopg)
         self.connection.autocommit = True
 
     async def execute(self, text: str) -> str:
@@ -110,6 +120,13 @@ async def _refuse_async(*_: object, **__: object) -> NoReturn:
     raise TransactionRequired(MUST_NOT_END)
 
 
+def _is_users_access(caller: FrameType) -> bool:
+    """Return whether code outside psycopg reads `pgconn`. psycopg's C code accepts no proxy in its place."""
+    if caller.f_globals.get("__name__", "").startswith("psycopg"):
+        return False
+    return "pgconn" in caller.f_code.co_names  # C code has no frame, and runs in that of a user's adapter
+
+
 class _Lent:
     """What both lent connections share. psycopg sends every statement through their method `wait`."""
 
@@ -124,6 +141,8 @@ class _Lent:
     @property
     def pgconn(self) -> Any:
         self._reliamq_loan.check_not_over()
+        if _is_users_access(sys._getframe(1)):
+            raise TransactionRequired(NO_PGCONN)
         return vars(self)["pgconn"]
 
     @property
@@ -136,7 +155,7 @@ class _Lent:
 
     @property
     def closed(self) -> bool:
-        return self._reliamq_loan.is_over or self.pgconn.status == psycopg.pq.ConnStatus.BAD
+        return self._reliamq_loan.is_over or vars(self)["pgconn"].status == psycopg.pq.ConnStatus.BAD
 
 
 class LentAsyncConnection(_Lent, psycopg.AsyncConnection[Any]):  # type: ignore[misc,override]  # see `_Lent`
@@ -144,9 +163,10 @@ class LentAsyncConnection(_Lent, psycopg.AsyncConnection[Any]):  # type: ignore[
 
     commit = rollback = close = __aenter__ = _refuse_async
 
-    async def wait(self, *args: Any, **kwargs: Any) -> Any:
+    async def wait(self, gen: Any, *args: Any, **kwargs: Any) -> Any:
         with self._reliamq_loan:
-            return await super().wait(*args, **kwargs)
+            _check_other_cursors(gen, self)
+            return await super().wait(gen, *args, **kwargs)
 
 
 class LentConnection(_Lent, psycopg.Connection[Any]):  # type: ignore[misc,override]  # see `_Lent`
@@ -154,9 +174,22 @@ class LentConnection(_Lent, psycopg.Connection[Any]):  # type: ignore[misc,overr
 
     commit = rollback = close = __enter__ = _refuse
 
-    def wait(self, *args: Any, **kwargs: Any) -> Any:
+    def wait(self, gen: Any, *args: Any, **kwargs: Any) -> Any:
         with self._reliamq_loan:
-            return super().wait(*args, **kwargs)
+            _check_other_cursors(gen, self)
+            return super().wait(gen, *args, **kwargs)
+
+
+def _check_other_cursors(operation: Generator[Any, Any, Any], connection: Any) -> None:
+    """Check the SQL text of a cursor that bypasses `cursor_factory`, such as `ClientCursor(connection)`."""
+    if not inspect.isgenerator(operation):
+        return
+
+    # psycopg has no hook for such a cursor. The operation has not started, so its locals are the method's arguments
+    arguments = inspect.getgeneratorlocals(operation)
+    query = arguments.get("query", arguments.get("statement"))
+    if query is not None and not isinstance(arguments.get("self"), _Checking):
+        _checked(query, connection)
 
 
 def _checked(query: Any, connection: Any) -> Any:

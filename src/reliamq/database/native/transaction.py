@@ -13,7 +13,7 @@ from reliamq.database.native.link import Link
 from reliamq.database.native.loan import GONE, Loan
 from reliamq.database.native.pool import NativePool
 from reliamq.database.native.sql import quoted, schemas_in
-from reliamq.database.replication import replicated_commit
+from reliamq.database.replication import UnreplicatedCommit
 from reliamq.spi import TransactionRequired
 
 __all__ = ["NativeSource", "NativeTransaction"]
@@ -91,14 +91,16 @@ class NativeTransaction:
             raise TransactionRequired(GONE)
 
         self._is_commit_sent = True
+        link.cancelled_wait.is_reported = False
         try:
-            with replicated_commit(link.connection):
-                status = await link.execute("; ".join([*statements, "COMMIT"]))
+            status = await link.execute("; ".join([*statements, "COMMIT"]))
         except Exception as error:
             if codes_of(error).isdisjoint({IN_FAILED_TRANSACTION, NO_SUCH_CURSOR}):
                 raise
             raise TransactionRequired(GONE) from error
 
+        if link.cancelled_wait.is_reported:
+            raise UnreplicatedCommit
         if status == "ROLLBACK":  # PostgreSQL's answer to the COMMIT of a failed transaction
             raise TransactionRequired(GONE)
         self.report_commit()
