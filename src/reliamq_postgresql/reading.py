@@ -1,7 +1,6 @@
 """Reads several partitions in one statement. An append usually wakes many readers at once, each for a few records."""
 
 import asyncio
-from collections.abc import Sequence
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -53,9 +52,9 @@ class Reader:
         if self._unsent.get(topic) is requests:
             del self._unsent[topic]
 
-        results: Sequence[list[Record] | Exception]
+        results: list[list[Record] | Exception]
         try:
-            results = await self._fetch(topic, requests)
+            results = [*await self._fetch(topic, requests)]
         except Exception as error:  # each reader raises it
             results = [error] * len(requests)
 
