@@ -15,7 +15,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -77,12 +77,10 @@ def measure(parts: Sequence[str], folder: Path, quick: bool) -> None:
 @contextmanager
 def _stopping_afterwards(cluster: str | None) -> Iterator[None]:
     """Stop a cluster that the block's parts start, because even an idle cluster takes CPU time from later parts."""
-    must_stop = cluster is not None and not KINDS[cluster].runs()
-    try:
+    with ExitStack() as stack:
+        if cluster is not None and not KINDS[cluster].runs():
+            stack.callback(KINDS[cluster].stop_shared)
         yield
-    finally:
-        if must_stop:
-            KINDS[cluster].stop_shared()
 
 
 def _run_part(command: Sequence[str], timeout: float) -> str | None:

@@ -111,11 +111,11 @@ class Comparison:
 
 def compare(contestants: Sequence[Contestant], schedule: Schedule, broker: Broker | None = None) -> Figures:
     """Start a PostgreSQL server, and run a comparison on it."""
-    settings = {"fsync": "on", "track_commit_timestamp": "on", "max_connections": "300"}
-    with run_postgresql(port=free_ports(1, PORTS)[0], **settings) as database:
+    (port,) = free_ports(1, PORTS)
+    with run_postgresql(port=port, fsync="on", track_commit_timestamp="on", max_connections="300") as database:
         figures = asyncio.run(Comparison(database, broker, schedule).run(contestants))
         with psycopg.connect(database.url("postgres")) as connection:
-            figures.versions["PostgreSQL"] = connection.info.parameter_status("server_version")
+            figures.versions["PostgreSQL"] = str(connection.info.parameter_status("server_version"))
     return figures
 
 
@@ -126,7 +126,7 @@ def measure_peers(quick: bool) -> Figures:
 
 def measure_workers(quick: bool) -> Figures:
     """Compare different numbers of worker processes, on PostgreSQL alone."""
-    return compare(WITH_WORKERS, QUICK if quick else Schedule(rounds=3, seconds=110, load=Load(idle_orders=7)))
+    return compare(WITH_WORKERS, QUICK if quick else Schedule(rounds=3, seconds=120, load=Load(idle_orders=7)))
 
 
 def measure_broker(name: str, quick: bool) -> Figures:

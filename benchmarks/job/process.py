@@ -45,6 +45,7 @@ class ContestantProcess:
         """
         process = self._process or await self._start()
         request = {"servers": asdict(servers), "load": asdict(load)}
+        assert process.stdin
         process.stdin.write(json.dumps(request).encode() + b"\n")
 
         answer = await self._read_answer(process)
@@ -75,6 +76,7 @@ class ContestantProcess:
         return self._process
 
     async def _read_answer(self, process: asyncio.subprocess.Process) -> dict[str, Any]:
+        assert process.stdout
         try:
             line = await asyncio.wait_for(process.stdout.readline(), self._timeout)
         except TimeoutError:

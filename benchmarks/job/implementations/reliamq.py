@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
@@ -102,7 +102,7 @@ async def with_worker_processes(servers: Servers, *, workers: int) -> AsyncItera
     """Run the callers and the relay in this process, and the handler under `reliamq run`. Both use sessions."""
     app, orders = create_app(servers, apply_with_session)
     async with app, _running(app.run_relay), _worker_processes(servers, workers) as supervisor:
-        while await _active_workers(app) < workers:
+        while not await _is_balanced(app, workers):
             if supervisor.returncode is not None:
                 raise RuntimeError(f"reliamq run exited with code {supervisor.returncode}")
             await asyncio.sleep(0.2)
@@ -110,7 +110,7 @@ async def with_worker_processes(servers: Servers, *, workers: int) -> AsyncItera
 
 
 @asynccontextmanager
-async def _running(*components: Callable[[anyio.Event], Awaitable[None]]) -> AsyncIterator[None]:
+async def _running(*components: Callable[[anyio.Event], Coroutine[object, object, None]]) -> AsyncIterator[None]:
     stop = anyio.Event()
     async with anyio.create_task_group() as tasks:
         for component in components:
@@ -137,7 +137,8 @@ async def _worker_processes(servers: Servers, workers: int) -> AsyncIterator[asy
         await supervisor.wait()
 
 
-async def _active_workers(app: Reliamq) -> int:
-    """Return the number of workers that own partitions."""
+async def _is_balanced(app: Reliamq, workers: int) -> bool:
+    """Return whether this many workers have joined, and have divided the partitions evenly."""
     status = await app.status()
-    return sum(bool(member.shares) for group in status.groups or () for member in group.members)
+    partitions = [len(member.shares) for group in status.groups or () for member in group.members]
+    return len(partitions) == workers and min(partitions) >= max(1, max(partitions) - 1)
