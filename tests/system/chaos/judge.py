@@ -6,7 +6,9 @@ from tests.system.chaos.history import read_history
 from tests.system.chaos.workload.streams import STREAMS
 
 LATE_REPORT_SECONDS = 60
-FLOOD_LINES_PER_MINUTE = 120
+RELAY_LINES_PER_MINUTE = 120
+WORKER_LINES_PER_MINUTE = 180
+"""20 for each of the nine consumer groups, which report a fault separately."""
 
 
 class Judge:
@@ -84,7 +86,8 @@ class Judge:
             times = [line.at for line in monitor.lines_since(self._began_at)]
             busiest = max((bisect_left(times, at + 60) - index for index, at in enumerate(times)), default=0)
             self._result.log_lines_per_minute = max(self._result.log_lines_per_minute, busiest)
-            if busiest > FLOOD_LINES_PER_MINUTE:
+            is_worker = host in self._laboratory.deployment.workers
+            if busiest > (WORKER_LINES_PER_MINUTE if is_worker else RELAY_LINES_PER_MINUTE):
                 self._fail(f"{host} flooded its log: {busiest} lines in a minute")
 
         for line in self._laboratory.loss_reports(self._began_at):

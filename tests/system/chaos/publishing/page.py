@@ -12,7 +12,7 @@ from tests.system.chaos.deployment import LEASE_SECONDS
 from tests.system.chaos.experiment import LONGEST_HOLD_SECONDS, STALL_SECONDS
 from tests.system.chaos.faults import CATALOG
 from tests.system.chaos.faults.definition import LONGER_THAN_LEASES
-from tests.system.chaos.judge import FLOOD_LINES_PER_MINUTE
+from tests.system.chaos.judge import RELAY_LINES_PER_MINUTE, WORKER_LINES_PER_MINUTE
 from tests.system.chaos.publishing import records
 from tests.system.chaos.result import TARGET_SECONDS
 
@@ -34,7 +34,8 @@ def render():
         hold=LONGER_THAN_LEASES,
         longest_hold=LONGEST_HOLD_SECONDS,
         stall=STALL_SECONDS,
-        flood=FLOOD_LINES_PER_MINUTE,
+        worker_flood=WORKER_LINES_PER_MINUTE,
+        relay_flood=RELAY_LINES_PER_MINUTE,
     )
 
 
