@@ -19,6 +19,7 @@ from reliamq.idempotency import TransactionGuard
 from reliamq.idempotency.inbox import add_native_drivers
 from reliamq.idempotency.native_guard import NativeGuard
 from reliamq.spi import EffectBusy
+from tests.support.local_app import eventually
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.mariadb import PORTS
 from tests.support.servers.pgbouncer import run_pgbouncer
@@ -216,3 +217,18 @@ async def test_an_option_that_asyncpg_rejects_is_found_at_the_start(url: str) ->
     async with NativePool.open(f"{url}?channel_binding=require", "asyncpg.Connection", 1) as pool:
         with pytest.raises(ConfigurationError, match="channel_binding"):
             await pool.check_options()
+
+
+async def test_a_connection_lost_before_the_commit_is_not_blamed_on_the_handler(postgresql_url: str) -> None:
+    async def lose_connection(connection: asyncpg.Connection) -> None:
+        await write(connection, "lost")
+        pid = await value_of(connection, "SELECT pg_backend_pid()")
+        column(postgresql_url, f"SELECT pg_terminate_backend({pid}, 60000)")
+        await eventually(connection.is_closed, seconds=60)
+
+    async with open_inbox("asyncpg.Connection", postgresql_url) as inbox:
+        with pytest.raises(ConnectionError, match="nothing was committed, because the connection"):
+            await inbox.apply("a", lose_connection)
+        assert await inbox.apply("a")
+
+    assert effects(postgresql_url) == ["a"]

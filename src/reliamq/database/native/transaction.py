@@ -21,6 +21,7 @@ __all__ = ["NativeSource", "NativeTransaction"]
 logger = logging.getLogger("reliamq.database")
 
 NO_SUCH_CURSOR = "34000"  # PostgreSQL, appendix A
+CONNECTION_LOST = "nothing was committed, because the connection to the database was lost before the commit"
 STILL_RUNNING = (
     "nothing was committed, because an operation on the connection was still running when the handler or block ended; "
     "wait for every task, COPY, stream and pipeline before returning"
@@ -82,12 +83,15 @@ class NativeTransaction:
 
         Raises:
             TransactionRequired: The transaction has ended or failed, or the user's code is still using it.
+            ConnectionError: The connection was lost before the commit was sent.
             UnreplicatedCommit: The wait for a synchronous standby was cancelled.
         """
         link = self._current()
         if self._end_loan(link):
             raise TransactionRequired(STILL_RUNNING)
-        if link.is_idle() or link.is_closed():
+        if link.is_closed():
+            raise ConnectionError(CONNECTION_LOST)
+        if link.is_idle():
             raise TransactionRequired(GONE)
 
         self._is_commit_sent = True

@@ -9,7 +9,6 @@ from sqlalchemy import text
 from sqlalchemy.exc import SQLAlchemyError
 
 from reliamq import outbox, sync
-from reliamq.spi import TransactionRequired
 from tests.system.chaos.workload.application import Reminder, app, orders, reminders
 
 DELAY = timedelta(seconds=3)
@@ -20,7 +19,6 @@ DATABASE_ERRORS = (
     asyncpg.InternalClientError,
     psycopg.Error,
     OSError,
-    TransactionRequired,  # the connection was lost between two statements
 )
 
 # A commit with an unknown outcome may still be running. The lock keeps the next order of its key behind it.
