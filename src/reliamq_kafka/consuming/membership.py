@@ -68,7 +68,7 @@ FAST_POLL_SECONDS = 0.02
 aiokafka sends a broker one fetch at a time. A partition that is resumed must therefore wait for the end of a fetch
 from other partitions, which may have no records. A window that drains more slowly outlasts that wait.
 """
-MAX_POLL_RECORDS = 1000
+MAX_POLL_RECORDS = 400
 """The maximum number of records in a poll. It is small, because unpacking the records delays heartbeats."""
 REJOIN_SECONDS = 0.5
 METADATA_RETRY_SECONDS = 2.0
@@ -211,7 +211,7 @@ class Membership(Presence):
             wait = FAST_POLL_SECONDS if time.monotonic() < fast_until else WAIT_SECONDS
             set_fetch_max_wait(consumer, wait)
 
-            # Only this task fetches, and it is not cancelled while the consumer is in use: see `call_with_timeout`.
+            # Only this task fetches, and it is not cancelled while the consumer is in use: see `fetch`.
             fetched = await fetch(consumer, self._settings, self._group, min(wait, POLL_SECONDS), MAX_POLL_RECORDS)
             for part, entries in fetched.items():
                 self._add_fetched(part.partition, entries)

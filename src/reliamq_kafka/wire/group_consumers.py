@@ -83,15 +83,25 @@ async def fetch(
 ) -> Mapping[TopicPartition, Sequence[Any]]:
     """Wait up to `seconds` for records, or longer during a rebalance, and return up to `limit` of them.
 
-    The records are `ConsumerRecord` objects, unless the consumer has a `RecordDeserializer`.
+    The records are `ConsumerRecord` objects, unless the consumer has a `RecordDeserializer`. After `BrokerUnavailable`
+    or a cancellation, the consumer must not be used again: aiokafka counts an interrupted call as polling forever,
+    which would hide a hung consumer.
 
     Raises:
         KafkaError: Fetching failed.
         BrokerUnavailable: A rebalance did not finish in time.
     """
+    await asyncio.sleep(0)  # a poll does not yield while it has buffered records, which would delay heartbeats
     check_fetching(consumer)
-    poll = consumer.getmany(timeout_ms=int(seconds * 1000) + 1, max_records=limit)
-    records: Mapping[TopicPartition, Sequence[Any]] = await call_with_timeout(settings, group, poll)
+
+    # Poll in this task. From the task of `call_with_timeout`, records reach handlers only after the next fetch is sent.
+    try:
+        async with asyncio.timeout(_rebalance_limit(settings)):
+            records: Mapping[TopicPartition, Sequence[Any]] = await consumer.getmany(
+                timeout_ms=int(seconds * 1000) + 1, max_records=limit
+            )
+    except TimeoutError as error:
+        raise _rebalance_overdue(settings, group) from error
     return records
 
 
@@ -119,14 +129,22 @@ async def call_with_timeout(settings: KafkaSettings, group: str, call: Coroutine
 
     After that error or a cancellation, the consumer must not be used again.
     """
-    # aiokafka waits for a rebalance indefinitely. If the rebalance never ends, the consumer must be replaced.
-    timeout = 2 * settings.rebalance_timeout_seconds + settings.session_timeout_seconds
     task = asyncio.ensure_future(call)
     try:
-        finished, _ = await asyncio.wait({task}, timeout=timeout)
+        finished, _ = await asyncio.wait({task}, timeout=_rebalance_limit(settings))
     finally:
-        task.cancel()  # aiokafka counts an interrupted call as polling forever, which would hide a hung consumer
+        task.cancel()
 
     if not finished:
-        raise BrokerUnavailable(settings.url, f"group {group} has not finished rebalancing after {timeout} s")
+        raise _rebalance_overdue(settings, group)
     return task.result()
+
+
+def _rebalance_limit(settings: KafkaSettings) -> float:
+    # aiokafka waits for a rebalance indefinitely. If the rebalance never ends, the consumer must be replaced.
+    return 2 * settings.rebalance_timeout_seconds + settings.session_timeout_seconds
+
+
+def _rebalance_overdue(settings: KafkaSettings, group: str) -> BrokerUnavailable:
+    seconds = _rebalance_limit(settings)
+    return BrokerUnavailable(settings.url, f"group {group} has not finished rebalancing after {seconds} s")
