@@ -11,6 +11,7 @@ A consumer whose database is unreachable is suspended in the same way, so that i
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import time
 from collections.abc import Callable, Sequence
@@ -160,7 +161,7 @@ class Consumer:
                 if in_flight:
                     health.has_work()
 
-                await anyio.sleep(HEARTBEAT_SECONDS)
+                await asyncio.sleep(HEARTBEAT_SECONDS)
 
                 if self._group_pause.is_paused or self._pipeline.is_paused:
                     self._observer.paused(HEARTBEAT_SECONDS)
@@ -174,7 +175,7 @@ class Consumer:
         beats_without_progress = 0
 
         while True:
-            await anyio.sleep(HEARTBEAT_SECONDS)
+            await asyncio.sleep(HEARTBEAT_SECONDS)
             beats_without_progress = beats_without_progress + 1 if progress_at == self._observer.progress_at else 0
             progress_at = self._observer.progress_at
 

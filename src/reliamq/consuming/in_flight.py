@@ -42,6 +42,7 @@ class InFlightSet:
         self._entries: dict[Hashable, InFlight] = {}
         self._size = 0
         self._changed = asyncio.Event()
+        self._added = asyncio.Event()
 
     @property
     def room(self) -> tuple[int, int]:
@@ -57,6 +58,7 @@ class InFlightSet:
         for entry in added:
             self._entries[entry.delivery.receipt] = entry
             self._size += entry.delivery.message.size
+        self._added.set()
         return added
 
     def remove(self, settlements: Iterable[Settlement]) -> None:
@@ -112,6 +114,10 @@ class InFlightSet:
         """Cancel each attempt that exceeds its time limit. Runs until cancelled."""
         # One polling task costs less than a timer for each attempt
         while True:
+            if not self._entries:
+                self._added.clear()
+                await self._added.wait()
+
             await anyio.sleep(TIMEOUT_CHECK_SECONDS)
             now = time.monotonic()
             for entry in self._entries.values():

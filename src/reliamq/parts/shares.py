@@ -292,13 +292,20 @@ class ShareSubscription(ABC, Generic[S, Content]):
     async def watch(self) -> None:
         """Until cancelled, requeue the messages whose lease has expired, so that they are redelivered (C2)."""
         while True:
-            await asyncio.sleep(LEASE_CHECK_SECONDS)
+            await asyncio.sleep(self._seconds_until_lease_check())
             for share in self._shares.values():
                 if (window := share.window) is not None and (lost := window.expire(time.monotonic())):
                     self._logger.warning("group '%s': %d leases expired; redelivering", self._group, len(lost))
                     share.settled.set()
                     self._presence.abandon()
             self._report_delayed(time.monotonic())
+
+    def _seconds_until_lease_check(self) -> float:
+        if any((window := share.window) is not None and window.handed for share in self._shares.values()):
+            return LEASE_CHECK_SECONDS
+
+        # The lease of a delivery that starts during the sleep cannot expire before its end
+        return max(LEASE_CHECK_SECONDS, min(self._lease, DELAYED_CHECK_SECONDS))
 
     def _report_delayed(self, now: float) -> None:
         """Warn of head-of-line blocking if delayed messages take much of the read-ahead buffer of a partition."""
