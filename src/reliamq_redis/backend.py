@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from typing import Any
 
 from reliamq.parts.backend import NetworkBackend
@@ -11,6 +12,7 @@ from reliamq.spi import Capabilities, Durability, Foreign, Message, Rejection
 from reliamq_redis.catalog.checkpoints import RedisCheckpoints, open_checkpoints
 from reliamq_redis.catalog.dead_letters import open_dead_letters
 from reliamq_redis.consuming.external import open_any_subscription
+from reliamq_redis.consuming.sharing import SharedResources
 from reliamq_redis.publisher import open_publisher, rejection_of
 from reliamq_redis.settings import RedisSettings, read_settings
 from reliamq_redis.status import open_status
@@ -29,7 +31,8 @@ class RedisBackend(NetworkBackend[RedisSettings]):
 
     def __init__(self, url: str, settings: Mapping[str, object] | None = None) -> None:
         checked = read_settings(url, settings or {})
-        super().__init__(checked, open_storage, open_publisher, open_any_subscription, open_dead_letters, open_status)
+        open_subscription = partial(open_any_subscription, shared=SharedResources(checked))
+        super().__init__(checked, open_storage, open_publisher, open_subscription, open_dead_letters, open_status)
         self.external_topics: frozenset[str] = frozenset()
 
     def with_foreign(self, topics: Mapping[str, Foreign]) -> Any:

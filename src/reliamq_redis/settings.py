@@ -85,8 +85,8 @@ class RedisSettings(NetworkSettings):
 
     @property
     def connections_per_subscription(self) -> int:
-        """Two per partition: one for the blocking read, and one for other commands."""
-        return 2 * self.lanes
+        """Subscriptions share their connections, but in a Cluster each stream needs its own blocking read."""
+        return self.lanes if self.deployment is Deployment.CLUSTER else 0
 
     @property
     def url(self) -> str:

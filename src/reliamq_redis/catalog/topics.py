@@ -21,12 +21,14 @@ from reliamq_redis.wire.records import pairs_of
 from reliamq_redis.wire.servers import Servers
 
 __all__ = [
+    "Declaration",
     "TopicCache",
     "TopicConfig",
     "compare_config",
     "create_groups",
     "create_stream_groups",
     "declare_topic",
+    "parse_declaration",
     "read_config",
     "read_declared_groups",
     "read_stream_groups",
@@ -38,6 +40,8 @@ logger = logging.getLogger("reliamq.redis")
 
 DECLARE = script("declare_topic")
 READ = script("read_topic")
+Declaration = Sequence[Sequence[bytes]]
+"""The reply of `read_topic.lua`."""
 
 CACHE_REFRESH_SECONDS = 5.0
 """How often cached configurations are reloaded, because a topic can be deleted and declared again."""
@@ -154,10 +158,16 @@ async def read_config(servers: Servers, topic: str) -> TopicConfig | None:
     return TopicConfig.read(await servers.call(key, "HGETALL", key))
 
 
-async def read_topic(servers: Servers, topic: str) -> tuple[TopicConfig | None, frozenset[str]]:
-    """Return the results of `read_config` and `read_declared_groups` in one round trip."""
+async def read_topic(servers: Servers, topic: str) -> Declaration:
+    """Return a topic's configuration and groups in one round trip. `parse_declaration` decodes them."""
     keys = TopicKeys(topic)
-    fields, names = await servers.run(READ, [keys.config, keys.groups], [])
+    reply: Declaration = await servers.run(READ, [keys.config, keys.groups], [])
+    return reply
+
+
+def parse_declaration(declaration: Declaration) -> tuple[TopicConfig | None, frozenset[str]]:
+    """Return what `read_config` and `read_declared_groups` would. Raises `ValueError` or `KeyError` if invalid."""
+    fields, names = declaration
     return TopicConfig.read(fields), frozenset(name.decode() for name in names)
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import AsyncIterator, Collection, Hashable, Mapping
+from collections.abc import AsyncIterator, Collection, Hashable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import replace
 from datetime import timedelta
@@ -20,12 +20,13 @@ from reliamq_redis.catalog.names import ShareKeys, external_config_name, slot_of
 from reliamq_redis.catalog.topics import TopicConfig, declare_topic, read_config
 from reliamq_redis.consuming.membership import Membership
 from reliamq_redis.consuming.share import StreamShare
-from reliamq_redis.consuming.subscription import PERMISSION_PROBES, RedisSubscription, open_subscription
+from reliamq_redis.consuming.sharing import SharedResources
+from reliamq_redis.consuming.subscription import RedisSubscription, open_subscription
 from reliamq_redis.consuming.window import StreamEntry
 from reliamq_redis.scripts import script
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.errors import CLIENT_ERRORS, error_text
-from reliamq_redis.wire.pool import RequestInDoubt, WritePool, open_write_pool
+from reliamq_redis.wire.pool import RequestInDoubt, WritePool
 from reliamq_redis.wire.records import fields_of, format_attempts
 from reliamq_redis.wire.servers import Servers
 
@@ -39,13 +40,20 @@ LOSS_LOG_INTERVAL_SECONDS = 60.0
 class ExternalMembership(Membership):
     """Membership on an external stream. Logs an error if the stream's owner removes unread entries."""
 
-    def __init__(self, settings: RedisSettings, topic: str, group: str, lease: float, foreign: Foreign) -> None:
-        super().__init__(settings, topic, group, lease)
+    def __init__(
+        self, settings: RedisSettings, shared: SharedResources, topic: str, group: str, lease: float, foreign: Foreign
+    ) -> None:
+        super().__init__(settings, shared, topic, group, lease)
         self.foreign = foreign
         self._next_check = 0.0
 
     async def _prepare(self, servers: Servers) -> int:
         return 1
+
+    async def _heartbeat(self, servers: Servers) -> Sequence[str]:
+        (members,) = await self._announce(servers)  # the configuration may be in another hash slot
+        await self._check_topic(servers)
+        return sorted(name.decode() for name in members)
 
     async def _check_topic(self, servers: Servers) -> None:
         """Check for removed entries. The first check runs before the group reads, which would hide the gap."""
@@ -129,20 +137,26 @@ class ExternalSubscription(RedisSubscription, PostponingSubscription[StreamShare
 
 
 def open_any_subscription(
-    settings: RedisSettings, topic: str, group: str, lease: timedelta, foreign: Mapping[str, Foreign] = NO_FOREIGN
+    settings: RedisSettings,
+    topic: str,
+    group: str,
+    lease: timedelta,
+    foreign: Mapping[str, Foreign] = NO_FOREIGN,
+    *,
+    shared: SharedResources,
 ) -> AbstractAsyncContextManager[RedisSubscription]:
     """Like `open_subscription`, but also for the external topics in `foreign`."""
     if topic not in foreign:
-        return open_subscription(settings, topic, group, lease)
-    membership = ExternalMembership(settings, topic, group, lease.total_seconds(), foreign[topic])
-    return _open_external(settings, membership, group, lease)
+        return open_subscription(settings, topic, group, lease, shared)
+    membership = ExternalMembership(settings, shared, topic, group, lease.total_seconds(), foreign[topic])
+    return _open_external(settings, shared, membership, group, lease)
 
 
 @asynccontextmanager
 async def _open_external(
-    settings: RedisSettings, membership: Membership, group: str, lease: timedelta
+    settings: RedisSettings, shared: SharedResources, membership: Membership, group: str, lease: timedelta
 ) -> AsyncIterator[RedisSubscription]:
-    async with open_write_pool(settings, PERMISSION_PROBES) as pool:
+    async with shared.write_pool.use() as pool:
         subscription = ExternalSubscription(membership, group, lease, pool, settings)
         async with present(membership, subscription.watch(), name=membership.label):
             yield subscription

@@ -78,8 +78,10 @@ class ShareLease:
             bool(is_new), position.decode(), bool(died), crash_watermark.decode(), _attempts(attempts), clock_offset
         )
 
-    async def fetch(self, start: str, count: int) -> tuple[str, list[tuple[bytes, Fields]], int]:
+    async def fetch(self, start: str, count: int, *, poll: bool = False) -> tuple[str, list[tuple[bytes, Fields]], int]:
         """Read up to `count` entries: new ones if `start` is `NEW_ENTRIES`, otherwise pending ones after that id.
+
+        With `poll`, no entry is expected, so the request is pipelined with other small ones.
 
         Returns:
             The group's last delivered id before this call, the entries, and the milliseconds until the next postponed
@@ -90,7 +92,7 @@ class ShareLease:
         sent_at = time.monotonic()
 
         # If the reply is lost, the entries are in the pending entries list
-        reply = await self._servers.run(FETCH, keys, arguments)
+        reply = await self._servers.run(FETCH, keys, arguments, bulk=not poll)
         if reply is None:
             raise self._lost()
 
@@ -98,12 +100,6 @@ class ShareLease:
         position, entries, next_retry_ms, write_number = reply
         self._last_write = max(self._last_write, write_number)
         return position.decode(), entries, int(next_retry_ms)
-
-    async def wait_for_entry(self, position: str, seconds: float) -> None:
-        """Block up to `seconds` until the stream has an entry after `position`, without delivering it to the group."""
-        stream = self.keys.stream
-        command = ("XREAD", "COUNT", 1, "BLOCK", int(seconds * 1000) + 1, "STREAMS", stream, position)
-        await self._servers.call(stream, *command, wait=seconds)
 
     async def write(self, changes: Changes, *, release: bool = False) -> None:
         """Store changes, and renew the lease or `release` it."""
@@ -113,7 +109,7 @@ class ShareLease:
         arguments = [keys.consumer_group, self._token, milliseconds, self._last_write, *_arguments(changes)]
         sent_at = time.monotonic()
 
-        write_number = await self._servers.run(WRITE, names, arguments)
+        write_number = await self._servers.run(WRITE, names, arguments, bulk=bool(changes.postponed))
         if not write_number:
             raise self._lost()
 

@@ -15,6 +15,7 @@ import time
 import uuid
 from collections.abc import Sequence
 from contextlib import suppress
+from typing import Any
 
 from reliamq.parts.data_loss import report_data_loss
 from reliamq.parts.presence import Presence
@@ -22,14 +23,23 @@ from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import BrokerUnavailable, Foreign
 from reliamq_redis.catalog.names import ShareKeys, TopicKeys
-from reliamq_redis.catalog.topics import TopicConfig, declare_topic, read_topic, restore_topic
+from reliamq_redis.catalog.topics import (
+    Declaration,
+    TopicConfig,
+    declare_topic,
+    parse_declaration,
+    read_topic,
+    restore_topic,
+)
 from reliamq_redis.consuming.lease import ShareLease, ShareLost
 from reliamq_redis.consuming.share import MAX_BACKOFF_SECONDS, REQUEST_FAILED, ShareState, StreamShare
+from reliamq_redis.consuming.sharing import ConsumerClient, SharedResources
+from reliamq_redis.consuming.ticker import Ticker, seconds_until_turn
 from reliamq_redis.scripts import script
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.storage.retention import Trimmer
 from reliamq_redis.wire.errors import CLIENT_ERRORS, error_text, explain_error
-from reliamq_redis.wire.servers import Servers, open_servers, unavailable
+from reliamq_redis.wire.servers import Servers, unavailable
 
 __all__ = ["Membership"]
 
@@ -56,10 +66,12 @@ class Membership(Presence):
 
     foreign: Foreign | None = None
 
-    def __init__(self, settings: RedisSettings, topic: str, group: str, lease: float) -> None:
+    def __init__(self, settings: RedisSettings, shared: SharedResources, topic: str, group: str, lease: float) -> None:
         super().__init__(f"group '{group}' on '{topic}'", logger, CLIENT_ERRORS)
         self._settings = settings
+        self._shared = shared
         self._topic = topic
+        self._keys = TopicKeys(topic)
         self._group = group
         self._lease = min(max(lease, MIN_LEASE_SECONDS), max(settings.member_timeout_seconds, 1.0))
         self._member = _new_name()
@@ -88,29 +100,25 @@ class Membership(Presence):
 
     async def join(self) -> None:
         """Join the group and consume the assigned partitions until the subscription is idle."""
-        async with open_servers(self._settings) as servers:
-            share_count = await self._prepare(servers)
+        async with self._shared.client.use() as client:
+            share_count = await self._prepare(client.servers)
             try:
-                await self._run(servers, share_count)
+                await self._run(client, share_count)
             except TimeoutError as error:  # its message is empty, which is useless in the log
                 raise self.unavailable(self.label, error) from error
             finally:
-                await self._leave(servers)
+                await self._leave(client.servers)
 
     async def _prepare(self, servers: Servers) -> int:
         """Prepare to join, and return the topic's partition count."""
-        config = await self._read_config(servers)
+        config = await self._check_declaration(servers, await read_topic(servers, self._topic))
         self._trimmer = Trimmer(servers, self._settings, self._topic, config)
         return config.share_count
 
-    async def _check_topic(self, servers: Servers) -> None:
-        """Declare the topic or this group again if it is gone. Called with every heartbeat."""
-        await self._read_config(servers)
-
-    async def _read_config(self, servers: Servers) -> TopicConfig:
-        """Return the topic's configuration, and declare the topic again if it was deleted since the last call."""
+    async def _check_declaration(self, servers: Servers, declaration: Declaration) -> TopicConfig:
+        """Return the topic's configuration. Declare the topic or this group again if it is gone since the last call."""
         try:
-            config, registered = await read_topic(servers, self._topic)
+            config, registered = parse_declaration(declaration)
         except (ValueError, KeyError) as error:
             raise self.unavailable(f"reading the configuration of topic '{self._topic}'", error) from error
 
@@ -129,7 +137,7 @@ class Membership(Presence):
         self._groups = registered
         return config
 
-    async def _run(self, servers: Servers, share_count: int) -> None:
+    async def _run(self, client: ConsumerClient, share_count: int) -> None:
         """Send heartbeats and rebalance partitions until the subscription is idle.
 
         Raises the errors of `Servers.call` if the server is unavailable for longer than a lease.
@@ -138,14 +146,14 @@ class Membership(Presence):
         while not self.is_idle():
             began = time.monotonic()
             try:
-                members = await self._heartbeat(servers)
+                members = await self._heartbeat(client.servers)
                 last_heartbeat = began
                 self.joined = True
             except (*CLIENT_ERRORS, BrokerUnavailable) as error:
                 if began - last_heartbeat >= self._lease:
                     raise
                 self._retry_log.warning(REQUEST_FAILED, self.label, explain_error(self._settings, error))
-                await self._sleep(HEARTBEAT_RETRY_SECONDS, time.monotonic())
+                await self._sleep(client.ticker, HEARTBEAT_RETRY_SECONDS)
                 continue
 
             if self._config is not None and self._config.share_count != share_count:
@@ -158,45 +166,53 @@ class Membership(Presence):
                 if number not in assigned:
                     share.retire()
             for number in set(assigned) - self.shares.keys():
-                self._start_share(servers, number)
+                self._start_share(client, number)
 
             self._interval = HEARTBEAT_SECONDS * max(1.0, len(members) / MEMBERS_PER_HEARTBEAT)
             if self._trimmer is not None:
                 await self._trim(self._trimmer)
-            await self._sleep(self._interval if len(self.shares) == len(assigned) else 0.1, began)
+
+            is_balanced = len(self.shares) == len(assigned)
+            await self._sleep(client.ticker, seconds_until_turn(self.label, self._interval) if is_balanced else 0.0)
 
     async def _trim(self, trimmer: Trimmer) -> None:
+        owned = [number for number, share in self.shares.items() if share.window is not None]
         try:
-            await trimmer.run([number for number, share in self.shares.items() if share.window is not None])
+            await trimmer.run(owned, self._groups)
         except (*CLIENT_ERRORS, BrokerUnavailable) as error:  # untrimmed entries do no harm
             logger.warning("cannot trim topic '%s'; retrying later: %s", self._topic, error_text(error))
 
     async def _heartbeat(self, servers: Servers) -> Sequence[str]:
         """Send a heartbeat, and return the live consumers in the order in which they joined."""
-        key = TopicKeys(self._topic).members(self._group)
-        milliseconds = int(max(self._lease, 4 * self._interval) * 1000)
-        members = await servers.run(JOIN, [key], [self._member, milliseconds])
-        await self._check_topic(servers)
+        members, declaration = await self._announce(servers, self._keys.config, self._keys.groups)
+        await self._check_declaration(servers, declaration)
         return sorted(name.decode() for name in members)
 
-    async def _sleep(self, seconds: float, began: float) -> None:
-        left = began + seconds - time.monotonic()
-        while left > 0 and not self.is_idle():
-            slept_at = time.monotonic()
-            await asyncio.sleep(min(left, 0.2))
-            if time.monotonic() - slept_at > STALL_FRACTION * self._lease:
+    async def _announce(self, servers: Servers, *topic_keys: str) -> Any:
+        """Run `join.lua`, and return its reply."""
+        milliseconds = int(max(self._lease, 4 * self._interval) * 1000)
+        return await servers.run(JOIN, [self._keys.members(self._group), *topic_keys], [self._member, milliseconds])
+
+    async def _sleep(self, ticker: Ticker, seconds: float) -> None:
+        """Sleep until the first tick after `seconds`, or until the subscription is idle."""
+        deadline = time.monotonic() + seconds
+
+        def is_over(since_last_tick: float) -> bool:
+            if since_last_tick > STALL_FRACTION * self._lease:
                 # Rejoin under a new name, so that this counts as a crash: the handler would block the process again
                 self._member = _new_name()
-            left = began + seconds - time.monotonic()
+            return time.monotonic() >= deadline or self.is_idle()
+
+        await ticker.sleep_until(is_over)
 
     # --- partitions ------------------------------------------------------------------------------------------------
 
-    def _start_share(self, servers: Servers, number: int) -> None:
+    def _start_share(self, client: ConsumerClient, number: int) -> None:
         label = f"partition {number} of {self.label}"
         keys = ShareKeys(self._topic, number, self._group, foreign=self.foreign is not None)
         state = self._states.setdefault(number, ShareState())
-        lease = ShareLease(servers, keys, self._member, self._lease, label)
-        share = StreamShare(lease, self._settings, self, state, self.foreign, retry_log=self._retry_log)
+        lease = ShareLease(client.servers, keys, self._member, self._lease, label)
+        share = StreamShare(lease, client.watcher, self._settings, self, state, self.foreign, retry_log=self._retry_log)
         self.shares[number] = share
         self._tasks[number] = asyncio.create_task(self._hold(share, state, label), name=label)
 
@@ -243,7 +259,7 @@ class Membership(Presence):
                 await end_tasks(tasks)
 
         with suppress(*CLIENT_ERRORS, BrokerUnavailable):
-            key = TopicKeys(self._topic).members(self._group)
+            key = self._keys.members(self._group)
             await servers.call(key, "ZREM", key, self._member)
 
 

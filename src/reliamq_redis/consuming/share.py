@@ -9,10 +9,11 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Coroutine, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Any
+
+from redis.exceptions import ResponseError
 
 from reliamq.parts.data_loss import report_data_loss
 from reliamq.parts.pause import wait_for_event
@@ -22,6 +23,8 @@ from reliamq.runtime.backoff import RetryDelay
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.spi import BrokerUnavailable, Foreign, Message, RejectionReason
 from reliamq_redis.consuming.lease import NEW_ENTRIES, ShareLease, ShareLost
+from reliamq_redis.consuming.ticker import seconds_until_turn
+from reliamq_redis.consuming.watcher import StreamWatcher, Wakeup
 from reliamq_redis.consuming.window import Grant, StreamWindow, order_of
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.errors import CLIENT_ERRORS, explain_error, may_have_moved, rejection_reason
@@ -47,6 +50,8 @@ RETRY_SECONDS = 0.1
 """The delay before acquiring a partition that another consumer still owns, or repeating a failed fetch."""
 MAX_POLL_SECONDS = 5.0
 """The longest interval between checks for due postponed retries. A retry stored in between is due later than that."""
+MAX_FAILED_READS = 4
+"""After this many consecutive error replies to blocking reads, the error counts as this partition's own."""
 MAX_NEW_BATCH = 250
 MAX_PENDING_BATCH = 25
 """Pending entries are fetched in smaller batches than new ones, because their size is not known yet."""
@@ -79,6 +84,7 @@ class StreamShare:
 
     Args:
         lease: The lease on the partition, not yet acquired.
+        watcher: Waits for new entries.
         settings: The backend's settings.
         presence: The consumer's group membership, which is notified of new messages.
         state: What the consumer remembers from earlier assignments of this partition.
@@ -93,6 +99,7 @@ class StreamShare:
     def __init__(
         self,
         lease: ShareLease,
+        watcher: StreamWatcher,
         settings: RedisSettings,
         presence: Presence,
         state: ShareState,
@@ -107,6 +114,7 @@ class StreamShare:
         self._topic = lease.keys.topic
         self._group = lease.keys.group
         self._lease = lease
+        self._watcher = watcher
         self._settings = settings
         self._presence = presence
         self._state = state
@@ -116,6 +124,9 @@ class StreamShare:
         self._write_lock = asyncio.Lock()
         self._ended = asyncio.Event()  # the partition is being revoked, or was lost
         self._window: StreamWindow | None = None
+        self._wakeup: Wakeup | None = None  # of the latest wait for an entry
+        self._expects_entries = True
+        self._failed_reads = 0
 
     # --- lifecycle -------------------------------------------------------------------------------------------------
 
@@ -185,12 +196,20 @@ class StreamShare:
         """Stop delivering messages, so that the partition can be reassigned."""
         if not self.retiring:
             self.retiring = True
-            self._ended.set()
-            self.settled.set()
+            self._end()
 
     def _lose(self) -> None:
         self._window = None
+        self._end()
+
+    def _end(self) -> None:
         self._ended.set()
+        self.settled.set()
+        self._stop_waiting()
+
+    def _stop_waiting(self) -> None:
+        if self._wakeup is not None and not self._wakeup.done():
+            self._wakeup.set_result(False)
 
     # --- fetch loop ------------------------------------------------------------------------------------------------
 
@@ -216,7 +235,12 @@ class StreamShare:
     async def _fetch_or_wait(self, window: StreamWindow) -> None:
         next_retry_ms = -1
         if count := min(window.capacity, self._state.batch_size):
-            position, entries, next_retry_ms = await self._fetch(NEW_ENTRIES, count)
+            poll = not self._expects_entries  # this renews the lease, and finds due retries and data loss
+            self._expects_entries = True
+            count = 1 if poll else count
+
+            position, entries, next_retry_ms = await self._fetch(NEW_ENTRIES, count, poll=poll)
+            has_more = len(entries) == count
             if order_of(position) > order_of(self._state.position):  # the previous reply was lost
                 entries = await self._fetch_pending(self._state.position)
             self._advance(position, entries)
@@ -226,7 +250,8 @@ class StreamShare:
                 self._presence.changed.set()
                 if window.skipped >= MAX_NEW_BATCH:  # do not let entries for other groups pile up unacknowledged
                     await self.write()
-                return
+                if has_more:
+                    return
 
         await self.write(renew=not count)
         await self._wait_for_work(window, next_retry_ms)
@@ -246,38 +271,49 @@ class StreamShare:
 
     async def _wait_for_work(self, window: StreamWindow, next_retry_ms: int) -> None:
         """Wait for a new entry, capacity in the window, or the next postponed retry (-1 if there is none)."""
-        seconds = min(self._lease.seconds / 3, MAX_POLL_SECONDS)
-        if next_retry_ms >= 0:
-            seconds = min(seconds, next_retry_ms / 1000)
+        if self._ended.is_set():
+            return
 
-        waits: list[Coroutine[Any, Any, object]] = [self._ended.wait()]
+        seconds = seconds_until_turn(self._lease.keys.stream, min(self._lease.seconds / 3, MAX_POLL_SECONDS))
+        if next_retry_ms >= 0:
+            seconds = min(seconds, max(0.005, next_retry_ms / 1000))
+
         if window.capacity:
-            waits.append(self._lease.wait_for_entry(self._state.position, max(0.005, seconds)))
+            self._expects_entries = await self._wait_for_entry(seconds)
         else:
             self.settled.clear()
-            waits.append(self.settled.wait())
+            await wait_for_event(self.settled, seconds)
 
-        tasks = [asyncio.ensure_future(wait) for wait in waits]
+    async def _wait_for_entry(self, seconds: float) -> bool:
+        """Wait up to `seconds` for an entry that the group has not read, and return whether there is one."""
+        loop = asyncio.get_running_loop()
+        self._wakeup = loop.create_future()
+        timer = loop.call_later(seconds, self._stop_waiting)
+
         try:
-            # Let a blocking read time out on the server, because cancelling it closes its connection
-            timeout = None if window.capacity else seconds
-            await asyncio.wait(tasks, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
+            has_entry = await self._watcher.wait(self._lease.keys.stream, self._state.position, self._wakeup)
+        except ResponseError as error:
+            self._failed_reads += 1
+            if self._failed_reads >= MAX_FAILED_READS:
+                raise
+            # One broken stream fails the whole read. The next fetch shows whether it is this one.
+            logger.debug("%s: a blocking read failed: %s", self._lease.label, explain_error(self._settings, error))
+            return False
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.wait(tasks)
+            timer.cancel()
 
-        for task in tasks:
-            if not task.cancelled():
-                task.result()
+        self._failed_reads = 0
+        return has_entry
 
     # --- entries ---------------------------------------------------------------------------------------------------
 
-    async def _fetch(self, start: str, count: int) -> tuple[str, list[tuple[bytes, Fields]], int]:
+    async def _fetch(
+        self, start: str, count: int, *, poll: bool = False
+    ) -> tuple[str, list[tuple[bytes, Fields]], int]:
         """Call `ShareLease.fetch`, and adapt the batch size to how long it took."""
         sent_at = time.monotonic()
         try:
-            reply = await self._lease.fetch(start, count)
+            reply = await self._lease.fetch(start, count, poll=poll)
         except TimeoutError:  # the reply may be too large
             self._state.batch_size = max(1, count // 2)
             raise

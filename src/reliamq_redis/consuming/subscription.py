@@ -19,39 +19,14 @@ from reliamq.spi import Ack, BrokerUnavailable, Message, Retry, Settlement
 from reliamq_redis.consuming.lease import ShareLost
 from reliamq_redis.consuming.membership import Membership
 from reliamq_redis.consuming.share import StreamShare
+from reliamq_redis.consuming.sharing import SharedResources
 from reliamq_redis.consuming.window import StreamEntry, StreamWindow
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.errors import CLIENT_ERRORS
-from reliamq_redis.wire.pool import open_write_pool
 
-__all__ = ["PERMISSION_PROBES", "RedisSubscription", "open_subscription"]
+__all__ = ["RedisSubscription", "open_subscription"]
 
 logger = logging.getLogger("reliamq.redis")
-
-PERMISSION_PROBES = (
-    "EVAL return 0",
-    "EVALSHA 0 0",
-    "TIME",
-    "EXISTS _",
-    "DEL _",
-    "HGET _ a",
-    "HMGET _ a",
-    "HSET _ a b c",
-    "HDEL _ a",
-    "HINCRBY _ a b",
-    "ZADD _ a b",
-    "ZRANGE _ 0 0",
-    "ZRANGEBYSCORE _ 0 0",
-    "ZREM _ a",
-    "ZREMRANGEBYSCORE _ 0 0",
-    "XREAD STREAMS _ 0",
-    "XREADGROUP GROUP a b STREAMS _ >",
-    "XACK _ a 0",
-    "XADD _ NOMKSTREAM * a b",
-    "XPENDING _ a",
-    "XREVRANGE _ + -",
-    "XTRIM _ MAXLEN 0",
-)
 
 
 class RedisSubscription(ShareSubscription[StreamShare, Message]):
@@ -99,18 +74,21 @@ def _is_long_non_blocking_retry(settlement: Settlement) -> TypeGuard[Retry]:
 
 @asynccontextmanager
 async def open_subscription(
-    settings: RedisSettings, topic: str, group: str, lease: timedelta
+    settings: RedisSettings, topic: str, group: str, lease: timedelta, shared: SharedResources | None = None
 ) -> AsyncIterator[RedisSubscription]:
     """Open a subscription. All unsettled deliveries are released on exit.
+
+    Subscriptions with the same `shared` use the same connections.
 
     Raises:
         ConfigurationError: Retrying cannot help, for example because a permission is missing (`NotPermitted`).
     """
+    shared = shared or SharedResources(settings)
     with suppress(BrokerUnavailable):  # the next `receive` raises it
-        async with open_write_pool(settings, PERMISSION_PROBES):
+        async with shared.write_pool.use():
             pass
 
-    membership = Membership(settings, topic, group, lease.total_seconds())
+    membership = Membership(settings, shared, topic, group, lease.total_seconds())
     subscription = RedisSubscription(membership, group, lease)
     async with present(membership, subscription.watch(), name=f"{group}@{topic}"):
         yield subscription

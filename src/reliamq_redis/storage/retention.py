@@ -11,7 +11,7 @@ import time
 from collections.abc import Collection
 
 from reliamq_redis.catalog.names import stream_of
-from reliamq_redis.catalog.topics import TopicConfig, read_declared_groups
+from reliamq_redis.catalog.topics import TopicConfig
 from reliamq_redis.scripts import script
 from reliamq_redis.settings import RedisSettings
 from reliamq_redis.wire.servers import Servers
@@ -38,15 +38,19 @@ class Trimmer:
         self._next_run = time.monotonic() + self._interval
         self._warned_at: dict[str, float] = {}
 
-    async def run(self, share_numbers: Collection[int]) -> None:
-        """Trim these partitions if the interval has elapsed. Raises the errors of `Servers.call`."""
+    async def run(self, share_numbers: Collection[int], groups: Collection[str]) -> None:
+        """Trim partitions if the interval has elapsed. Raises the errors of `Servers.call`.
+
+        Args:
+            share_numbers: The partitions.
+            groups: The topic's declared groups, just read from the server.
+        """
         if time.monotonic() < self._next_run:
             return
         self._next_run = time.monotonic() + self._interval
 
-        groups = sorted(await read_declared_groups(self._servers, self._topic))
         for share_number in share_numbers:
-            await self._trim(share_number, groups)
+            await self._trim(share_number, sorted(groups))
 
     async def _trim(self, share_number: int, groups: Collection[str]) -> None:
         stream = stream_of(self._topic, share_number)

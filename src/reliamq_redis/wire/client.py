@@ -11,8 +11,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-from hiredis import pack_command
-from redis.asyncio import Connection, ConnectionPool, Redis, SSLConnection
+from redis.asyncio import ConnectionPool, Redis, SSLConnection
 from redis.asyncio.retry import Retry as ClientRetry
 from redis.backoff import NoBackoff
 from redis.exceptions import RedisError
@@ -24,15 +23,14 @@ from reliamq_redis.settings import RedisSettings
 __all__ = ["Address", "close_clients", "make_client"]
 
 Address = tuple[str, int]
-MAX_CONNECTIONS = 300
-"""Enough for 64 partitions, each with a blocking read and a write in progress, plus other requests."""
+MAX_CONNECTIONS = 1_000_000
+"""No limit, because the pool would raise an error instead of waiting. Its users limit their own concurrency."""
 
 
 def make_client(settings: RedisSettings, context: ssl.SSLContext | None, address: Address) -> Redis:
     """Create a client without connecting. If `context` is None, it does not use TLS."""
     secret = settings.password
     options: dict[str, Any] = {
-        "connection_class": _HiredisConnection,
         "client_name": "reliamq",
         "db": settings.database,
         "socket_connect_timeout": settings.request_timeout_seconds,
@@ -50,15 +48,7 @@ def make_client(settings: RedisSettings, context: ssl.SSLContext | None, address
     return Redis.from_pool(ConnectionPool(host=host, port=port, max_connections=MAX_CONNECTIONS, **options))
 
 
-class _HiredisConnection(Connection):
-    """Encodes script calls with hiredis, because they can have several arguments per message."""
-
-    def pack_command(self, *command: Any) -> list[bytes]:
-        """Encode a command. redis-py's own encoder is ten times slower."""
-        return [pack_command(command)] if command[0] == "EVALSHA" else super().pack_command(*command)
-
-
-class _TlsConnection(_HiredisConnection, SSLConnection):
+class _TlsConnection(SSLConnection):
     """Uses reliamq's TLS context instead of the one that redis-py builds."""
 
     def __init__(self, *, context: ssl.SSLContext, **options: Any) -> None:

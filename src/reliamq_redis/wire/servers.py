@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from typing import Any, TypeVar
@@ -17,6 +18,7 @@ from redis.asyncio import Redis
 from redis.crc import key_slot
 from redis.exceptions import NoScriptError
 
+from reliamq.runtime.tasks import run_shielded
 from reliamq.spi import BrokerUnavailable, ConfigurationError
 from reliamq_redis.scripts import Script
 from reliamq_redis.settings import Deployment, RedisSettings
@@ -30,11 +32,15 @@ from reliamq_redis.wire.errors import (
     may_have_moved,
     not_permitted,
 )
+from reliamq_redis.wire.pipelining import RequestQueue, execute_alone
 from reliamq_redis.wire.sentinels import Sentinels, lookup_failed
 
 __all__ = ["Address", "Servers", "open_servers", "translate_error", "unavailable"]
 
 SLOTS = 16_384
+BULK_CONNECTIONS = 16
+CALL_CONNECTIONS = 8
+"""These two limit the connections to each server, for `Servers.run` with `bulk` and for `Servers.call`."""
 Reply = TypeVar("Reply")
 
 
@@ -49,36 +55,75 @@ class Servers:
         self._settings = settings
         self._context = settings.ssl_context()
         self._clients: dict[Address, Redis] = {}
+        self._queues: dict[tuple[Address, bool], RequestQueue] = {}
+        self._call_limits = defaultdict[Address, asyncio.Semaphore](lambda: asyncio.Semaphore(CALL_CONNECTIONS))
+        self._standalone = settings.addresses[0] if settings.deployment is Deployment.STANDALONE else None
         self._slots: list[Address | None] | None = None
         self._sentinels = Sentinels(settings, self._context) if settings.deployment is Deployment.SENTINEL else None
         self._discovery_lock = asyncio.Lock()
 
     # --- commands --------------------------------------------------------------------------------------------------
 
-    async def run(self, script: Script, keys: Sequence[str], arguments: Sequence[Any]) -> Any:
-        """Run a script on the primary of its keys, and return the reply. Raises the same errors as `call`."""
+    async def run(self, script: Script, keys: Sequence[str], arguments: Sequence[Any], *, bulk: bool = False) -> Any:
+        """Run a script on the primary of its keys, and return the reply. Raises the same errors as `call`.
+
+        Concurrent calls are pipelined on one connection.
+
+        Args:
+            script: The script.
+            keys: Its keys. The first selects the primary.
+            arguments: Its other arguments.
+            bulk: Whether the request or the reply may be large. Such calls have separate connections, so that they do
+                not delay heartbeats and acknowledgements.
+        """
         parameters = len(keys), *keys, *arguments
         try:
-            return await self.call(keys[0], "EVALSHA", script.digest, *parameters)
-        except NoScriptError:  # nothing ran; EVAL caches the script until the server restarts
-            return await self.call(keys[0], "EVAL", script.text, *parameters)
+            queue = self._queue(await self.locate(keys[0]), bulk)
+            try:
+                return await queue.submit("EVALSHA", script.digest, *parameters)
+            except NoScriptError:  # nothing ran; EVAL caches the script until the server restarts
+                return await queue.submit("EVAL", script.text, *parameters)
+        except CLIENT_ERRORS as error:
+            self._note_error(error)
+            raise
 
-    async def call(self, key: str, *command: Any, wait: float = 0.0) -> Any:
+    async def call(self, key: str, *command: Any) -> Any:
         """Run a command and return the reply. Raises `BrokerUnavailable` or one of `CLIENT_ERRORS`.
 
         Args:
             key: Selects the primary.
             *command: The command and its arguments.
-            wait: How many seconds the command may block, in addition to the request timeout.
         """
         try:
-            async with asyncio.timeout(self._settings.request_timeout_seconds + wait):
-                client: Any = self.client(await self.primary_for(key))  # execute_command has no annotations
-                return await client.execute_command(*command)
+            async with asyncio.timeout(self._settings.request_timeout_seconds):
+                address = await self.primary_for(key)
+                client: Any = self.client(address)  # execute_command has no annotations
+                async with self._call_limits[address]:
+                    return await client.execute_command(*command)
         except CLIENT_ERRORS as error:
-            if may_have_moved(error):
-                self.invalidate()
+            self._note_error(error)
             raise
+
+    async def call_blocking(self, address: Address, command: tuple[Any, ...], seconds: float) -> Any:
+        """Run a command that blocks for up to `seconds`, and return the raw reply. Raises one of `CLIENT_ERRORS`."""
+        try:
+            async with asyncio.timeout(self._settings.request_timeout_seconds + seconds):
+                return await execute_alone(self.client(address), command)
+        except CLIENT_ERRORS as error:
+            self._note_error(error)
+            raise
+
+    def _note_error(self, error: BaseException) -> None:
+        if may_have_moved(error):
+            self.invalidate()
+
+    def _queue(self, address: Address, bulk: bool) -> RequestQueue:
+        queue = self._queues.get((address, bulk))
+        if queue is None:
+            connections = BULK_CONNECTIONS if bulk else 1
+            queue = RequestQueue(self.client(address), self._settings.request_timeout_seconds, connections=connections)
+            self._queues[address, bulk] = queue
+        return queue
 
     def client(self, address: Address) -> Redis:
         client = self._clients.get(address)
@@ -90,8 +135,8 @@ class Servers:
 
     async def primary_for(self, key: str) -> Address:
         """Return the primary that serves a key. Raises `BrokerUnavailable` if none is known."""
-        if self._settings.deployment is Deployment.STANDALONE:
-            return self._settings.addresses[0]
+        if self._standalone is not None:
+            return self._standalone
         if self._sentinels is not None:
             return await self._sentinels.primary()
 
@@ -101,6 +146,18 @@ class Servers:
             self._slots = None
             raise BrokerUnavailable(self._settings.url, "the key's hash slot is not assigned to any Cluster node")
         return address
+
+    async def locate(self, key: str) -> Address:
+        """Like `primary_for`, but raises `TimeoutError` if discovery takes longer than a request may."""
+        if self._standalone is not None:
+            return self._standalone
+
+        async with asyncio.timeout(self._settings.request_timeout_seconds):
+            return await self.primary_for(key)
+
+    def slot_of(self, key: str) -> int:
+        """Return a key's hash slot, or 0 outside a Cluster. One command may name only keys of the same slot."""
+        return key_slot(key.encode()) if self._settings.deployment is Deployment.CLUSTER else 0
 
     async def primaries(self) -> Sequence[Address]:
         """Return all primaries; only a Cluster has several. Raises `BrokerUnavailable` if none is known."""
@@ -149,9 +206,16 @@ class Servers:
 
     async def close(self) -> None:
         """Close all connections within a time limit."""
+        await run_shielded(self._close())
+
+    async def _close(self) -> None:
+        queues = self._queues
         clients = self._clients
+        self._queues = {}
         self._clients = {}
         try:
+            for queue in queues.values():
+                await queue.close()
             await close_clients(list(clients.values()))
         finally:
             if self._sentinels is not None:

@@ -82,7 +82,7 @@ async def test_a_server_that_is_down_is_not_blamed_on_the_limit() -> None:
     assert "open files" not in str(refused.value)
 
 
-@pytest.mark.parametrize("scheme", ["kafka", "rabbitmq", "redis"])
+@pytest.mark.parametrize("scheme", ["kafka", "rabbitmq", "redis+cluster"])
 async def test_a_worker_does_not_start_if_its_subscriptions_cannot_fit(scheme: str) -> None:
     app = app_with_groups(f"{scheme}://{NOWHERE}", 50)
     assert app.backend
@@ -97,7 +97,7 @@ async def test_a_worker_does_not_start_if_its_subscriptions_cannot_fit(scheme: s
 async def test_a_worker_warns_if_its_subscriptions_may_not_fit(
     redis: RedisServers, caplog: pytest.LogCaptureFixture
 ) -> None:
-    app = app_with_groups(redis.url, 1)
+    app = app_with_groups(redis.cluster_url, 1)
 
     async with app:
         with open_file_limit(spare=60) as limit:

@@ -1,0 +1,145 @@
+"""Sends the commands of many tasks over a few connections.
+
+Commands that are submitted together share one round trip, and one fsync on the server. No command is sent twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from typing import Any, NamedTuple
+
+from hiredis import pack_command
+from redis.asyncio import Redis
+from redis.exceptions import ConnectionError as ClientConnectionError, ResponseError
+
+from reliamq.runtime.tasks import end_tasks
+from reliamq_redis.wire.errors import is_replica_error
+
+__all__ = ["RequestQueue", "execute_alone"]
+
+PROGRESS_SECONDS = 0.1
+"""Each reply restarts the timeout of its batch, but not more often than this."""
+
+
+class _Request(NamedTuple):
+    command: bytes
+    reply: asyncio.Future[Any]
+
+
+class RequestQueue:
+    """Pipelines commands to one server. With one connection, they run in the order of submission.
+
+    Args:
+        client: Provides the connections.
+        timeout: How many seconds a connection may go without a reply.
+        connections: How many connections may be in use at once.
+    """
+
+    def __init__(self, client: Redis, timeout: float, *, connections: int) -> None:
+        self._client = client
+        self._timeout = timeout
+        self._max_senders = connections
+        self._queued = deque[_Request]()
+        self._senders = set[asyncio.Task[None]]()
+        self._sender_count = 0  # a task stays in `_senders` for a moment after it has stopped taking requests
+
+    def submit(self, *command: Any) -> asyncio.Future[Any]:
+        """Queue a command, and return a future of its raw reply or of one of `CLIENT_ERRORS`.
+
+        If the future is cancelled, the command may still run.
+        """
+        request = _Request(pack_command(command), asyncio.get_running_loop().create_future())
+        self._queued.append(request)
+
+        if self._sender_count < self._max_senders:
+            self._sender_count += 1
+            sender = asyncio.create_task(self._send_queued(), name="Redis requests")
+            self._senders.add(sender)
+            sender.add_done_callback(self._senders.discard)
+        return request.reply
+
+    async def close(self) -> None:
+        """Fail the requests that have no reply yet."""
+        await end_tasks(self._senders)
+        self._fail_all((), ClientConnectionError("the client is closed"))
+
+    async def _send_queued(self) -> None:
+        batch: Sequence[_Request] = ()
+        try:
+            while batch := self._take_batch():
+                await self._send(batch)
+        except Exception as error:  # the queued requests fail too, instead of waiting for another timeout
+            self._fail_all(batch, error)
+        except BaseException:
+            self._fail_all(batch, ClientConnectionError("the client is closed"))
+            raise
+        finally:
+            self._sender_count -= 1
+
+    def _take_batch(self) -> Sequence[_Request]:
+        """Take a part of the queue that leaves work for the other connections, without cancelled requests."""
+        size = 1 + 2 * len(self._queued) // self._max_senders
+        batch: list[_Request] = []
+        while self._queued and len(batch) < size:
+            request = self._queued.popleft()
+            if not request.reply.done():
+                batch.append(request)
+        return batch
+
+    async def _send(self, batch: Sequence[_Request]) -> None:
+        loop = asyncio.get_running_loop()
+        restarted_at = loop.time()
+        is_demoted = False
+
+        async with asyncio.timeout(self._timeout) as timeout, _borrow_connection(self._client) as connection:
+            await connection.send_packed_command(b"".join([request.command for request in batch]), check_health=False)
+
+            for request in batch:
+                try:
+                    reply = await connection.read_response()
+                except ResponseError as error:
+                    is_demoted = is_demoted or is_replica_error(error)
+                    _fail(request, error)
+                else:
+                    if not request.reply.done():
+                        request.reply.set_result(reply)
+
+                if (now := loop.time()) > restarted_at + PROGRESS_SECONDS:
+                    restarted_at = now
+                    timeout.reschedule(now + self._timeout)
+
+            if is_demoted:  # the server's host name may resolve to the new primary by now
+                await connection.disconnect(nowait=True)
+
+    def _fail_all(self, batch: Sequence[_Request], error: Exception) -> None:
+        for request in (*batch, *self._queued):
+            _fail(request, error)
+        self._queued.clear()
+
+
+def _fail(request: _Request, error: Exception) -> None:
+    if not request.reply.done():
+        request.reply.set_exception(error)
+
+
+async def execute_alone(client: Redis, command: tuple[Any, ...]) -> Any:
+    """Run a command on a connection of its own, and return the raw reply. Raises one of `CLIENT_ERRORS`."""
+    async with _borrow_connection(client) as connection:
+        await connection.send_packed_command(pack_command(command), check_health=False)
+        return await connection.read_response()
+
+
+@asynccontextmanager
+async def _borrow_connection(client: Redis) -> AsyncIterator[Any]:
+    pool = client.connection_pool
+    connection = await pool.get_connection()
+    try:
+        yield connection
+    except BaseException:  # the next user would read a late reply as its own
+        await connection.disconnect(nowait=True)
+        raise
+    finally:
+        await pool.release(connection)
