@@ -51,6 +51,11 @@ class ShareLease:
         self._expires_at = 0.0
         self._last_write = 0  # the highest write number that the server has confirmed
 
+    @property
+    def age(self) -> float:
+        """The seconds since the lease was last renewed."""
+        return time.monotonic() - (self._expires_at - self.seconds)
+
     def is_held(self) -> bool:
         """Return whether this consumer certainly still owns the partition."""
         # The consumer drops its messages on expiry, so a late reply must not revive the lease

@@ -50,6 +50,8 @@ RETRY_SECONDS = 0.1
 """The delay before acquiring a partition that another consumer still owns, or repeating a failed fetch."""
 MAX_POLL_SECONDS = 5.0
 """The longest interval between checks for due postponed retries. A retry stored in between is due later than that."""
+FRESH_LEASE_SECONDS = 0.1
+"""A lease that was renewed this recently needs no request only to renew it."""
 MAX_FAILED_READS = 4
 """After this many consecutive error replies to blocking reads, the error counts as this partition's own."""
 MAX_NEW_BATCH = 250
@@ -234,6 +236,7 @@ class StreamShare:
 
     async def _fetch_or_wait(self, window: StreamWindow) -> None:
         next_retry_ms = -1
+        has_more = False
         if count := min(window.capacity, self._state.batch_size):
             poll = not self._expects_entries  # this renews the lease, and finds due retries and data loss
             self._expects_entries = True
@@ -248,13 +251,12 @@ class StreamShare:
             if entries:
                 self._add_new_entries(window, entries)
                 self._presence.changed.set()
-                if window.skipped >= MAX_NEW_BATCH:  # do not let entries for other groups pile up unacknowledged
-                    await self.write()
-                if has_more:
-                    return
 
-        await self.write(renew=not count)
-        await self._wait_for_work(window, next_retry_ms)
+        # Entries for other groups must not pile up unacknowledged. And the server would answer acknowledgements late
+        # if they arrived with the next fetch, whereas after them it can fetch while the handlers run.
+        await self.write(renew=not count and self._lease.age > FRESH_LEASE_SECONDS)
+        if not has_more:
+            await self._wait_for_work(window, next_retry_ms)
 
     def _advance(self, position: str, entries: Sequence[tuple[bytes, Fields]]) -> None:
         """Move the remembered position past a fetch, given the group's last delivered id before that fetch.
@@ -283,6 +285,7 @@ class StreamShare:
         else:
             self.settled.clear()
             await wait_for_event(self.settled, seconds)
+            await self.write()  # before the next fetch, as in `_fetch_or_wait`
 
     async def _wait_for_entry(self, seconds: float) -> bool:
         """Wait up to `seconds` for an entry that the group has not read, and return whether there is one."""

@@ -81,11 +81,7 @@ class Changes:
 
 
 class StreamWindow(Window[Message]):
-    """Holds up to `prefetch` pending entries of one partition, and collects the changes to write.
-
-    Attributes:
-        skipped: How many entries were skipped since the last write.
-    """
+    """Holds up to `prefetch` pending entries of one partition, and collects the changes to write."""
 
     def __init__(self, group: str, grant: Grant, *, prefetch: int) -> None:
         super().__init__()
@@ -98,7 +94,6 @@ class StreamWindow(Window[Message]):
         self._positions = itertools.count(1)
         self._pending_count = 0
         self._largest = 0
-        self.skipped = 0
 
         self._changed: dict[str, StreamEntry] = {}
         self._unwritten = Changes()
@@ -167,7 +162,6 @@ class StreamWindow(Window[Message]):
     def skip(self, entry_id: str) -> None:
         """Acknowledge an entry without delivering it, because it is for another group or was deleted."""
         self._unwritten.acknowledged.append(entry_id)
-        self.skipped += 1
 
     def finish_recovery(self) -> None:
         """Clear orphaned attempt state. Call this after all pending entries have been added."""
@@ -210,7 +204,6 @@ class StreamWindow(Window[Message]):
         changed = self._changed
         self._unwritten = Changes()
         self._changed = {}
-        self.skipped = 0
 
         for entry_id, entry in changed.items():
             attempts = self._attempts(entry)
