@@ -15,7 +15,7 @@ local function less(one, other)
   local others_time, others_number = parts(other)
   return time < others_time or (time == others_time and number < others_number)
 end
-local known, limit, slowest = {}, nil, ''
+local known, limit, slowest, last_read = {}, nil, '', nil
 for _, info in ipairs(redis.call('XINFO', 'GROUPS', KEYS[1])) do
   local group, first = info[2], nil
   known[group] = true
@@ -27,6 +27,7 @@ for _, info in ipairs(redis.call('XINFO', 'GROUPS', KEYS[1])) do
   end
   if limit == nil or less(first, limit) then
     limit, slowest = first, group
+    last_read = info[6] == 0 and info[8]
   end
 end
 for place = 3, #ARGV do
@@ -44,5 +45,9 @@ local removed = redis.call('XTRIM', KEYS[1], 'MINID', '~', less(kept, limit) and
 local newest = redis.call('XREVRANGE', KEYS[1], '+', '-', 'COUNT', 1)[1]
 if not newest or less(newest[1], limit) then
   return {removed, '', slowest}
+end
+if last_read then  -- the limit is not an entry's id, and may be much older. Consumers have no permission for XRANGE.
+  local unread = redis.call('XREAD', 'COUNT', 1, 'STREAMS', KEYS[1], last_read)
+  return {removed, unread and unread[1][2][1][1] or '', slowest}
 end
 return {removed, limit, slowest}

@@ -346,6 +346,29 @@ async def test_a_group_that_stands_still_keeps_its_entries_and_without_it_the_st
                     await member.receive(1, max_bytes=1, wait=timedelta(seconds=0.3))
 
 
+@pytest.mark.parametrize("last_read", ["0-0", "86400000-0"])
+async def test_the_warning_of_a_stalled_group_has_the_time_of_its_oldest_unread_entry(
+    servers: RedisServers, settings: RedisSettings, last_read: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The time at which the group last read says nothing about how long an entry has waited."""
+    settings = settings.model_copy(update={"lanes": 1, "trim_interval_seconds": 0.1})
+    topic = await declare(settings, "g", "stalled", retention=timedelta(0))
+    stream = stream_of(topic, 0)
+    with servers.client(servers.primary) as primary:
+        primary.xadd(stream, {"data": "unread"}, id="1000000000000-0")
+        primary.xgroup_setid(stream, "stalled", last_read)
+
+    warning = f"topic '{topic}': group 'stalled' has not acknowledged an entry from"
+    async with open_subscription(settings, topic, "g", LEASE) as member:
+        with anyio.fail_after(60):
+            while warning not in caplog.text:
+                with suppress(BrokerUnavailable):
+                    deliveries = await member.receive(1, max_bytes=1, wait=timedelta(seconds=0.1))
+                    await member.settle([Ack(delivery) for delivery in deliveries])
+
+    assert f"{warning} 2001-09-09 01:46:40" in caplog.text
+
+
 async def test_what_is_to_be_kept_for_ever_is_kept(servers: RedisServers, settings: RedisSettings) -> None:
     """C9: groups that are declared later get it."""
     settings = settings.model_copy(update={"lanes": 1, "trim_interval_seconds": 0.2})
