@@ -53,7 +53,7 @@ MAX_POLL_SECONDS = 5.0
 FRESH_LEASE_SECONDS = 0.1
 """A lease that was renewed this recently needs no request only to renew it."""
 MAX_FAILED_READS = 4
-"""After this many consecutive error replies to blocking reads, the error counts as this partition's own."""
+"""After this many consecutive error replies to blocking reads, the partition's stream is checked on its own."""
 MAX_NEW_BATCH = 250
 MAX_PENDING_BATCH = 25
 """Pending entries are fetched in smaller batches than new ones, because their size is not known yet."""
@@ -297,9 +297,10 @@ class StreamShare:
             has_entry = await self._watcher.wait(self._lease.keys.stream, self._state.position, self._wakeup)
         except ResponseError as error:
             self._failed_reads += 1
+            # One broken stream fails the whole read. The next fetch usually shows whether it is this one.
             if self._failed_reads >= MAX_FAILED_READS:
-                raise
-            # One broken stream fails the whole read. The next fetch shows whether it is this one.
+                await self._watcher.check(self._lease.keys.stream)
+                await wait_for_event(self._ended, RETRY_SECONDS)  # poll for as long as the shared reads fail
             logger.debug("%s: a blocking read failed: %s", self._lease.label, explain_error(self._settings, error))
             return False
         finally:

@@ -51,6 +51,10 @@ class StreamWatcher:
 
         return await self._groups[location].wait(stream, position, wakeup)
 
+    async def check(self, stream: str) -> None:
+        """Raise the errors of `Servers.call` if the stream cannot be read on its own."""
+        await self._servers.call(stream, "XREAD", "STREAMS", stream, "$")
+
     async def _read(self, address: Address, positions: Positions) -> Mapping[str, str]:
         """Block until some streams have an entry after their position. Return the id of the first in each."""
         command = ("XREAD", "COUNT", 1, "BLOCK", int(BLOCK_SECONDS * 1000), "STREAMS", *positions, *positions.values())

@@ -146,6 +146,27 @@ async def test_a_broken_stream_does_not_disturb_other_topics(
     assert healthy not in caplog.text
 
 
+async def test_a_partition_is_kept_if_its_stream_can_only_be_read_alone(
+    broker: RestorableRedis, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The server denies a command unless a single ACL selector allows all its keys."""
+    monkeypatch.setattr("reliamq_redis.consuming.watcher.BLOCK_SECONDS", 0.1)
+    consumers = Consumers(broker, 2)
+    selectors = [f"(+xread ~reliamq:{{{topic}/*)" for topic in consumers.topics]
+
+    def denied_reads() -> int:
+        return int(broker.server("INFO", "commandstats")["cmdstat_xread"]["rejected_calls"])
+
+    async with consumers.running():
+        await consumers.deliver(consumers.topics, ["before"])
+        broker.server("ACL", "SETUSER", "default", "-xread", *selectors)
+        await eventually(lambda: denied_reads() >= 20)
+
+        await consumers.deliver(consumers.topics, [f"after {number}" for number in range(3 * PARTITIONS)])
+
+    assert "was lost" not in caplog.text
+
+
 async def test_all_subscriptions_recover_from_lost_connections(broker: RestorableRedis) -> None:
     consumers = Consumers(broker, 3)
 
