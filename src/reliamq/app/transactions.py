@@ -160,8 +160,12 @@ def native_sync_transaction(source: NativeSource) -> Iterator[Any]:
 
 def _commit(session: Session) -> None:
     """Commit the open transaction, if any. Raises TransactionRequired if it was aborted."""
+    from reliamq.outbox.add import insert_last_message
+
     if not session.is_active or _has_failed_on_postgresql(session):
         raise TransactionRequired(TRANSACTION_ABORTED)
+
+    insert_last_message(session)
     session.commit()
 
 

@@ -10,8 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
+from weakref import WeakSet
 
-from sqlalchemy import ColumnElement, Engine, Integer, literal_column
+from sqlalchemy import ColumnElement, Dialect, Engine, Integer, literal_column
 
 from reliamq.database.connecting import driver_of
 
@@ -20,6 +21,7 @@ __all__ = [
     "CancelledWait",
     "UnreplicatedCommit",
     "check_every_commit",
+    "checks_every_commit",
     "replicated_commit",
     "touched",
     "watch_for_cancelled_wait",
@@ -35,6 +37,8 @@ SHOW_WARNINGS = literal_column(
     Integer,
 )
 """A PostgreSQL expression that evaluates to 0 and ensures that the transaction's warnings reach the client."""
+
+_checking_dialects: WeakSet[Dialect] = WeakSet()
 
 
 class UnreplicatedCommit(ConnectionError):
@@ -125,3 +129,9 @@ def check_every_commit(engine: Engine) -> None:
             unchecked_commit(connection)
 
     setattr(engine.dialect, "do_commit", commit)  # noqa: B010  # SQLAlchemy has no event after a commit
+    _checking_dialects.add(engine.dialect)
+
+
+def checks_every_commit(engine: Engine) -> bool:
+    """Return whether `check_every_commit` has been applied to an engine."""
+    return engine.dialect in _checking_dialects

@@ -14,7 +14,7 @@ from sqlalchemy.orm import Session
 from reliamq.database import MYSQL, is_about_values
 from reliamq.database.asyncpg_commits import defer_abort_check
 from reliamq.database.faults import IN_TRANSACTION, known_status
-from reliamq.database.replication import UnreplicatedCommit, replicated_commit
+from reliamq.database.replication import UnreplicatedCommit, checks_every_commit, replicated_commit
 from reliamq.idempotency.drivers import ID_DISAPPEARED, Transaction, TransactionDriver
 from reliamq.idempotency.fence import ends_transaction
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE
@@ -226,9 +226,13 @@ def _is_outage(error: Exception) -> bool:
 
 def _commit_replicated(session: Session) -> None:
     """Commit. Raises EffectBusy if the wait for a standby was cancelled, so that the next attempt waits again."""
+    connection = session.connection()
     try:
-        with replicated_commit(session.connection().connection.driver_connection):
+        if checks_every_commit(connection.engine):
             session.commit()
+        else:  # an engine that the user has created
+            with replicated_commit(connection.connection.driver_connection):
+                session.commit()
     except UnreplicatedCommit as error:
         raise EffectBusy(OUTAGE_PAUSE, str(error)) from error
 

@@ -12,7 +12,17 @@ from datetime import datetime, timedelta
 from typing import Any, ClassVar, TypeVar, overload
 
 from pydantic import BaseModel
-from sqlalchemy import BigInteger, BindParameter, ColumnElement, Connection, MetaData, Table, TypeDecorator, event
+from sqlalchemy import (
+    BigInteger,
+    BindParameter,
+    ColumnElement,
+    Connection,
+    Insert,
+    MetaData,
+    Table,
+    TypeDecorator,
+    event,
+)
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session, class_mapper, object_session
 
@@ -31,7 +41,7 @@ from reliamq.spi import Message
 from reliamq.spi.messages import NO_HEADERS
 from reliamq.topics import Topic
 
-__all__ = ["add", "add_all", "cancel"]
+__all__ = ["add", "add_all", "cancel", "insert_last_message"]
 
 M = TypeVar("M", bound=BaseModel)
 ADDED_TARGETS = "reliamq_has_added"
@@ -60,6 +70,7 @@ class _NewMessage:
     """A pending outbox row in a session. Each outbox has its own mapped subclass."""
 
     target: ClassVar[Target]
+    insertion: ClassVar[Insert]
     message_id: str | IgnorableId
     topic: str
     key: bytes | None
@@ -96,7 +107,8 @@ def _new_class(target: Target) -> type:
 
     # With the position as the primary key, SQLAlchemy would fetch each row's position from the database
     mapper_args = {"concrete": True, "primary_key": [table.c.message_id, table.c.topic], "eager_defaults": False}
-    namespace = {"__table__": table, "__mapper_args__": mapper_args, "target": target}
+    insertion = table.insert().inline()
+    namespace = {"__table__": table, "__mapper_args__": mapper_args, "target": target, "insertion": insertion}
     mapped = type(f"_NewMessage{len(_CLASSES)}", (OutboxMessage, _NewMessage), namespace)
     event.listen(mapped, "before_insert", _before_insert)
     return mapped
@@ -296,8 +308,11 @@ def _before_insert(_mapper: object, connection: Connection, message: _NewMessage
     if message.locked or session is None:
         return
 
+    _prepare_insert(session, connection, [instance for instance in session.new if isinstance(instance, _NewMessage)])
+
+
+def _prepare_insert(session: Session, connection: Connection, added: Sequence[_NewMessage]) -> None:
     _require_transaction(connection)
-    added = [instance for instance in session.new if isinstance(instance, _NewMessage)]
     session.info.setdefault(ADDED_TARGETS, set()).update(row.target for row in added)
     _lock_keys(connection, added)
 
@@ -317,6 +332,26 @@ def _lock_keys(connection: Connection, added: Sequence[_NewMessage]) -> None:
         numbers = {lock_number(row.topic, row.key) for row in added if row.key is not None and row.target is target}
         for lock in key_locks(target, numbers, connection.dialect):
             check_locked(target, len(connection.execute(lock).all()))
+
+
+def insert_last_message(session: Session) -> None:
+    """If one message is the session's only pending change, insert it without a flush, which costs twice as much.
+
+    Only the owner of the session may call this, right before it commits. Unlike a failed flush, an error here leaves
+    the transaction usable, so the caller must roll back.
+    """
+    new = session.new
+    if len(new) != 1 or session.dirty or session.deleted:
+        return
+    (row,) = new
+    if not isinstance(row, _NewMessage) or isinstance(row.message_id, IgnorableId):
+        return
+
+    connection = session.connection()
+    _prepare_insert(session, connection, [row])
+    columns = row.insertion.table.c
+    connection.execute(row.insertion, {name: value for name, value in vars(row).items() if name in columns})
+    session.expunge(row)
 
 
 # One listener for all sessions, because registering a listener per session would cost half as much as an INSERT
