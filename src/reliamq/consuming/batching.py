@@ -2,9 +2,6 @@
 
 A batch has the messages of each key in order, and no other task handles any of its keys meanwhile (C3). A failed batch
 uses up no attempt of any message. Its messages go back to the queue, and are then handled one at a time.
-
-By default, a batch starts as soon as nothing else is running, with the messages that are ready. So batches grow with
-the load, and a single message is not delayed. `Batch.within` limits the wait, so that slow batches run concurrently.
 """
 
 from __future__ import annotations
@@ -24,7 +21,6 @@ from reliamq.consuming.observer import Observer
 from reliamq.consuming.pipeline import Pipeline
 from reliamq.consuming.settlement import Settler
 from reliamq.consuming.time_limit import TimeLimit, is_stopped
-from reliamq.handlers.options import waits_when_idle
 from reliamq.spi import Ack
 
 __all__ = ["BatchDispatcher"]
@@ -126,14 +122,14 @@ class BatchDispatcher(Dispatcher):
             self._wake_all()  # the next messages of these keys may now run, or join a batch
 
     async def _collect(self, batch: _PendingBatch, waker: asyncio.Event, task: asyncio.Task[None]) -> _PendingBatch:
-        """Add queued messages to a batch for as long as it should wait."""
+        """Add queued messages to a batch until it closes, the prefetch limit is reached, or the dispatcher halts."""
         seconds = batch.items[0].batch.within.total_seconds()
         timer = asyncio.get_running_loop().call_later(seconds, self._close_batch, batch)
         self._is_collecting = True
 
         try:
             self._queue.offer(batch.admit, batch.keys, time.monotonic())
-            while self._should_wait(batch):
+            while batch.is_open and not self._halted and min(self._in_flight.room) > 0:
                 await self._wait_for_work(waker, task)
                 self._queue.offer(batch.admit, batch.keys, time.monotonic())
         except asyncio.CancelledError:
@@ -144,11 +140,6 @@ class BatchDispatcher(Dispatcher):
             self._is_collecting = False
             self._wake_all()
         return batch
-
-    def _should_wait(self, batch: _PendingBatch) -> bool:
-        if not batch.is_open or self._halted or min(self._in_flight.room) <= 0:
-            return False
-        return self._running > 0 or waits_when_idle(batch.items[0].batch)
 
     def _close_batch(self, batch: _PendingBatch) -> None:
         batch.is_open = False

@@ -28,6 +28,7 @@ from reliamq.consuming.time_limit import MIDDLEWARE, TimeLimit
 from reliamq.consuming.unknown import UnknownTypes
 from reliamq.handlers import Backoff, Batch, Handler
 from reliamq.handlers.handler import guard_name
+from reliamq.handlers.options import effective_batch
 from reliamq.runtime.clock import Clock
 from reliamq.spi import (
     Ack,
@@ -137,7 +138,7 @@ class Pipeline:
         if handler.batch is not None and self._middleware and not handler.takes_list:
             logger.warning(NO_BATCHES, handler.name)
             return None
-        return handler.batch
+        return None if handler.batch is None else effective_batch(handler.batch, has_rate=handler.rate is not None)
 
     @property
     def is_paused(self) -> bool:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 
 from reliamq.spi.arguments import check_time, check_whole_number, need
 
-__all__ = ["Batch", "CircuitBreaker", "Outage", "Rate", "RateLimit", "waits_when_idle"]
+__all__ = ["Batch", "CircuitBreaker", "Outage", "Rate", "RateLimit", "effective_batch"]
 
 MAX_BATCH_WAIT = timedelta(minutes=1)
 MAX_BREAKER_PAUSE = timedelta(days=1)
@@ -23,8 +23,8 @@ class Batch:
     Attributes:
         size: The maximum number of messages in a batch. A worker never holds more than `worker.prefetch` messages
             across all batches, and logs a warning at startup if that is less than `size`.
-        within: How long the first message waits for others. At most one minute. Unless you pass a value, a batch
-            waits only while its consumer is busy with other messages, so an idle worker adds no delay.
+        within: How long the first message waits for others. At most one minute. Unless you pass a value, only a
+            handler with `rate=` waits. Any other handler is called immediately, with the messages that are ready.
 
     Raises:
         ConfigurationError: A field is invalid.
@@ -39,9 +39,10 @@ class Batch:
         need(self.within <= MAX_BATCH_WAIT, "Batch: within", "a minute at most", self.within)
 
 
-def waits_when_idle(batch: Batch) -> bool:
-    """Return whether the user has passed `within`, which asks for larger batches at the cost of latency."""
-    return batch.within is not DEFAULT_BATCH_WAIT
+def effective_batch(batch: Batch, *, has_rate: bool) -> Batch:
+    """Return the batch without its wait, unless the user has passed `within`, or small batches would use up a rate."""
+    is_default = batch.within is DEFAULT_BATCH_WAIT
+    return replace(batch, within=timedelta(0)) if is_default and not has_rate else batch
 
 
 @dataclass(frozen=True, slots=True)

@@ -81,52 +81,46 @@ async def test_a_batch_waits_for_messages_that_come_later_and_a_stop_releases_it
     assert calls == [[1, 2, 3], [4, 5, 6]]
 
 
-async def test_by_default_a_batch_waits_only_while_another_is_running(
-    app: Reliamq, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    endless = timedelta(minutes=1)  # longer than `eventually` waits, so that no result depends on the timer
+@pytest.fixture
+def default_batch(monkeypatch: pytest.MonkeyPatch) -> Batch:
+    """A batch whose default wait is longer than `eventually` waits, so that no result depends on the timer."""
+    endless = timedelta(minutes=1)
     monkeypatch.setattr("reliamq.handlers.options.DEFAULT_BATCH_WAIT", endless)
-    orders = app.topic("orders", Order)
+    return Batch(3, endless)
+
+
+async def test_by_default_a_batch_takes_what_is_ready_without_waiting(app: Reliamq, default_batch: Batch) -> None:
+    orders = app.topic("orders", Order, key=lambda order: order.account)
     calls: list[list[int]] = []
-    may_return = anyio.Event()
 
-    @app.handler(orders, group="g", effects="repeatable", batch=Batch(3, endless))
+    @app.handler(orders, group="g", effects="repeatable", batch=default_batch)
     async def take(some: list[Order]) -> None:
-        calls.append(sorted(numbers(some)))
-        if numbers(some) == [0]:
-            await may_return.wait()
+        calls.append(numbers(some))
 
+    await waiting(app, orders, [Order(number=number) for number in range(5)])
     async with working(app):
-        await orders.publish(Order(number=0))
-        await eventually(lambda: calls == [[0]])
-
-        for number in range(1, 5):
-            await orders.publish(Order(number=number))
         await eventually(lambda: len(calls) == 2)
-
-        may_return.set()
+        await orders.publish(Order(number=5))
         await eventually(lambda: len(calls) == 3)
 
-    assert calls == [[0], [1, 2, 3], [4]]
+    assert calls == [[0, 1, 2], [3, 4], [5]]
 
 
-async def test_a_slow_batch_delays_the_next_one_only_briefly(app: Reliamq) -> None:
-    orders = app.topic("orders", Order)
-    started: list[int] = []
-    may_return = anyio.Event()
+async def test_by_default_a_rate_limited_batch_waits_for_more_messages(app: Reliamq, default_batch: Batch) -> None:
+    orders = app.topic("orders", Order, key=lambda order: order.account)
+    calls: list[list[int]] = []
 
-    @app.handler(orders, group="g", effects="repeatable")
+    @app.handler(orders, group="g", effects="repeatable", batch=default_batch, rate=Rate(100))
     async def take(some: list[Order]) -> None:
-        started.extend(numbers(some))
-        await may_return.wait()
+        calls.append(numbers(some))
 
     async with working(app):
-        for number in range(2):
+        for number in range(3):
             await orders.publish(Order(number=number))
-            await eventually(lambda number=number: number in started)
-        may_return.set()
+            await anyio.sleep(0.1)
+        await eventually(lambda: bool(calls))
 
-    assert started == [0, 1]
+    assert calls == [[0, 1, 2]]
 
 
 @pytest.mark.parametrize("kind", ["async", "plain"])

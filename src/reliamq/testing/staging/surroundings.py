@@ -70,7 +70,7 @@ def _limit_batching(handler: Handler) -> Handler:
     if handler.batch is None or not handler.takes_list:  # the harness's middleware runs around each message's commit
         return replace(handler, batch=None)
 
-    # An explicit time applies to an idle worker too, so messages that a test publishes together form one batch
+    # An explicit time makes the batch wait, so that messages that a test publishes together form one batch
     seconds = min(handler.batch.within, Batch().within).total_seconds()
     return replace(handler, batch=replace(handler.batch, within=timedelta(seconds=seconds)))
 
