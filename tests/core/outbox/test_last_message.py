@@ -43,7 +43,8 @@ async def test_the_row_equals_that_of_a_flush_and_wakes_the_relay(app, engine, t
         outbox.add(session, topic, ORDER, id="flushed", headers={"h": "ü"})
 
     varying = {"position", "message_id", "time", "created_at", "bucket" if topic is unordered else ""}
-    direct, flushed = await select_all(engine, *[one for one in OutboxMessage.__table__.c if one.name not in varying])
+    columns = [column for column in OutboxMessage.__table__.c if column.name not in varying]
+    direct, flushed = await select_all(engine, *columns)
     assert direct == flushed
     assert not flushes
 
