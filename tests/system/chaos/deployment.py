@@ -23,6 +23,7 @@ class Deployment:
         self.network = Network()
         self.database = Postgresql(self.network)
         self.broker = broker_class.create(self.network, self.database)
+        self.not_applicable = broker_class.not_applicable  # a shared broker is the database, which has its own list
         self.workers = [self.network.add_host(f"worker-{number}") for number in (1, 2)]
         self.relays = [self.network.add_host(f"relay-{number}") for number in (1, 2)]
         self.producer = self.network.add_host("producer")

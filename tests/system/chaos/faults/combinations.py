@@ -27,7 +27,7 @@ def random_combination(scene):
 
 def _choose(scene, target):
     names = [name for name, candidate in CATALOG.items() if candidate.target == target]
-    applicable = [name for name in names if name not in scene.broker.not_applicable]
+    applicable = [name for name in names if name not in scene.not_applicable]
     return CATALOG[scene.random.choice(applicable)] if applicable else None
 
 

@@ -57,6 +57,7 @@ class Scene:
         self.deployment = deployment
         self.network = deployment.network
         self.broker = deployment.broker
+        self.not_applicable = deployment.not_applicable
         self.database = deployment.database
         self.services = deployment.services
         self.note = timeline.add
