@@ -74,15 +74,22 @@ def _introduction(results: Results) -> Iterator[str]:
         median of its rounds, and parentheses show the minimum and the maximum.""")
 
 
+def _job_cells(figures: Figures, name: str, reference: str) -> tuple[str, str, str, str]:
+    """Return a contestant's name, its throughput, the ratio to that of `reference`, and its idle latency."""
+    throughput = f"{THROUGHPUT}: {name}"
+    return (
+        name,
+        spread(figures.get(throughput, [])),
+        median(figures.ratios(throughput, f"{THROUGHPUT}: {reference}")),
+        median(figures.get(f"{LATENCY}: {name}")),
+    )
+
+
 def _main_job(results: Results) -> Iterator[str]:
     figures = results["job"].figures
-    reference = f"{THROUGHPUT}: {contestants.PGQUEUER.name}"
     rows = [
         (
-            contestant.name,
-            spread(figures.get(f"{THROUGHPUT}: {contestant.name}", [])),
-            median(figures.ratios(f"{THROUGHPUT}: {contestant.name}", reference)),
-            median(figures.get(f"{LATENCY}: {contestant.name}")),
+            *_job_cells(figures, contestant.name, contestants.PGQUEUER.name),
             median(figures.get(f"{ROUND_TRIPS}: {contestant.name}")),
             contestant.guarantee,
         )
@@ -128,16 +135,8 @@ def _brokers(results: Results) -> Iterator[str]:
 
 def _workers(results: Results) -> Iterator[str]:
     figures = results["job-workers"].figures
-    single = f"{THROUGHPUT}: {contestants.WITH_WORKERS[0].name}"
-    rows = [
-        (
-            contestant.name,
-            spread(figures.get(f"{THROUGHPUT}: {contestant.name}", [])),
-            median(figures.ratios(f"{THROUGHPUT}: {contestant.name}", single)),
-            median(figures.get(f"{LATENCY}: {contestant.name}")),
-        )
-        for contestant in contestants.WITH_WORKERS
-    ]
+    single = contestants.WITH_WORKERS[0].name
+    rows = [_job_cells(figures, contestant.name, single) for contestant in contestants.WITH_WORKERS]
 
     yield "## Worker processes"
     yield paragraph(f"""
