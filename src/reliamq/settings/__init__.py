@@ -9,9 +9,12 @@ Unknown names are rejected, and errors name the setting and its source. Secrets 
 from reliamq.runtime.masking import masked as masked
 from reliamq.settings.model import (
     DEFAULT_TABLES as DEFAULT_TABLES,
+    HistorySettings as HistorySettings,
     OutboxSettings as OutboxSettings,
     PublisherSettings as PublisherSettings,
+    ReconcileSettings as ReconcileSettings,
     RelaySettings as RelaySettings,
+    ServiceSettings as ServiceSettings,
     Settings as Settings,
     TableSettings as TableSettings,
     UiSettings as UiSettings,

@@ -43,9 +43,13 @@ from reliamq.spi import CLAIM_BYTES, ConfigurationError, Durability
 
 __all__ = [
     "DEFAULT_TABLES",
+    "TENANT_PLACEHOLDER",
+    "HistorySettings",
     "OutboxSettings",
     "PublisherSettings",
+    "ReconcileSettings",
     "RelaySettings",
+    "ServiceSettings",
     "Settings",
     "TableSettings",
     "UiSettings",
@@ -62,6 +66,7 @@ MAX_BYTES = 1 << 40
 MIN_LEASE = timedelta(milliseconds=100)
 MIN_RELAY_LEASE = timedelta(milliseconds=500)  # a relay does not send rows if claiming them took half the lease
 MIN_SECRET_LENGTH = 12
+TENANT_PLACEHOLDER = "{tenant}"
 
 _IN_MEMORY = re.compile(r"sqlite(\+\w+)?://(/(:memory:)?)?(\?.*)?")
 
@@ -149,6 +154,29 @@ class OutboxSettings(_Section):
     keep: Duration = Field(default=timedelta(0), ge=timedelta(0), le=TEN_YEARS)
 
 
+class HistorySettings(_Section):
+    """Settings of message history.
+
+    Attributes:
+        keep: How long workers retain records of failed attempts, and of handled messages that have no inbox row. With
+            0, they write no such records.
+    """
+
+    keep: Duration = Field(default=timedelta(0), ge=timedelta(0), le=TEN_YEARS)
+
+
+class ReconcileSettings(_Section):
+    """Settings of continuous reconciliation, which needs `outbox.keep`.
+
+    Attributes:
+        every: How often one process checks that the messages sent by the outbox were handled. With 0, none does.
+        repair: Whether that process also republishes the missing messages.
+    """
+
+    every: Duration = Field(default=timedelta(0), ge=timedelta(0), le=DAY)
+    repair: bool = False
+
+
 class UiSettings(_Section):
     """Access control for the dashboard. Operators can replay, drop and pause; readers can only view.
 
@@ -233,6 +261,47 @@ with warnings.catch_warnings():
                 raise ValueError(f"must be {SCHEMA_FORM}")
             return value or None  # TOML has no None
 
+    class ServiceSettings(_Section):
+        """The tables of another service, which history and reconciliation read and never write.
+
+        If the service has tenants, write `{tenant}` for the tenant's name in `database` or `schema`.
+
+        Attributes:
+            database: The SQLAlchemy URL of the service's database.
+            prefix: The service's `tables.prefix`.
+            schema: The service's `tables.schema`, or the schema of its tenants.
+        """
+
+        database: str = Field(repr=False)
+        prefix: str = DEFAULT_PREFIX
+        schema: str | None = None  # type: ignore[assignment]  # as above
+
+        @property
+        def has_tenants(self) -> bool:
+            """Whether each tenant has its own tables."""
+            return TENANT_PLACEHOLDER in self.database or TENANT_PLACEHOLDER in (self.schema or "")
+
+        @field_validator("database")
+        @classmethod
+        def _check_database(cls, value: str) -> str:
+            if "://" not in value:
+                raise ValueError("is not a URL; write something like postgresql://host/billing")
+            return value.strip()  # a secret that is mounted as a file ends with a line break
+
+        @field_validator("prefix")
+        @classmethod
+        def _check_prefix(cls, value: str) -> str:
+            if not is_prefix(value):
+                raise ValueError(f"must be {PREFIX_FORM}")
+            return value
+
+        @field_validator("schema")
+        @classmethod
+        def _check_schema(cls, value: str | None) -> str | None:
+            if value and not is_schema(value.replace(TENANT_PLACEHOLDER, "t")):
+                raise ValueError(f"must be {SCHEMA_FORM}, and may contain {TENANT_PLACEHOLDER}")
+            return value or None
+
 
 DEFAULT_TABLES = TableSettings()
 """The tables `reliamq_…` in the connection's default schema."""
@@ -257,6 +326,7 @@ class Settings(BaseSettings):
         source: The CloudEvents `source` attribute of published messages.
         traces: Whether the spans of relays and handlers `link` to the trace of their message, or `continue` it.
         uvloop: Whether the commands `run` and `relay` use uvloop, if it is installed.
+        services: The databases of the other services that history and reconciliation cover, by a name of your choice.
         backends: The settings of each backend, by backend name. The backend validates them.
 
     Raises:
@@ -293,6 +363,9 @@ class Settings(BaseSettings):
     relay: RelaySettings = RelaySettings()
     tables: TableSettings = DEFAULT_TABLES
     ui: UiSettings = UiSettings()
+    history: HistorySettings = HistorySettings()
+    reconcile: ReconcileSettings = ReconcileSettings()
+    services: dict[str, ServiceSettings] = Field(default_factory=dict)
     backends: dict[str, dict[str, Any]] = Field(default_factory=dict, repr=False)
 
     if not TYPE_CHECKING:  # as above
