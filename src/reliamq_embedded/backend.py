@@ -6,12 +6,13 @@ Within a process, publishers and subscriptions with the same file and settings s
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from datetime import timedelta
 
 import anyio
 
+from reliamq.parts.pending import Listing, TopicGroup
 from reliamq.spi import (
     Capabilities,
     ConfigurationError,
@@ -25,6 +26,7 @@ from reliamq.spi import (
 from reliamq_embedded.checkpoints import EmbeddedCheckpoints
 from reliamq_embedded.database import database_at
 from reliamq_embedded.dead_letters import EmbeddedDeadLetters
+from reliamq_embedded.pending import list_pending
 from reliamq_embedded.publisher import EmbeddedPublisher
 from reliamq_embedded.settings import locate
 from reliamq_embedded.status import EmbeddedStatus
@@ -113,6 +115,10 @@ class EmbeddedBackend:
     async def status(self) -> AsyncIterator[StatusReader]:
         """Open a reader of consumer lag; see `reliamq.spi.TellsStatus.status`."""
         yield EmbeddedStatus(self._database)
+
+    async def list_pending(self, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing]:
+        """List the messages that groups have not finished; see `reliamq.parts.pending.ListsPending`."""
+        return await list_pending(self._database, groups)
 
     @asynccontextmanager
     async def checkpoints(self) -> AsyncIterator[EmbeddedCheckpoints]:

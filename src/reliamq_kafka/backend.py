@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from datetime import timedelta
 from functools import partial
 from typing import TypeVar
 
 from reliamq.parts.backend import NetworkBackend
+from reliamq.parts.pending import Listing, TopicGroup
 from reliamq.spi import Capabilities, Durability, Publisher, Subscription
 from reliamq_kafka.catalog.checkpoints import KafkaCheckpoints, open_checkpoints
 from reliamq_kafka.catalog.dead_letters import open_dead_letters
 from reliamq_kafka.catalog.declarations import Declarations
 from reliamq_kafka.consuming.subscription import open_subscription
 from reliamq_kafka.delays.queue import SharedDelayQueue
+from reliamq_kafka.pending import list_pending
 from reliamq_kafka.publisher import open_publisher
 from reliamq_kafka.settings import KafkaSettings, read_settings
 from reliamq_kafka.status import open_status
@@ -56,6 +58,10 @@ class KafkaBackend(NetworkBackend[KafkaSettings]):
     def subscription(self, topic: str, group: str, *, lease: timedelta) -> AbstractAsyncContextManager[Subscription]:
         """Join a declared group as a new consumer; see `reliamq.spi.Backend.subscription`."""
         return self._with_recovery(super().subscription(topic, group, lease=lease))
+
+    async def list_pending(self, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing]:
+        """List the messages that groups have not finished; see `reliamq.parts.pending.ListsPending`."""
+        return await list_pending(self.settings, groups)
 
     def checkpoints(self) -> AbstractAsyncContextManager[KafkaCheckpoints]:
         """Open the checkpoints that let workers detect a rollback of the cluster, such as a restore."""

@@ -33,7 +33,7 @@ from reliamq_kafka.wire.concurrency import map_concurrently
 from reliamq_kafka.wire.inspection import Page, RecordSummary
 from reliamq_kafka.wire.progress import Progress, decode
 
-__all__ = ["open_status"]
+__all__ = ["FORBIDDEN", "PAGE_BYTES", "declared_offsets", "open_status", "progress_in", "wait_for_topics"]
 
 logger = logging.getLogger("reliamq.kafka")
 PAGE_BYTES = 256 * 1024
@@ -63,7 +63,7 @@ class KafkaStatus:
     async def read(self, topics: Sequence[TopicSpec]) -> Sequence[GroupStatus]:
         """See `reliamq.spi.StatusReader.read`."""
         try:
-            await self._wait_for_topics([spec.name for spec in topics if spec.groups])
+            await wait_for_topics(self._admin, [spec.name for spec in topics if spec.groups])
             delayed = await self._count_delayed_retries()
             dead = await self._dead_letters.count()
             groups = [(spec.name, group.name) for spec in topics for group in spec.groups]
@@ -71,13 +71,6 @@ class KafkaStatus:
         except (KafkaError, OSError) as error:
             raise self._admin.unavailable(f"reading the status: {error!r}") from error
         return [status for status in found if status is not None]
-
-    async def _wait_for_topics(self, topics: Sequence[str]) -> None:
-        """Wait a moment for missing topics, because a broker that has just started may not know them yet."""
-        deadline = time.monotonic() + METADATA_DELAY_SECONDS
-        for topic in set(topics) - (await self._admin.partition_counts(topics)).keys():
-            with suppress(*FORBIDDEN):  # reading the group's status names the missing permission
-                await self._admin.partitions(topic, timeout=deadline - time.monotonic())
 
     async def _group(self, topic: str, group: str, delayed: _Counts, dead: _Counts | None) -> GroupStatus | None:
         try:
@@ -95,11 +88,11 @@ class KafkaStatus:
         commits = await self._admin.commits(group_id(topic, group), topic, numbers) if numbers else {}
         logs = await self._admin.logs(topic)  # read after the commits, so that no log ends before its commit
         if numbers and not commits:
-            commits = await self._declared_offsets(topic, group, logs)
+            commits = await declared_offsets(self._admin, self._settings, topic, group, logs)
         if not commits:
             return None
 
-        progress = {log: _progress(commits.get(log.partition), log) for log in logs}
+        progress = {log: progress_in(log, commits.get(log.partition)) for log in logs}
         times = [await self._time_of(log, state.offset) for log, state in progress.items() if state.offset < log.end]
         now = time.time()
         delayed_count = delayed.numbers[topic, group]
@@ -125,15 +118,6 @@ class KafkaStatus:
             members=tuple(await self._admin.members(group_id(topic, group), topic)),
             estimates=frozenset(name for name, is_estimate in inexact.items() if is_estimate),
         )
-
-    async def _declared_offsets(self, topic: str, group: str, logs: Sequence[Log]) -> dict[int, tuple[int, str]]:
-        """Return the starting offsets of a group without commits, in the form of commits; empty if it is undeclared."""
-        declared = [row for row in await GroupTable(self._admin, self._settings).of(topic) if row.group == group]
-        if declared and not logs:
-            raise self._admin.unavailable(f"no partition of topic '{topic}' has a leader")
-        return {
-            log.partition: (row.start_offset(log.partition, log.first, log.end), "") for row in declared for log in logs
-        }
 
     async def _time_of(self, log: Log, offset: int) -> float | None:
         """Return the Unix time of the first record at or after `offset`, or None if the time is unknown."""
@@ -228,7 +212,27 @@ class _DeadLetterCount:
                 self._rows[key] = KEY_FIELDS.validate_json(key)[:3]
 
 
-def _progress(commit: tuple[int, str] | None, log: Log) -> Progress:
+async def wait_for_topics(admin: Admin, topics: Sequence[str]) -> None:
+    """Wait a moment for missing topics, because a broker that has just started may not know them yet."""
+    deadline = time.monotonic() + METADATA_DELAY_SECONDS
+    for topic in set(topics) - (await admin.partition_counts(topics)).keys():
+        with suppress(*FORBIDDEN):  # reading the group's offsets names the missing permission
+            await admin.partitions(topic, timeout=deadline - time.monotonic())
+
+
+async def declared_offsets(
+    admin: Admin, settings: KafkaSettings, topic: str, group: str, logs: Sequence[Log]
+) -> dict[int, tuple[int, str]]:
+    """Return the starting offsets of a group without commits, in the form of commits; empty if it is undeclared."""
+    declared = [row for row in await GroupTable(admin, settings).of(topic) if row.group == group]
+    if declared and not logs:
+        raise admin.unavailable(f"no partition of topic '{topic}' has a leader")
+    return {
+        log.partition: (row.start_offset(log.partition, log.first, log.end), "") for row in declared for log in logs
+    }
+
+
+def progress_in(log: Log, commit: tuple[int, str] | None) -> Progress:
     """Return a group's progress in a log. Without a commit within the log, the group starts at the log start offset."""
     if commit is None or not log.first <= commit[0] <= log.end:
         commit = log.first, ""

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 
 from reliamq.parts.backend import NetworkBackend
+from reliamq.parts.pending import Listing, TopicGroup
 from reliamq.spi import Capabilities, Durability, Foreign, Message, Rejection
 from reliamq_rabbitmq.catalog.checkpoints import RabbitmqCheckpoints, open_checkpoints
 from reliamq_rabbitmq.catalog.dead_letters import open_dead_letters
 from reliamq_rabbitmq.catalog.declarations import Declarations
 from reliamq_rabbitmq.consuming.subscription import open_subscription
+from reliamq_rabbitmq.pending import list_pending
 from reliamq_rabbitmq.publisher import encode_or_reject, open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings, read_settings
 from reliamq_rabbitmq.status import open_status
@@ -47,6 +49,10 @@ class RabbitmqBackend(NetworkBackend[RabbitmqSettings]):
         """Check a message against the default frame size; see `reliamq.parts.limits.KnowsLimits`."""
         encoded = encode_or_reject(message, FRAME_MAX - HEADER_OVERHEAD, foreign)
         return encoded if isinstance(encoded, Rejection) else None
+
+    async def list_pending(self, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing | str]:
+        """List the messages that groups have not finished; see `reliamq.parts.pending.ListsPending`."""
+        return await list_pending(self.settings, groups)
 
     def checkpoints(self) -> AbstractAsyncContextManager[RabbitmqCheckpoints]:
         """Open the checkpoints by which the core detects that the broker went back in time."""

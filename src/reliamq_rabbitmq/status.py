@@ -25,13 +25,13 @@ from reliamq_rabbitmq.catalog.topology import NO_QUEUE, count_shares
 from reliamq_rabbitmq.consuming.reports import ConsumerReport, ShareReport, status_request
 from reliamq_rabbitmq.consuming.roster import JSON, NO_HEADERS
 from reliamq_rabbitmq.settings import RabbitmqSettings
-from reliamq_rabbitmq.wire.channel import Received
+from reliamq_rabbitmq.wire.channel import Channel, Received
 from reliamq_rabbitmq.wire.channel_pool import ChannelPool, open_channel_pool
 from reliamq_rabbitmq.wire.client import Connection
 from reliamq_rabbitmq.wire.connection import await_reply, open_connection, temporary_channel, translate_errors
 from reliamq_rabbitmq.wire.frames import Outgoing
 
-__all__ = ["open_status"]
+__all__ = ["GroupStats", "QueueStats", "RabbitmqStatus", "open_status"]
 
 logger = logging.getLogger("reliamq.rabbitmq")
 REPORT_TIMEOUT_SECONDS = 1.0
@@ -41,21 +41,28 @@ MAX_DEAD_LETTERS_TO_SCAN = 1_000
 SCAN_TIMEOUT_SECONDS = 3.0
 SCAN_BACKOFF_SECONDS = 300.0
 """How long to wait before reading the dead-letter queue again after a timeout."""
+LEADER_TIMEOUT_SECONDS = 0.25
+"""RabbitMQ waits this long for a quorum queue's leader, and then reports no messages and no consumers."""
 
 
 @dataclass(frozen=True, slots=True)
-class _QueueStats:
-    """The broker's counts of a queue's ready messages and consumers."""
+class QueueStats:
+    """The broker's counts of a queue's ready messages and consumers, and how long it took to report them."""
 
     ready: int
     consumers: int
+    seconds: float = 0.0
+
+    @property
+    def may_have_timed_out(self) -> bool:
+        return not self.ready and not self.consumers and self.seconds >= LEADER_TIMEOUT_SECONDS
 
 
-EMPTY = _QueueStats(0, 0)
+EMPTY = QueueStats(0, 0)
 
 
 @dataclass(slots=True)
-class _GroupStats:
+class GroupStats:
     """The data that one status request collects about a consumer group.
 
     Attributes:
@@ -65,7 +72,7 @@ class _GroupStats:
 
     topic: str
     name: str
-    queues: Sequence[_QueueStats]
+    queues: Sequence[QueueStats]
     reports: list[ConsumerReport] = field(default_factory=list)
 
     @property
@@ -117,50 +124,58 @@ class RabbitmqStatus:
         """See `reliamq.spi.StatusReader.read`."""
         names.check_specs(topics)
         with translate_errors(self._settings, "reading the status", at_startup=True):
-            found = [await self._read_group(spec, group.name) for spec in topics for group in spec.groups]
-            groups = [group for group in found if group.queues]
-            await self._collect_reports([group for group in groups if group.has_consumers])
+            groups = await self.read_groups(topics)
             has_delayed_retries = await self._has_delayed_retries(groups)
-            await self._dead_letters.update(*await self._read_queues([names.DEAD_LETTERS]) or [EMPTY])
+            await self._dead_letters.update(*await self.read_queues([names.DEAD_LETTERS]) or [EMPTY])
         return [self._build_status(group, has_delayed_retries) for group in groups]
 
     # --- collecting ------------------------------------------------------------------------------------------------
 
-    async def _read_group(self, spec: TopicSpec, group: str) -> _GroupStats:
+    async def read_groups(self, topics: Sequence[TopicSpec], *, with_ids: bool = False) -> Sequence[GroupStats]:
+        """Return the counts of each declared group and its consumers' reports, optionally with message ids."""
+        found = [await self._read_group(spec, group.name) for spec in topics for group in spec.groups]
+        groups = [group for group in found if group.queues]
+        await self._collect_reports([group for group in groups if group.has_consumers], with_ids=with_ids)
+        return groups
+
+    async def _read_group(self, spec: TopicSpec, group: str) -> GroupStats:
         topic = spec.name
         cached_count = self._share_counts.pop((topic, group), 0)
         count = cached_count or await count_shares(self._connection, self._settings, topic, group)
         queues = [names.source_queue(topic, group, share, spec.foreign) for share in range(count)]
-        if stats := await self._read_queues(queues):
+        if stats := await self.read_queues(queues):
             self._share_counts[topic, group] = count
-            return _GroupStats(topic, group, stats)
+            return GroupStats(topic, group, stats)
 
         # A queue is missing, so read them one by one
-        return _GroupStats(topic, group, [(await self._read_queues([queue]) or [EMPTY])[0] for queue in queues])
+        return GroupStats(topic, group, [(await self.read_queues([queue]) or [EMPTY])[0] for queue in queues])
 
-    async def _has_delayed_retries(self, groups: Sequence[_GroupStats]) -> bool:
+    async def _has_delayed_retries(self, groups: Sequence[GroupStats]) -> bool:
         """Return whether the delay queues hold any message. They do not exist before the first delayed retry."""
         if not (
             self._may_have_delay_queues or any(report.uses_delay_queues for group in groups for report in group.reports)
         ):
             return False
-        delay_queues = await self._read_queues([names.delay_queue(step) for step in range(names.DELAY_QUEUE_COUNT)])
+        delay_queues = await self.read_queues([names.delay_queue(step) for step in range(names.DELAY_QUEUE_COUNT)])
         self._may_have_delay_queues = bool(delay_queues)
         return any(step.ready for step in delay_queues)
 
-    async def _read_queues(self, queues: Sequence[str]) -> Sequence[_QueueStats]:
+    async def read_queues(self, queues: Sequence[str]) -> Sequence[QueueStats]:
         """Return the broker's counts for these queues, or an empty sequence if any of them does not exist."""
-        seconds = self._settings.request_timeout_seconds
         try:
             async with temporary_channel(self._connection, self._settings) as channel:
-                replies = [await await_reply(channel.queue_declare(queue, passive=True), seconds) for queue in queues]
+                return [await self._read_queue(channel, queue) for queue in queues]
         except ChannelNotFoundEntity as error:
             if NO_QUEUE not in str(error):
                 raise
             return ()
-        return [_QueueStats(reply.message_count or 0, reply.consumer_count or 0) for reply in replies]
 
-    async def _collect_reports(self, groups: Sequence[_GroupStats]) -> None:
+    async def _read_queue(self, channel: Channel, queue: str) -> QueueStats:
+        asked_at = time.monotonic()
+        reply = await await_reply(channel.queue_declare(queue, passive=True), self._settings.request_timeout_seconds)
+        return QueueStats(reply.message_count or 0, reply.consumer_count or 0, time.monotonic() - asked_at)
+
+    async def _collect_reports(self, groups: Sequence[GroupStats], *, with_ids: bool) -> None:
         """Request a report from each consumer of these groups, and add the reports to the groups."""
         if not groups:
             return
@@ -187,15 +202,14 @@ class RabbitmqStatus:
             with suppress(TimeoutError):  # for example, a resource alarm blocks publishing
                 async with asyncio.timeout(REPORT_TIMEOUT_SECONDS):
                     writer = await self._pool.get(time.monotonic() + seconds)
-                    requests = [
-                        Outgoing(exchange, "", JSON, NO_HEADERS, status_request(queue)) for exchange in by_exchange
-                    ]
+                    body = status_request(queue, with_ids=with_ids)
+                    requests = [Outgoing(exchange, "", JSON, NO_HEADERS, body) for exchange in by_exchange]
                     await writer.publish(requests, deadline=time.monotonic() + seconds)
                     await all_reported.wait()
 
     # --- evaluating ------------------------------------------------------------------------------------------------
 
-    def _build_status(self, group: _GroupStats, has_delayed_retries: bool) -> GroupStatus:
+    def _build_status(self, group: GroupStats, has_delayed_retries: bool) -> GroupStatus:
         """Return a group's status. The delay queues are shared, so any message there makes some counts estimates."""
         shares = group.shares.values()
         dead = self._dead_letters
@@ -217,7 +231,7 @@ class RabbitmqStatus:
             estimates=frozenset(name for name, is_estimate in inexact.items() if is_estimate),
         )
 
-    def _oldest_age(self, group: _GroupStats) -> float | None:
+    def _oldest_age(self, group: GroupStats) -> float | None:
         """Return the age of the group's oldest message, as far as it is known.
 
         For ready messages in unreported shares, the age is how long this reader has observed them. That time restarts
@@ -251,7 +265,7 @@ class _DeadLetterCount:
         self.total = 0
         self.by_group: Counter[tuple[str, str]] | None = None
 
-    async def update(self, queue: _QueueStats) -> None:
+    async def update(self, queue: QueueStats) -> None:
         """Update the total, and recount by group if the queue is short and the counts are outdated or missing."""
         if queue.consumers:  # another process is reading the queue, so the ready count is too low
             return

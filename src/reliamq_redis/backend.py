@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any
 
 from reliamq.parts.backend import NetworkBackend
+from reliamq.parts.pending import Listing, TopicGroup
 from reliamq.spi import Capabilities, Durability, Foreign, Message, Rejection
 from reliamq_redis.catalog.checkpoints import RedisCheckpoints, open_checkpoints
 from reliamq_redis.catalog.dead_letters import open_dead_letters
 from reliamq_redis.consuming.external import open_any_subscription
 from reliamq_redis.consuming.sharing import SharedResources
+from reliamq_redis.pending import list_pending
 from reliamq_redis.publisher import open_publisher, rejection_of
 from reliamq_redis.settings import RedisSettings, read_settings
 from reliamq_redis.status import open_status
@@ -44,6 +46,10 @@ class RedisBackend(NetworkBackend[RedisSettings]):
     def check_limits(self, message: Message, *, max_message_bytes: int, foreign: Foreign | None) -> Rejection | None:
         """Check that a stream entry can hold a message; see `reliamq.parts.limits.KnowsLimits`."""
         return rejection_of(message, foreign)
+
+    async def list_pending(self, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing]:
+        """List the messages that groups have not finished; see `reliamq.parts.pending.ListsPending`."""
+        return await list_pending(self.settings, groups)
 
     def checkpoints(self) -> AbstractAsyncContextManager[RedisCheckpoints]:
         """Open the checkpoints, which the core uses to detect a restore or a lossy failover."""

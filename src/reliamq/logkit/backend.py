@@ -17,12 +17,14 @@ from reliamq.logkit.dead_letters import LogDeadLetters
 from reliamq.logkit.declarations import Declarations, RedeclaringStorage
 from reliamq.logkit.foreign import ForeignAwareStatus, ForeignAwareStorage, ForeignLog
 from reliamq.logkit.member import Member
+from reliamq.logkit.pending import list_pending
 from reliamq.logkit.publisher import LogPublisher
 from reliamq.logkit.settings import LogSettings
 from reliamq.logkit.status import LogStatus
 from reliamq.logkit.subscription import LogSubscription
 from reliamq.parts.backend import check_lease
 from reliamq.parts.closing import close_in_time
+from reliamq.parts.pending import Listing, TopicGroup
 from reliamq.parts.rules import Rule
 from reliamq.parts.shares import present
 from reliamq.spi import Capabilities, DeadLetters, Foreign, Publisher, StatusReader, Storage, Subscription
@@ -115,6 +117,15 @@ class LogBackend:
     async def status(self) -> AsyncIterator[StatusReader]:
         async with self._log() as log:
             yield LogStatus(log)
+
+    async def list_pending(self, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing]:
+        """List the messages that groups have not finished; see `reliamq.parts.pending.ListsPending`."""
+        # Not the shared log, which keeps state for each position from which a consumer may continue to read
+        log = self.make_log()
+        try:
+            return await list_pending(log, groups)
+        finally:
+            await close_in_time(log.aclose(), self.url)
 
     @asynccontextmanager
     async def checkpoints(self) -> AsyncIterator[LogCheckpoints]:

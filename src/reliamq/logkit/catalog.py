@@ -1,13 +1,15 @@
 """Declares topics and groups as notes, audits them, and trims the records that every group has finished."""
 
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import AsyncGenerator, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from math import ceil
 
 from reliamq.logkit.codec import encode_name, pack, place_of, unpack_values
-from reliamq.logkit.contract import Log, Note
+from reliamq.logkit.contract import Log, Note, PagedNotes
 from reliamq.logkit.history import Truncation, history_of
 from reliamq.logkit.share import Progress
+from reliamq.parts.paging import pages_by_limit
 from reliamq.parts.rules import Audit, Rule
 from reliamq.spi import Durability, Finding, GroupSpec, Severity, TopicSpec
 
@@ -47,6 +49,13 @@ async def read_declaration(log: Log, topic: str) -> TopicDeclaration | None:
         )
 
     return None
+
+
+def scan_notes(log: Log, pattern: str) -> AsyncGenerator[Sequence[Note], None]:
+    """Yield the matching notes of any log in pages; see `reliamq.logkit.contract.PagedNotes.scan_notes`."""
+    if isinstance(log, PagedNotes):
+        return log.scan_notes(pattern)
+    return pages_by_limit(partial(log.notes, pattern), lambda note: (note.place, note.revision))
 
 
 async def read_progress(log: Log, topic: str, group: str, shares: Collection[int]) -> list[Note]:

@@ -6,12 +6,12 @@ import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from datetime import datetime
-from functools import partial
 
+from reliamq.logkit.catalog import scan_notes
 from reliamq.logkit.codec import message_of, pack, place_of, record_of, unpack_record, unpack_values
 from reliamq.logkit.contract import Log, Note, PagedNotes
 from reliamq.parts import dead_letters
-from reliamq.parts.paging import PAGE, pages_by_limit, remove_pages, unheard
+from reliamq.parts.paging import PAGE, remove_pages, unheard
 from reliamq.parts.tracebacks import shortened
 from reliamq.spi import BrokerUnavailable, ConfigurationError, Confirmation, DeadLetterRecord, InDoubt, Outcome
 
@@ -49,15 +49,10 @@ class LogDeadLetters:
     async def scan(
         self, *, topic: str | None = None, group: str | None = None
     ) -> AsyncGenerator[Sequence[DeadLetterRecord], None]:
-        async with aclosing(self._scan_notes(place_of("dead", topic, group, None))) as pages:
+        async with aclosing(scan_notes(self._log, place_of("dead", topic, group, None))) as pages:
             async for notes in pages:
                 if notes:
                     yield [_decode(note) for note in notes]
-
-    def _scan_notes(self, pattern: str) -> AsyncGenerator[Sequence[Note], None]:
-        if isinstance(self._log, PagedNotes):
-            return self._log.scan_notes(pattern)
-        return pages_by_limit(partial(self._log.notes, pattern), lambda note: (note.place, note.revision))
 
     async def _notes_at(self, places: Sequence[str]) -> Sequence[Note]:
         if isinstance(self._log, PagedNotes):

@@ -96,10 +96,14 @@ class Membership(Presence):
         """Return how many deliveries are not settled."""
         return sum(window.handed for share in self.shares.values() if (window := share.window) is not None)
 
-    def _share_reports(self) -> tuple[list[ShareReport], bool]:
+    def _share_reports(self, with_ids: bool) -> tuple[list[ShareReport], bool]:
         """Return a report on each owned share, and whether this consumer has used the delay queues."""
         windows = {number: share.window for number, share in self.shares.items()}
-        reports = [ShareReport.of(number, window.entries()) for number, window in windows.items() if window is not None]
+        reports = [
+            ShareReport.of(number, window.entries(), with_ids=with_ids)
+            for number, window in windows.items()
+            if window is not None
+        ]
         return reports, self.delay_queues is not None and self.delay_queues.is_declared
 
     # --- the group -------------------------------------------------------------------------------------------------

@@ -7,21 +7,24 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from reliamq.parts.window import Entry
 from reliamq_rabbitmq.consuming.window import QueueEntry
 
-__all__ = ["REPLY_TO", "ConsumerReport", "ShareReport", "status_request"]
+__all__ = ["REPLY_TO", "WITH_IDS", "ConsumerReport", "ShareReport", "status_request"]
 
 REPLY_TO = "answer-to"
+WITH_IDS = "with-ids"
+MAX_REPORTED_IDS = 1_000
+"""For each share, so that a report stays below the broker's message size limit."""
 
 
-def status_request(queue: str) -> bytes:
+def status_request(queue: str, *, with_ids: bool = False) -> bytes:
     """Return the request that makes every consumer of a group send its `ConsumerReport` to a queue."""
     # Consumers of version 0.1 read this as an unknown consumer leaving, and ignore it
-    return json.dumps({"since": 0, "id": queue, "left": True, REPLY_TO: queue}).encode()
+    return json.dumps({"since": 0, "id": queue, "left": True, REPLY_TO: queue, WITH_IDS: with_ids}).encode()
 
 
 class ShareReport(NamedTuple):
@@ -32,15 +35,18 @@ class ShareReport(NamedTuple):
         messages: The number of messages.
         retrying: How many of them are waiting for a retry.
         oldest: The Unix time at which the oldest was created, or None if none has a usable time.
+        failures_by_id: The failed attempts of each message. None if that was not requested, if there are too many
+            messages, or if the consumer is of an earlier version.
     """
 
     share: int
     messages: int
     retrying: int
     oldest: float | None
+    failures_by_id: Mapping[str, int] | None = None
 
     @classmethod
-    def of(cls, share: int, entries: Iterable[Entry[QueueEntry]]) -> ShareReport:
+    def of(cls, share: int, entries: Iterable[Entry[QueueEntry]], *, with_ids: bool = False) -> ShareReport:
         """Summarize the entries in a share's window."""
         held = list(entries)
         now = time.monotonic()
@@ -48,7 +54,11 @@ class ShareReport(NamedTuple):
 
         # An external publisher may have written a time without a time zone, from which no age can be computed
         times = [entry.content.message.time for entry in held if entry.content.message.time.tzinfo]
-        return cls(share, len(held), retrying, min(times).timestamp() if times else None)
+        oldest = min(times).timestamp() if times else None
+
+        if not with_ids or len(held) > MAX_REPORTED_IDS:
+            return cls(share, len(held), retrying, oldest)
+        return cls(share, len(held), retrying, oldest, {entry.content.message.id: entry.failures for entry in held})
 
 
 class ConsumerReport(NamedTuple):

@@ -23,7 +23,7 @@ from typing import NamedTuple
 from reliamq.parts.pause import wait_for_event
 from reliamq_rabbitmq.catalog.names import members_exchange
 from reliamq_rabbitmq.consuming.context import ConsumerContext
-from reliamq_rabbitmq.consuming.reports import REPLY_TO, ConsumerReport, ShareReport
+from reliamq_rabbitmq.consuming.reports import REPLY_TO, WITH_IDS, ConsumerReport, ShareReport
 from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost, Received
 from reliamq_rabbitmq.wire.connection import CLIENT_ERRORS, await_reply, temporary_channel
 from reliamq_rabbitmq.wire.frames import Outgoing, header_table, media_type
@@ -37,8 +37,11 @@ CONSUMERS_PER_INTERVAL = 10
 MAX_MISSED_HEARTBEATS = 4
 NO_HEADERS = header_table(())
 JSON = media_type("application/json")
-ReportSource = Callable[[], tuple[Sequence[ShareReport], bool]]
-"""Returns a report on each of a consumer's shares, and whether the consumer has used the delay queues."""
+ReportSource = Callable[[bool], tuple[Sequence[ShareReport], bool]]
+"""Returns a report on each of a consumer's shares, and whether the consumer has used the delay queues.
+
+The argument says whether the reports include message ids.
+"""
 
 
 class Identity(NamedTuple):
@@ -78,7 +81,7 @@ class Roster:
         self._context = context
         self._channel = channel
         self._get_reports = get_reports
-        self._reply_queues: set[str] = set()  # the reply queues of pending status requests
+        self._reply_queues: dict[str, bool] = {}  # for each pending status request, whether it asks for message ids
         self._exchange = members_exchange(context.topic, context.group)
         self._last_seen: dict[Identity, float] = {identity: float("inf")}
         self._wakeup = asyncio.Event()
@@ -101,7 +104,7 @@ class Roster:
             return
 
         if REPLY_TO in payload:
-            self._reply_queues.add(str(payload[REPLY_TO]))
+            self._reply_queues[str(payload[REPLY_TO])] = bool(payload.get(WITH_IDS))
             self._wakeup.set()
             return
 
@@ -166,10 +169,11 @@ class Roster:
     async def _send_reports(self) -> None:
         """Reply to the pending status requests."""
         reply_queues = self._reply_queues
-        self._reply_queues = set()
+        self._reply_queues = {}
         if reply_queues:
             name = f"{socket.gethostname()}-{os.getpid()}-{self._identity.id[:8]}"
-            body = ConsumerReport(self._exchange, name, len(self._last_seen), *self._get_reports()).encode()
+            reports = self._get_reports(any(reply_queues.values()))
+            body = ConsumerReport(self._exchange, name, len(self._last_seen), *reports).encode()
             outgoing = [Outgoing("", queue, JSON, NO_HEADERS, body) for queue in reply_queues]
             await self._context.writer.publish(outgoing, deadline=time.monotonic() + self._interval)
 

@@ -1,0 +1,98 @@
+"""Lists the messages that a group has not finished; see `reliamq.parts.pending`.
+
+A long retry is stored in a note before the progress marks its record as finished, and is appended to the log before
+its note is deleted. Reading the progress, the notes and the logs in this order therefore misses no message.
+"""
+
+from bisect import bisect_right
+from collections.abc import Mapping, Sequence
+from contextlib import aclosing
+
+from reliamq.logkit.catalog import read_declaration, read_progress, scan_notes, surviving_progress
+from reliamq.logkit.codec import encode_name, message_of, place_of, retry_state_of, unpack_record
+from reliamq.logkit.contract import Log, Record
+from reliamq.logkit.share import Progress
+from reliamq.parts.pending import Listing, TopicGroup
+
+
+async def list_pending(log: Log, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing]:
+    """See `reliamq.parts.pending.ListsPending.list_pending`."""
+    declarations = {topic: await read_declaration(log, topic) for topic in {topic for topic, _ in groups}}
+    return {
+        (topic, group): await _GroupLister(log, topic, group).read(declaration.shares)
+        for topic, group in groups
+        if (declaration := declarations[topic]) is not None and encode_name(group) in declaration.groups
+    }
+
+
+class _GroupLister:
+    def __init__(self, log: Log, topic: str, group: str) -> None:
+        self._log = log
+        self._topic = topic
+        self._log_name = encode_name(topic)
+        self._group = group
+        self._listing = Listing()
+
+    async def read(self, partitions: int) -> Listing:
+        notes = await read_progress(self._log, self._topic, encode_name(self._group), range(partitions))
+        stored = [(await surviving_progress(self._log, self._topic, note))[0] for note in notes]
+
+        await self._add_long_retries()
+
+        extents = [await self._log.measure(self._log_name, share, state.top) for share, state in enumerate(stored)]
+        counts = [extent.count + len(progress.open) for extent, progress in zip(extents, stored, strict=True)]
+        if self._listing.may_read(sum(counts)):
+            for share, progress in enumerate(stored):
+                if counts[share]:
+                    await self._add_partition(share, progress, extents[share].end)
+        return self._listing
+
+    async def _add_long_retries(self) -> None:
+        pattern = place_of("retry", self._topic, self._group, None, None, None)
+        count = await self._log.count(pattern)
+        if not count or not self._listing.may_read(count):
+            return
+
+        async with aclosing(scan_notes(self._log, pattern)) as pages:
+            async for notes in pages:
+                if not self._listing.may_read(len(notes)):
+                    return
+
+                self._listing.count_read(len(notes), sum(len(note.content) for note in notes))
+                for note in notes:
+                    self._listing.add(message_of(self._topic, unpack_record(note)).id, is_retrying=True)
+
+    async def _add_partition(self, share: int, progress: Progress, end: int) -> None:
+        open_positions = set(progress.open)
+        after = progress.finished
+
+        # Without a record to return, `Log.read` would wait for one
+        while after < end and (await self._log.measure(self._log_name, share, after)).count:
+            if not self._listing.may_read():
+                return
+
+            records = await self._log.read(self._log_name, share, after)
+            if not records:  # a replica is behind, or the records were trimmed just now
+                self._listing.unlisted += 1
+                return
+
+            unfinished = [
+                record for record in records if record.position > progress.top or record.position in open_positions
+            ]
+            self._listing.count_read(len(unfinished), sum(len(record.body) for record in records))
+            for record in unfinished:
+                self._add_record(record, progress)
+            after = _skip_finished(progress, records[-1].position)
+
+    def _add_record(self, record: Record, progress: Progress) -> None:
+        message = message_of(self._topic, record)
+        only_group, failures, *_ = retry_state_of(record) or (message.only_group, 0)
+        if only_group in (None, self._group):
+            failures, *_ = progress.attempts.get(str(record.position), [failures])
+            self._listing.add(message.id, is_retrying=failures > 0)
+
+
+def _skip_finished(progress: Progress, position: int) -> int:
+    """Return the position just before the first unfinished record after `position`."""
+    index = bisect_right(progress.open, position)
+    return progress.open[index] - 1 if index < len(progress.open) else max(position, progress.top)

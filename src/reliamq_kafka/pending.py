@@ -1,0 +1,183 @@
+"""Lists the messages that a group has not finished; see `reliamq.parts.pending`.
+
+A retry is stored at its next destination before its previous position is committed. So no message is missed if all
+committed offsets are read first, and the ends of all logs afterwards.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+from aiokafka.errors import KafkaError, OffsetOutOfRangeError
+
+from reliamq.parts.pending import Listing, TopicGroup
+from reliamq_kafka.catalog.internal_topics import DELAYS_TOPIC
+from reliamq_kafka.catalog.permissions import MissingAcl, not_permitted
+from reliamq_kafka.delays.state import DelayState, attempts_of
+from reliamq_kafka.settings import KafkaSettings
+from reliamq_kafka.status import FORBIDDEN, PAGE_BYTES, declared_offsets, progress_in, wait_for_topics
+from reliamq_kafka.wire.admin import Admin, Log, group_id, open_admin
+from reliamq_kafka.wire.concurrency import map_concurrently
+from reliamq_kafka.wire.divergence import find_divergence
+from reliamq_kafka.wire.inspection import RecordSummary, parse_page
+from reliamq_kafka.wire.progress import Progress, anchor_of
+
+__all__ = ["list_pending"]
+
+MAX_ATTEMPTS = 3
+"""The listing starts again if records are deleted while it runs, as forwarded retries are."""
+
+Positions = Mapping[int, Progress]
+"""A consumer group's progress, by partition."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Remainder:
+    """The unfinished part of one partition."""
+
+    log: Log
+    progress: Progress
+
+    @property
+    def count(self) -> int:
+        return len(self.progress.unfinished) + max(0, self.log.end - self.progress.known)
+
+    def next_unfinished(self, offset: int) -> int:
+        """Return the first unfinished offset at or after `offset`."""
+        unfinished = self.progress.unfinished
+        index = bisect_left(unfinished, offset)
+        return unfinished[index] if index < len(unfinished) else max(offset, self.progress.known)
+
+
+async def list_pending(settings: KafkaSettings, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing]:
+    """See `reliamq.parts.pending.ListsPending.list_pending`."""
+    async with open_admin(settings) as admin:
+        lister = _Lister(admin, settings)
+        try:
+            await wait_for_topics(admin, list({topic for topic, _ in groups}))
+            for _ in range(MAX_ATTEMPTS - 1):
+                with suppress(OffsetOutOfRangeError):
+                    return await lister.read(groups)
+            return await lister.read(groups)
+        except FORBIDDEN as error:
+            raise not_permitted(settings, _required_acls(groups)) from error
+        except (KafkaError, OSError) as error:
+            raise admin.unavailable(f"listing the pending messages: {error!r}") from error
+
+
+def _required_acls(groups: Sequence[TopicGroup]) -> list[MissingAcl]:
+    topics = [*dict.fromkeys(topic for topic, _ in groups), DELAYS_TOPIC]
+    group_ids = [*(group_id(topic, group) for topic, group in groups), DELAYS_TOPIC]
+    return [
+        *(MissingAcl(["Read"], f"topic '{topic}'") for topic in topics),
+        *(MissingAcl(["Describe"], f"group '{name}'") for name in group_ids),
+    ]
+
+
+class _Lister:
+    def __init__(self, admin: Admin, settings: KafkaSettings) -> None:
+        self._admin = admin
+        self._settings = settings
+
+    async def read(self, groups: Sequence[TopicGroup]) -> Mapping[TopicGroup, Listing]:
+        delay_positions = await self._delay_positions()
+        positions = await map_concurrently(lambda key: self._group_positions(*key), groups)
+
+        declared = {key: found for key, found in zip(groups, positions, strict=True) if found}
+        listings = await map_concurrently(lambda key: self._list_group(key[0], key[1], declared[key]), declared)
+        retries, unlisted_retries = await self._list_delayed_retries(delay_positions)
+
+        for key, listing in zip(declared, listings, strict=True):
+            listing.unlisted_retries = unlisted_retries
+            for message_id in retries.get(key, ()):
+                listing.add(message_id, is_retrying=True)
+        return dict(zip(declared, listings, strict=True))
+
+    # --- committed offsets -----------------------------------------------------------------------------------------
+
+    async def _delay_positions(self) -> Positions:
+        commits = await self._commits(DELAYS_TOPIC, DELAYS_TOPIC)
+        return await self._positions(await self._logs(DELAYS_TOPIC), commits)
+
+    async def _group_positions(self, topic: str, group: str) -> Positions:
+        """Return a group's progress, which is empty if the group is not declared."""
+        commits = await self._commits(group_id(topic, group), topic)
+        logs = await self._logs(topic)
+        if logs and not commits:
+            commits = await declared_offsets(self._admin, self._settings, topic, group, logs)
+        return await self._positions(logs, commits) if commits else {}
+
+    async def _commits(self, consumer_group: str, topic: str) -> Mapping[int, tuple[int, str]]:
+        numbers = [part.number for part in await self._admin.partitions(topic) or ()]
+        return await self._admin.commits(consumer_group, topic, numbers) if numbers else {}
+
+    async def _logs(self, topic: str) -> Sequence[Log]:
+        partitions = await self._admin.partitions(topic) or ()
+        logs = await self._admin.logs(topic) if partitions else ()
+        if len(logs) < len(partitions):
+            raise self._admin.unavailable(f"a partition of topic '{topic}' has no leader")
+        return logs
+
+    async def _positions(self, logs: Sequence[Log], commits: Mapping[int, tuple[int, str]]) -> Positions:
+        return {log.partition: await self._resumed_progress(log, commits.get(log.partition)) for log in logs}
+
+    async def _resumed_progress(self, log: Log, commit: tuple[int, str] | None) -> Progress:
+        """Return the progress from which a consumer would resume, also if the log was truncated after the commit."""
+        if commit is None or (divergence := await find_divergence(self._admin, log, anchor_of(*commit))) is None:
+            return progress_in(log, commit)
+
+        offset = max(log.first, min(commit[0], divergence.offset))
+        return Progress(offset, offset, offset)
+
+    # --- records ---------------------------------------------------------------------------------------------------
+
+    async def _list_group(self, topic: str, group: str, positions: Positions) -> Listing:
+        listing = Listing()
+        async for record, progress in self._unfinished_records(topic, positions, listing):
+            headers = dict(record.headers)
+            if headers.get("ce_onlygroup") in (None, group.encode()):
+                attempts = progress.attempts.get(record.offset) or attempts_of(record.headers, group)
+                listing.add(_id_of(record), is_retrying=attempts.failures > 0)
+        return listing
+
+    async def _list_delayed_retries(self, positions: Positions) -> tuple[Mapping[TopicGroup, Sequence[str]], int]:
+        """Return the ids in the delay topic for each group, and how many of its records were not read."""
+        limits = Listing()
+        retries = defaultdict[TopicGroup, list[str]](list)
+        async for record, _ in self._unfinished_records(DELAYS_TOPIC, positions, limits):
+            with suppress(KeyError, ValueError):  # skip a record that reliamq did not write
+                delayed = DelayState.read(record.headers)
+                retries[delayed.topic, delayed.group].append(_id_of(record))
+        return retries, limits.unlisted
+
+    async def _unfinished_records(
+        self, topic: str, positions: Positions, listing: Listing
+    ) -> AsyncIterator[tuple[RecordSummary, Progress]]:
+        """Yield a topic's unfinished records with their partition's progress, as far as the listing's limits allow."""
+        remainders = [
+            _Remainder(log, positions.get(log.partition) or progress_in(log, None)) for log in await self._logs(topic)
+        ]
+        if not listing.may_read(sum(remainder.count for remainder in remainders)):
+            return
+
+        for remainder in remainders:
+            offset = remainder.next_unfinished(0)
+            while offset < remainder.log.end and listing.may_read():
+                data = await self._admin.read_batches(remainder.log, offset, PAGE_BYTES)
+                if not data:
+                    raise self._admin.unavailable(f"the leader does not serve offset {offset} of {topic} yet")
+
+                records, following = parse_page(data, offset)
+                unfinished = [record for record in records if remainder.next_unfinished(record.offset) == record.offset]
+                listing.count_read(len(unfinished), len(data))
+                for record in unfinished:
+                    yield record, remainder.progress
+                offset = remainder.next_unfinished(following)
+
+
+def _id_of(record: RecordSummary) -> str:
+    return (dict(record.headers).get("ce_id") or b"").decode(errors="replace")

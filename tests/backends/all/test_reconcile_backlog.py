@@ -1,0 +1,177 @@
+"""Each broker lists the messages that a group may still receive, because reconciliation reports all others as lost."""
+
+import math
+import time
+from dataclasses import replace
+from datetime import timedelta
+
+import anyio
+import pytest
+
+from reliamq.backends import open_backend
+from reliamq.brokers import brokers_of
+from reliamq.history.backlog import Backlog, open_backlog
+from reliamq.parts import pending
+from reliamq.parts.shares import LONG
+from reliamq.spi import Ack, Foreign, GroupStatus, Retry
+from reliamq.testing.harness import Stage, for_group
+from tests.support.brokers import ON
+
+pytestmark = [pytest.mark.anyio, pytest.mark.timeout(300)]
+
+HOUR = timedelta(hours=1)
+
+
+@pytest.fixture(params=["embedded", *(pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in ON)])
+def stage(request, tmp_path):
+    if request.param == "embedded":
+        return Stage(lambda: open_backend(f"embedded:///{tmp_path}/broker.db"))
+
+    broker = ON[request.param](request.getfixturevalue(request.param))
+    return Stage(lambda: open_backend(f"{broker.url}?{broker.shares}=2{broker.query}"))
+
+
+async def read(stage, group="g", *, backend=None, specs=None):
+    specs = [stage.spec(group)] if specs is None else specs
+    async with open_backlog(brokers_of(backend or stage.backend), specs) as reader:
+        return (await reader.read([(stage.topic, group)]))[stage.topic, group]
+
+
+async def read_until(stage, condition, group="g"):
+    """Poll, because a broker may apply an acknowledgement later, and a consumer may be too busy to report."""
+    deadline = time.monotonic() + 60
+    while not (isinstance(backlog := await read(stage, group), Backlog) and condition(backlog)):
+        assert time.monotonic() < deadline, backlog
+        await anyio.sleep(0.1)
+    return backlog
+
+
+def may_deliver(backlog, message):
+    if isinstance(backlog, str) or backlog.oldest_seconds == math.inf or backlog.hidden_ids is None:
+        return True
+    return message.id in backlog.hidden_ids
+
+
+def ids(*messages):
+    return {message.id for message in messages}
+
+
+async def test_the_backlog_has_exactly_the_unfinished_messages(stage):
+    is_listed = stage.backend.name != "rabbitmq"  # which counts ready messages and long retries
+    messages = [stage.message(b"x" * size, key=str(size).encode()) for size in (1, 2, 40, 300, 70_000)]
+    blocked, finished, running, *postponed = messages
+    replayed = for_group(stage.message(), "other")
+    await stage.declare("g", "other")
+    await stage.publish(*messages, replayed)
+
+    assert not (await read(stage, "undeclared")).is_declared
+    unread = await read_until(stage, lambda backlog: backlog.total >= len(messages))
+    assert all(may_deliver(unread, message) for message in messages)
+    assert unread.pending_ids == (ids(*messages) if is_listed else set())
+
+    async with stage.member() as member:
+        taken = {delivery.message.id: delivery for delivery in await member.take(len(messages))}
+        await member.settle(Retry(taken[blocked.id], HOUR), Ack(taken[finished.id]))
+        held = await read_until(stage, lambda backlog: backlog.pending_ids == ids(blocked, running, *postponed))
+        assert held.retrying_ids == ids(blocked)
+        assert held.oldest_seconds == 0
+
+        await member.settle(*(Retry(taken[message.id], HOUR, keep_order=False) for message in postponed))
+        await member.settle(Ack(taken[running.id]))
+        retrying = ids(blocked, *postponed) if is_listed else ids(blocked)
+        waiting = await read_until(stage, lambda backlog: backlog.pending_ids == retrying)
+        assert waiting.retrying_ids == retrying
+        assert all(may_deliver(waiting, message) for message in (blocked, *postponed))
+
+    stopped = await read_until(stage, lambda backlog: backlog.total > 0)
+    assert all(may_deliver(stopped, message) for message in (blocked, *postponed))
+
+    await stage.handle(len(messages) + 1, "other")
+    drained = await read_until(stage, lambda backlog: backlog.oldest_seconds == 0 and not backlog.pending_ids, "other")
+    assert drained.is_declared
+
+
+@pytest.mark.parametrize(
+    ("limit", "value"), [("MAX_LISTED_MESSAGES", 3), pytest.param("MAX_LISTED_BYTES", 0, marks=pytest.mark.slow)]
+)
+async def test_any_message_may_be_in_a_backlog_that_is_too_long_to_list(stage, monkeypatch, limit, value):
+    monkeypatch.setattr(pending, limit, value)
+    monkeypatch.setattr("reliamq_embedded.pending.MAX_LISTED_MESSAGES", 3)
+    await stage.declare()
+    await stage.publish(*stage.numbered(5))
+
+    backlog = await read_until(stage, lambda backlog: backlog.total > 0)
+
+    assert backlog.oldest_seconds == math.inf
+
+
+@pytest.mark.slow
+async def test_a_long_retry_is_in_the_backlog_on_its_whole_way(stage):
+    message = stage.message(key=b"key")
+    returned = anyio.Event()
+
+    async def receive_again():
+        while not await member.receive():
+            pass
+        returned.set()
+
+    async with stage.member_for(message) as member, anyio.create_task_group() as tasks:
+        (delivery,) = await member.take(1)
+        await member.settle(Retry(delivery, LONG + timedelta(seconds=1), keep_order=False))
+        tasks.start_soon(receive_again)
+
+        while not returned.is_set():
+            assert may_deliver(await read(stage), message)
+            await anyio.sleep(0.2)
+
+    backlog = await read_until(stage, lambda backlog: backlog.total > 0)  # an old message in a new record
+    assert may_deliver(backlog, message)
+
+
+class ThirdPartyBackend:
+    """Has only the required attributes of a backend."""
+
+    def __init__(self, backend):
+        self.name = "third-party"
+        self.url = backend.url
+        self.capabilities = backend.capabilities
+
+
+class BackendWithStatus(ThirdPartyBackend):
+    def __init__(self, backend, status):
+        super().__init__(backend)
+        self._status = status
+
+    def status(self):
+        return self
+
+    async def __aenter__(self):
+        return self
+
+    async def __aexit__(self, *error):
+        pass
+
+    async def read(self, topics):
+        return [self._status]
+
+
+@pytest.fixture
+def local(tmp_path):
+    return Stage(lambda: open_backend(f"embedded:///{tmp_path}/broker.db"))
+
+
+async def test_consumer_lag_proves_that_a_message_is_gone_only_if_it_is_exactly_zero(local):
+    async def backlog_for(**fields):
+        status = replace(GroupStatus(local.topic, "g", 0, None, 0, 0, ()), **fields)
+        return await read(local, backend=BackendWithStatus(local.backend, status))
+
+    assert not may_deliver(await backlog_for(), local.message())
+    assert (await backlog_for(unfinished=1, oldest_seconds=0.1)).oldest_seconds == math.inf
+    assert "only an estimate" in await backlog_for(estimates=frozenset({"unfinished"}))
+    assert "does not report consumer lag" in await read(local, backend=ThirdPartyBackend(local.backend))
+
+
+async def test_a_group_that_may_be_on_another_broker_is_not_taken_for_a_wiped_one(local):
+    assert "does not know which broker" in await read(local, specs=[])
+    assert "is external" in await read(local, specs=[local.spec(foreign=Foreign(read=lambda message: message))])
+    assert "memory of another process" in await read(local, backend=open_backend("memory://"))
