@@ -11,6 +11,7 @@ if TYPE_CHECKING:
 
     from reliamq import outbox as outbox
     from reliamq.app import Reliamq as Reliamq, Router as Router
+    from reliamq.app.metadata import metadata_for as metadata_for
     from reliamq.handlers import (
         Backoff as Backoff,
         Batch as Batch,
@@ -43,7 +44,6 @@ if TYPE_CHECKING:
         Unconfirmed as Unconfirmed,
         Unroutable as Unroutable,
     )
-    from reliamq.stores.metadata import metadata_for as metadata_for
     from reliamq.topics import (
         CloudEvents as CloudEvents,
         InBody as InBody,
@@ -95,7 +95,7 @@ _MODULE_BY_NAME = {
     "Unroutable": "reliamq.spi",
     "message": "reliamq.topics",
     "metadata": "reliamq",
-    "metadata_for": "reliamq.stores.metadata",
+    "metadata_for": "reliamq.app.metadata",
     "outbox": "reliamq",
 }
 

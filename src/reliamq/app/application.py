@@ -28,6 +28,7 @@ from reliamq.app.declarations import Declarations
 from reliamq.app.environment import Environment, create_databases
 from reliamq.app.extensions import Extension, listeners_of
 from reliamq.app.guards import Guards
+from reliamq.app.history_extension import HistoryExtension
 from reliamq.app.lifespan import call_lifespan, check_lifespan
 from reliamq.app.relay import run_relays
 from reliamq.app.transactions import Sessions
@@ -135,10 +136,18 @@ class Reliamq(Declarations):
         self._locks: DistributedLock | None = None
         self._sessions: Sessions | None = None
 
+        self._history = HistoryExtension(
+            self._registry,
+            partial(databases_of, self),
+            has_inbox=transactions is None,
+            has_own_leases=lease_store is not None,
+        )
+
         self._extensions: list[Extension] = []
         self._add_extension(ScheduleExtension(self._registry.schedules))
         self._add_extension(PauseExtension())
         self._add_extension(PublishMetricsExtension())
+        self._add_extension(self._history)
         if tenants is not None:
             self._add_extension(TenantExtension())
 
@@ -261,8 +270,11 @@ class Reliamq(Declarations):
                 async with databases_of(self) as databases:
                     await databases.prepare(self.create_tables)
 
-                self._locks = await retry(lambda: stack.enter_async_context(self._open_locks()))
-                self._publisher = await retry(lambda: stack.enter_async_context(open_publisher()))
+                    self._locks = await retry(lambda: stack.enter_async_context(self._open_locks()))
+                    self._publisher = await retry(lambda: stack.enter_async_context(open_publisher()))
+
+                    for extension in self._extensions:
+                        await extension.opened(self._brokers, databases)
 
             return stack.pop_all()
 
@@ -429,7 +441,11 @@ class Reliamq(Declarations):
             return self.outbox_store() if store is None else nullcontext(store)
 
         brokers = self._brokers_for_publishing()
-        async with databases_of(self) as databases:
+        async with databases_of(self) as databases, AsyncExitStack() as stack:
+            with otel.quiet():
+                for extension in self._extensions:
+                    await stack.enter_async_context(extension.relaying(databases))
+
             await run_relays(
                 databases.relays(open_outbox),
                 self._registry,
@@ -593,8 +609,11 @@ class Reliamq(Declarations):
 def databases_of(app: Reliamq) -> Databases:
     """Return a new `Databases` for an application, to use with `async with`. The application need not be open."""
     settings = app.settings
-    extra_tables = [table for extension in app._extensions for table in extension.tables(settings.tables)]
     tenants = None if app.tenants is None else app._environment.tenants or app.tenants
+
+    has_database = tenants is not None or settings.database is not None  # otherwise SQLAlchemy is not loaded
+    extensions = app._extensions if has_database else ()
+    extra_tables = [table for extension in extensions for table in extension.tables(settings.tables)]
     return create_databases(settings, tenants, extra_tables)
 
 

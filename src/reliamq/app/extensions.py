@@ -10,12 +10,13 @@ Retries, the inbox and acknowledgements are not extensions, because safety must 
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from reliamq.app.environment import Environment
+from reliamq.brokers import Brokers
 from reliamq.consuming.pause_state import PauseState
 from reliamq.handlers.parameters import Parameter
 from reliamq.monitoring import DatabaseMonitor, Listener, PublishedBatch
@@ -36,6 +37,7 @@ class WorkerContext:
         settings: The application's settings.
         environment: Where the application runs. Use its clock, which tests can control.
         databases: The application's database, or those of its tenants. `for_each` works with both.
+        groups: The topic and the name of each group that the worker runs.
         pause_states: Whether each group that the worker runs is paused, by group name.
         database_monitor: Whether the database in the settings is reachable.
     """
@@ -43,6 +45,7 @@ class WorkerContext:
     settings: Settings
     environment: Environment
     databases: Databases
+    groups: Collection[tuple[str, str]]
     pause_states: Mapping[str, PauseState]
     database_monitor: DatabaseMonitor
 
@@ -54,12 +57,21 @@ class Extension:
         """Return the tables to create next to each outbox, with the prefix and the schema in `settings`.
 
         They are created in this order, at startup and for each new tenant. `reliamq.metadata` does not include them.
+        A table is optional if its `info` has `reliamq.stores.optional_tables.OPTIONAL_FOR`. This hook is not called for
+        an application without a database.
         """
         return ()
 
     def parameters(self) -> Mapping[type, Parameter]:
         """Return the types that handlers can take as parameters. See `reliamq.handlers.parameters`."""
         return {}
+
+    async def opened(self, brokers: Brokers, databases: Databases) -> None:
+        """Run the last step of `async with app`. An error fails the startup. `databases` is closed afterwards."""
+
+    def relaying(self, databases: Databases) -> AbstractAsyncContextManager[object]:
+        """Return a context manager that stays entered while a relay runs on `databases`."""
+        return nullcontext()
 
     def running(self, worker: WorkerContext) -> AbstractAsyncContextManager[object]:
         """Return a context manager that stays entered while a worker runs, usually to run a background task.

@@ -137,7 +137,12 @@ class Worker:
 
     async def _start_extensions(self, stack: AsyncExitStack) -> None:
         context = WorkerContext(
-            self._settings, self._environment, self._databases, self._pause_states, self._database_monitor
+            self._settings,
+            self._environment,
+            self._databases,
+            self._registry.handlers.keys(),
+            self._pause_states,
+            self._database_monitor,
         )
         with otel.quiet():
             for extension in self._extensions:

@@ -22,6 +22,9 @@ _rule = partial(Rule, needed_for=Durability.DEVELOPMENT)
 """Create a rule that applies at every durability level, because a committed transaction must never be lost."""
 NONE = "none"
 TABLES = (
+    "history_event",
+    "history_group",
+    "history_progress",
     "outbox",
     "outbox_key_lock",
     "outbox_lease",

@@ -41,6 +41,9 @@ class Brokers(Protocol):
     def split(self, specs: Sequence[TopicSpec]) -> Mapping[str | None, tuple[Backend, Sequence[TopicSpec]]]:
         """Return the backend and the topics of each broker in use, by broker name. A single broker's name is None."""
 
+    def declared_at(self, topic: str) -> float | None:
+        """Return when `prepare_publisher` or its publisher declared a topic, on the monotonic clock, or None."""
+
     async def prepare_publisher(
         self, settings: Settings, audit: Callable[[], Awaitable[None]], instrument: Instrument, *, deferred: bool
     ) -> PublisherOpener:

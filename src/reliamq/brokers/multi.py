@@ -128,6 +128,9 @@ class MultiBroker:
     def split(self, specs: Sequence[TopicSpec]) -> Mapping[str | None, tuple[Backend, Sequence[TopicSpec]]]:
         return {broker.name: (broker.backend, self.routes.specs_of(broker, specs)) for broker in self.routes.in_use()}
 
+    def declared_at(self, topic: str) -> float | None:
+        return self.routes.require(topic).durability_check.passed_at
+
     async def prepare_publisher(
         self, settings: Settings, audit: Callable[[], Awaitable[None]], instrument: Instrument, *, deferred: bool
     ) -> PublisherOpener:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
@@ -26,6 +27,9 @@ class DurabilityCheck:
 
     Args:
         verify: Declares the topics, and raises if the broker is not durable enough.
+
+    Attributes:
+        passed_at: When the audit passed, on the monotonic clock, or None.
     """
 
     def __init__(self, verify: Callable[[], Awaitable[None]]) -> None:
@@ -34,15 +38,15 @@ class DurabilityCheck:
 
     def reset(self) -> None:
         """Require a new audit before the next use, because the application is being opened again."""
-        self._has_passed = False
+        self.passed_at: float | None = None
         self._lock = asyncio.Lock()
 
     async def ensure(self) -> None:
         """Audit the broker, unless it has already passed."""
         async with self._lock:
-            if not self._has_passed:
+            if self.passed_at is None:
                 await self._verify()
-                self._has_passed = True
+                self.passed_at = time.monotonic()
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
@@ -24,6 +25,7 @@ class SingleBroker:
 
     def __init__(self, backend: Backend) -> None:
         self._backend = backend
+        self._declared_at: float | None = None
 
     def backend_for(self, topic: str) -> Backend:
         return self._backend
@@ -34,13 +36,20 @@ class SingleBroker:
     def split(self, specs: Sequence[TopicSpec]) -> Mapping[str | None, tuple[Backend, Sequence[TopicSpec]]]:
         return {None: (self._backend, specs)}
 
+    def declared_at(self, topic: str) -> float | None:
+        return self._declared_at
+
     async def prepare_publisher(
         self, settings: Settings, audit: Callable[[], Awaitable[None]], instrument: Instrument, *, deferred: bool
     ) -> PublisherOpener:
-        if deferred:
-            return DeferredPublisher(self._backend, settings, audit, instrument).open
+        async def declare() -> None:
+            await audit()
+            self._declared_at = time.monotonic()
 
-        await retry_until_available(self._backend, audit, max_wait=settings.start_deadline.total_seconds())
+        if deferred:
+            return DeferredPublisher(self._backend, settings, declare, instrument).open
+
+        await retry_until_available(self._backend, declare, max_wait=settings.start_deadline.total_seconds())
         return partial(open_publisher, self._backend, settings.publisher, instrument)
 
     @asynccontextmanager

@@ -47,6 +47,7 @@ class DjangoReliamq(Reliamq):
         self.alias = configuration.alias
         self.modules = configuration.modules
         super().__init__(configuration.settings, transactions=self._open_guard)
+        self._history.has_inbox = True  # Django's guard writes to reliamq's own table
         self._handler_factory.wrappers.append(_adapt_handler)
 
     @property

@@ -14,13 +14,14 @@ from django.db.migrations.operations.base import Operation
 from sqlalchemy import ClauseElement, Table, insert
 from sqlalchemy.schema import CreateIndex, CreateSchema, CreateTable
 
+from reliamq.app.metadata import metadata_for
 from reliamq.database import has_table, open_engine, permanent_errors
 from reliamq.django.configuration import read_configuration
 from reliamq.django.statements import dialect_of
+from reliamq.history.tables import history_tables
 from reliamq.outbox.table import BUCKETS, KEY_LOCKS, outbox_tables
 from reliamq.settings import TableSettings
 from reliamq.spi import ConfigurationError
-from reliamq.stores.metadata import metadata_for
 
 __all__ = [
     "CreateMissingTables",
@@ -92,7 +93,8 @@ async def check_migrated(database: str, names: TableSettings, alias: str) -> Non
     Raises:
         ConfigurationError: A required table is missing.
     """
-    optional = {table.name for table in outbox_tables(names).optional}  # new code may start before the migration runs
+    # New code may start before the migration runs
+    optional = {table.name for table in (*outbox_tables(names).optional, *history_tables(names).metadata.sorted_tables)}
     tables = [table for table in metadata_for(names).sorted_tables if table.name not in optional]
 
     async with open_engine(database) as engine:

@@ -13,7 +13,7 @@ from reliamq.settings import TableSettings
 from reliamq.settings.model import TENANT_PLACEHOLDER, ServiceSettings
 from reliamq.stores import Databases
 
-__all__ = ["Source", "Sources", "open_sources"]
+__all__ = ["Source", "Sources", "open_sources", "prepared_source"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,3 +78,10 @@ async def open_sources(databases: Databases) -> AsyncIterator[Sources]:
     """Yield the sources, and close the engines of the other services afterwards. The caller closes `databases`."""
     async with AsyncExitStack() as stack:
         yield Sources(databases, stack)
+
+
+async def prepared_source(databases: Databases, tenant: str | None) -> Source:
+    """Return the application's own tables for writing. The tables of a new tenant are created first."""
+    if tenant is not None:
+        await databases.for_transaction(tenant)
+    return Source(None, tenant, await databases.engine(tenant), databases.settings.tables)

@@ -7,14 +7,32 @@ from __future__ import annotations
 
 from enum import StrEnum
 from functools import cache
+from hashlib import blake2b
 
 from sqlalchemy import BigInteger, Column, Double, Index, Integer, MetaData, String, Table, Text
 
-from reliamq.database import BY_BYTES, renamed
+from reliamq.database import BY_BYTES, lacks_table, renamed
 from reliamq.settings import DEFAULT_TABLES, TableSettings
+from reliamq.spi import NotPermitted
+from reliamq.stores.optional_tables import OPTIONAL_FOR
+from reliamq.telemetry.errors import storable
 
-__all__ = ["WHOLE_GROUP", "Event", "Evidence", "HistoryTables", "history_tables"]
+__all__ = [
+    "FEATURE",
+    "REFRESH_SECONDS",
+    "WHOLE_GROUP",
+    "Event",
+    "Evidence",
+    "HistoryTables",
+    "history_tables",
+    "is_unusable",
+    "stored_key",
+]
 
+FEATURE = "message history"
+MAX_KEY_CHARACTERS = 255
+REFRESH_SECONDS = 600.0
+"""While a worker runs a group and can reach the database, the group's `last_seen_at` is never older than this."""
 WHOLE_GROUP = ""
 """The `message_type` of the row that describes a group itself, and not one of its handlers."""
 
@@ -27,7 +45,11 @@ class Evidence(StrEnum):
     LEASE = "lease"
     """In `reliamq_lease`."""
     NONE = "none"
-    """Nowhere in this database, because the handler is repeatable or its leases are stored elsewhere."""
+    """Nowhere in this database: the handler is repeatable, its leases are elsewhere, or its topic is external."""
+    UPCAST = "upcast"
+    """An upcast decides from the body which handler gets the message, and the group skips some types or records them
+    differently. An inbox row, a completed lease or an event proves that the message was handled, but their absence
+    proves nothing. An upcast of a current type avoids this if its return type is annotated as a `dict`."""
     ELSEWHERE = "elsewhere"
     """The application declares the group, but does not run its handlers."""
 
@@ -60,6 +82,7 @@ Table(
     Column("history_seconds", Double, nullable=False),
     Column("first_seen_at", Double, nullable=False),
     Column("last_seen_at", Double, nullable=False),
+    Column("changed_at", Double),
     **BY_BYTES,
 )
 
@@ -71,7 +94,7 @@ Table(
     Column("topic", String(150), nullable=False),
     Column("group_name", String(150), nullable=False),
     Column("message_type", String(255), nullable=False),
-    Column("message_key", String(255)),
+    Column("message_key", String(MAX_KEY_CHARACTERS)),
     Column("correlation_id", String(200)),
     Column("causation_id", String(200)),
     Column("event", String(20), nullable=False),
@@ -100,11 +123,29 @@ Table(
 class HistoryTables:
     """The history tables with the prefix and schema in `settings`.
 
+    `group` has a `WHOLE_GROUP` row for each group, and a row for each published type that the group handles, which
+    includes the types of upcasts. Any process adds a new group when it opens the application. After that, only the
+    group's workers change its rows, all at once. Rows are never deleted. The columns mean:
+
+    - `evidence`: where the handler of the type leaves evidence. In a `WHOLE_GROUP` row, it is `ELSEWHERE` if the
+      application only declares the group, and otherwise `NONE`. The other rows of an `ELSEWHERE` group are obsolete.
+    - `evidence_seconds`: how long that evidence is retained. In a `WHOLE_GROUP` row, how long drops and replays are.
+    - `history_seconds`: the application's `history.keep`.
+    - `first_seen_at`: when the first process with this group or handler had declared it on the broker. It never
+      changes. The group gets every message that is sent later. It may also have existed before, for example under an
+      older version of reliamq, so the row says nothing about older messages.
+    - `last_seen_at`: when the row was last refreshed; see `REFRESH_SECONDS`. All current rows of a group have the same
+      value. So a type whose value is less than that of the `WHOLE_GROUP` row has lost its handler, and the group may
+      have skipped any message that it had not reached by then. If the `WHOLE_GROUP` row itself is old, the group has
+      been removed or its workers are down. Relays also refresh an `ELSEWHERE` row.
+    - `changed_at`: None, or the time from which the row holds without interruption. Before it, the handler was removed
+      for a while, had other evidence, or retained it for a shorter time. For a message that was sent before this time,
+      the absence of evidence proves nothing.
+
     Attributes:
         group: The consumer groups of the application, and the message types that each handles. It lets other services
-            interpret this database's inbox without importing the application. `evidence_seconds` is how long the
-            evidence is retained, and `history_seconds` is the application's `history.keep`.
-        event: What has happened to single messages. Ids and keys are stored as the broker has them.
+            interpret this database's inbox without importing the application.
+        event: What has happened to single messages. Ids and keys are stored as the broker has them; see `stored_key`.
         progress: The state of continuous reconciliation, as JSON.
     """
 
@@ -117,8 +158,26 @@ class HistoryTables:
         self.event = by_name["history_event"]
         self.progress = by_name["history_progress"]
 
+        for table in by_name.values():
+            table.info[OPTIONAL_FOR] = FEATURE
+
 
 @cache
 def history_tables(settings: TableSettings) -> HistoryTables:
     """Return the history tables for these settings."""
     return HistoryTables(settings)
+
+
+def stored_key(key: bytes) -> str:
+    """Return the value of the column `message_key` for a key. Ordinary text is unchanged."""
+    text = storable(key.decode(errors="backslashreplace"))
+    if len(text) <= MAX_KEY_CHARACTERS:
+        return text
+
+    digest = blake2b(key, digest_size=16).hexdigest()
+    return text[: MAX_KEY_CHARACTERS - len(digest)] + digest
+
+
+def is_unusable(error: BaseException) -> bool:
+    """Return whether a statement failed because a table is missing, or the database user may not use it."""
+    return isinstance(error, NotPermitted) or lacks_table(error, "")

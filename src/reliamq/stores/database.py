@@ -16,6 +16,7 @@ from reliamq.database import create_alone, create_missing_tables, lasting_faults
 from reliamq.database.native import NativePool, NativeSource
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError
+from reliamq.stores.optional_tables import create_optional_tables, is_optional
 
 __all__ = ["Database", "create_tables_in"]
 
@@ -132,10 +133,12 @@ async def create_tables_in(engine: AsyncEngine, settings: Settings, extra_tables
     await outbox.create_tables_async(engine, keep=bool(settings.outbox.keep), tables=settings.tables)
     await idempotency.create_tables_async(engine, tables=settings.tables)
 
-    if extra_tables:
+    if required := [table for table in extra_tables if not is_optional(table)]:
         with lasting_faults(engine.url):
             async with engine.begin() as connection:
-                await connection.run_sync(_create_extra_tables, extra_tables)
+                await connection.run_sync(_create_extra_tables, required)
+
+    await create_optional_tables(engine, [table for table in extra_tables if is_optional(table)])
 
 
 def _create_extra_tables(connection: Connection, tables: Sequence[Table]) -> None:

@@ -29,6 +29,7 @@ LOGGER_NAMES = (
     "reliamq.consuming",
     "reliamq.database",
     "reliamq.django",
+    "reliamq.history",
     "reliamq.idempotency",
     "reliamq.kafka",
     "reliamq.locks",

@@ -16,6 +16,7 @@ from reliamq.outbox.table import describe_missing_retention, outbox_tables
 from reliamq.settings import Settings, Tenant
 from reliamq.spi import ConfigurationError
 from reliamq.stores.database import Database, create_tables_in
+from reliamq.stores.optional_tables import create_optional_tables, has_all_tables, is_optional
 from reliamq.tenancy.search_path import search_schema_first
 
 __all__ = ["TenantDatabase"]
@@ -79,12 +80,17 @@ class TenantDatabase:
     async def prepare(self) -> None:
         """Create the tables of a new tenant. For an existing tenant, this only runs a few short queries."""
         engine = await self.engine()
+        optional = [table for table in self.extra_tables if is_optional(table)]
+
         with lasting_faults(engine.url):
             async with engine.execution_options(**{READING: True}).connect() as connection:
                 is_prepared = await connection.run_sync(self._is_prepared)
+                has_optional = is_prepared and await connection.run_sync(has_all_tables, optional)
 
         if not is_prepared:
             await self.create_tables()
+        elif not has_optional:
+            await create_optional_tables(engine, optional)
 
     def _is_prepared(self, connection: Connection) -> bool:
         tables = outbox_tables(self.settings.tables)
@@ -93,7 +99,8 @@ class TenantDatabase:
         if tables.later.name not in inspect(connection).get_table_names(connection.schema_for_object(tables.later)):
             return False
 
-        required = (tables.lease, placed(processed, tables.settings), *self.extra_tables)
+        extra = [table for table in self.extra_tables if not is_optional(table)]
+        required = (tables.lease, placed(processed, tables.settings), *extra)
         if not all(has_table(connection, table) for table in required):
             return False
 

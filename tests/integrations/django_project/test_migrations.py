@@ -10,9 +10,10 @@ from sqlalchemy import Connection, inspect, select
 from sqlalchemy.schema import CreateIndex, CreateTable
 
 from reliamq import idempotency, outbox
+from reliamq.app.metadata import metadata_for
 from reliamq.database import open_sync_engine
+from reliamq.history.tables import history_tables
 from reliamq.settings import TableSettings
-from reliamq.stores.metadata import metadata_for
 from tests.integrations.django_project.project import Project
 from tests.support.django_fixtures import matrix
 
@@ -21,6 +22,7 @@ def create_tables(url: str, names: TableSettings, *, keep: bool) -> None:
     with open_sync_engine(url) as engine:
         outbox.create_tables(engine, keep=keep, tables=names)
         idempotency.create_tables(engine, tables=names)
+        history_tables(names).metadata.create_all(engine)
 
 
 def take_tables(url: str, names: TableSettings) -> dict[str, Any]:
@@ -78,7 +80,7 @@ def test_the_tables_are_those_for_which_there_are_migrations() -> None:
     statements = [*map(CreateTable, tables), *(CreateIndex(index) for table in tables for index in table.indexes)]
     words = " ".join(sorted(map(str, statements))).split()
 
-    assert hashlib.sha256(" ".join(words).encode()).hexdigest()[:12] == "43ab7f9852f6"
+    assert hashlib.sha256(" ".join(words).encode()).hexdigest()[:12] == "0d81c5ea9220"
 
 
 @pytest.mark.slow

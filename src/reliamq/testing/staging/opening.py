@@ -16,7 +16,7 @@ from sqlalchemy import MetaData
 
 from reliamq.app import Reliamq, databases_of
 from reliamq.backends import open_backend
-from reliamq.settings import Settings
+from reliamq.settings import ReconcileSettings, Settings
 from reliamq.spi import Durability, Publisher, StoreUnavailable
 from reliamq.spi.arguments import need
 from reliamq.testing.staging._tenants import TenantOutboxes, TenantSandbox
@@ -168,6 +168,8 @@ class Plan:
             "broker": broker,
             "database": database,
             "leases": None,
+            "services": {},
+            "reconcile": ReconcileSettings(),
             "durability": Durability.DEVELOPMENT,
             "tables": own.tables.model_copy(update={"schema": None}),
             "worker": own.worker.model_copy(update={"stop_deadline": STOP_DEADLINE}),

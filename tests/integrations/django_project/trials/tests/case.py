@@ -13,10 +13,10 @@ from django.test import TransactionTestCase
 from sqlalchemy import Executable, delete
 from trials.models import Note
 
+from reliamq.app.metadata import metadata_for
 from reliamq.backends import open_backend
 from reliamq.database import open_sync_engine
 from reliamq.django import app
-from reliamq.stores.metadata import metadata_for
 
 TABLES = {
     one.name.removeprefix(app.settings.tables.prefix): one for one in metadata_for(app.settings.tables).sorted_tables

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from sqlalchemy import MetaData
 
+from reliamq.history.tables import history_tables
 from reliamq.idempotency import tables as idempotency
 from reliamq.outbox.table import outbox_tables
 from reliamq.settings import TableSettings
@@ -25,6 +26,7 @@ def metadata_for(tables: TableSettings) -> MetaData:
 
     # Copy the tables, because some programs also pass the two original collections to Alembic, which rejects duplicates
     copies = MetaData()
-    for table in (*outbox_tables(tables).metadata.sorted_tables, *idempotency.metadata_for(tables).sorted_tables):
-        table.to_metadata(copies)
+    for metadata in (outbox_tables(tables).metadata, idempotency.metadata_for(tables), history_tables(tables).metadata):
+        for table in metadata.sorted_tables:
+            table.to_metadata(copies)
     return copies

@@ -1,0 +1,1 @@
+"""Writes the rows that history lookups and reconciliation read, in addition to the outbox and the inbox."""

@@ -1,0 +1,85 @@
+"""Derives the rows of `reliamq_history_group` from an application's topics and handlers."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from reliamq.handlers import Handler
+from reliamq.history.recording.events import operator_event_retention
+from reliamq.history.tables import WHOLE_GROUP, Evidence
+from reliamq.settings import Settings
+from reliamq.topics import Topic
+
+__all__ = ["Description", "GroupDescriptions", "GroupKey", "describe_groups"]
+
+GroupKey = tuple[str, str]  # topic, group
+
+_DICT_ANNOTATION = re.compile(r"(<class '|typing\.)?[Dd]ict\b[^|]*")
+
+
+@dataclass(frozen=True, slots=True)
+class Description:
+    """The columns of a row that come from the application. See `reliamq.history.tables.HistoryTables`."""
+
+    evidence: str
+    evidence_seconds: float
+    history_seconds: float
+
+
+GroupDescriptions = Mapping[GroupKey, Mapping[str, Description]]
+"""The rows of each group, by message type. Every group has one for `WHOLE_GROUP`."""
+
+
+def describe_groups(
+    topics: Iterable[Topic[Any]], handlers: Sequence[Handler], evidence: Mapping[str, Evidence], settings: Settings
+) -> GroupDescriptions:
+    """Describe all groups that an application declares.
+
+    Args:
+        topics: Its topics.
+        handlers: Its handlers.
+        evidence: Where handlers leave evidence, for each value of `effects`.
+        settings: Its settings.
+    """
+    history_seconds = settings.history.keep.total_seconds()
+    window_seconds = settings.worker.processed_window.total_seconds()
+    event_seconds = operator_event_retention(settings).total_seconds()
+
+    def describe_type(kind: Evidence) -> Description:
+        return Description(kind, 0.0 if kind is Evidence.NONE else window_seconds, history_seconds)
+
+    handled: dict[str, dict[str, dict[str, Evidence]]] = {}  # by topic, group and type
+    for handler in handlers:
+        by_type = handled.setdefault(handler.topic.name, {}).setdefault(handler.group, {})
+        # The inbox may have the messages of an external topic under another id and type than the outbox
+        by_type[handler.message_type] = evidence[handler.effects] if handler.topic.foreign is None else Evidence.NONE
+
+    groups: dict[GroupKey, Mapping[str, Description]] = {}
+    for topic in topics:
+        for group in topic.groups:
+            groups[topic.name, group.name] = {WHOLE_GROUP: Description(Evidence.ELSEWHERE, event_seconds, 0.0)}
+
+        for name, by_type in handled.get(topic.name, {}).items():
+            rows = {published: describe_type(kind) for published, kind in _with_upcasts(topic, by_type).items()}
+            groups[topic.name, name] = {WHOLE_GROUP: Description(Evidence.NONE, event_seconds, history_seconds), **rows}
+
+    return groups
+
+
+def _with_upcasts(topic: Topic[Any], by_type: Mapping[str, Evidence]) -> Mapping[str, Evidence]:
+    """Return the evidence for each published type, given that of each handled type."""
+    outcomes = {by_type.get(name) for name in topic.reader.by_type}  # None for a type that the group skips
+    common = outcomes.pop() if len(outcomes) == 1 else None
+
+    retyped = [name for name, upcast in topic.reader.upcasts.items() if not (topic.knows(name) and _keeps_type(upcast))]
+    return {**by_type, **dict.fromkeys(retyped, common or Evidence.UPCAST)}
+
+
+def _keeps_type(upcast: object) -> bool:
+    """Return whether an upcast declares that it returns a dict, and therefore never another type."""
+    annotation = inspect.get_annotations(upcast).get("return") if inspect.isroutine(upcast) else None
+    return _DICT_ANNOTATION.fullmatch(str(annotation)) is not None

@@ -1,0 +1,145 @@
+"""Keeps `reliamq_history_group` current. `reliamq.history.tables.HistoryTables` defines the meaning of its rows."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from functools import partial
+from typing import Any
+
+from sqlalchemy import Row, Table, insert, select, update
+from sqlalchemy.exc import IntegrityError
+from sqlalchemy.ext.asyncio import AsyncConnection
+
+from reliamq.database import now_seconds, permanent_errors
+from reliamq.history.recording.descriptions import Description, GroupKey
+from reliamq.history.sources import Source
+from reliamq.history.tables import REFRESH_SECONDS, WHOLE_GROUP, Evidence, history_tables
+from reliamq.idempotency.versions import is_conflict, retry_if
+
+__all__ = ["DeclaredGroup", "record_groups"]
+
+REFRESH_AFTER_SECONDS = REFRESH_SECONDS / 2
+ABANDONED_AFTER_SECONDS = 86_400.0
+"""A group whose workers have been gone for this long has moved, if the application now only declares it."""
+
+StoredRows = Mapping[str, Row[Any]]  # by message type
+
+
+@dataclass(frozen=True, slots=True)
+class DeclaredGroup:
+    """A group that this process has declared on its broker.
+
+    Attributes:
+        key: The topic and the group.
+        rows: Its rows by message type.
+        declared_at: When the declaration finished, on the monotonic clock.
+        is_running: Whether this process runs its handlers.
+    """
+
+    key: GroupKey
+    rows: Mapping[str, Description]
+    declared_at: float
+    is_running: bool
+
+
+async def record_groups(source: Source, groups: Sequence[DeclaredGroup]) -> None:
+    """Add or refresh the rows of these groups. If they are current, this only runs one query.
+
+    Raises:
+        NotPermitted: The database user may not use the table.
+        SQLAlchemyError: The table is missing, or the database failed.
+        OSError: The database is unreachable.
+    """
+    table = history_tables(source.tables).group
+
+    with permanent_errors(source.engine.url):
+        async with source.reading.connect() as connection:
+            stored = await _read(connection, table, {group.key[0] for group in groups}, lock=False)
+
+        if outdated := [group for group in groups if _is_outdated(group, stored.get(group.key, {}))]:
+            await retry_if(_is_race, partial(_write, source, outdated))
+
+
+def _is_race(error: Exception) -> bool:
+    return isinstance(error, IntegrityError) or is_conflict(error)
+
+
+async def _read(
+    connection: AsyncConnection, table: Table, topics: Collection[str], *, lock: bool
+) -> Mapping[GroupKey, StoredRows]:
+    query = select(table, now_seconds().label("now")).where(table.c.topic.in_(topics))
+    if lock:
+        query = query.order_by(*table.primary_key).with_for_update(of=table)
+
+    stored: dict[GroupKey, dict[str, Row[Any]]] = {}
+    for row in await connection.execute(query):
+        stored.setdefault((row.topic, row.group_name), {})[row.message_type] = row
+    return stored
+
+
+def _is_outdated(group: DeclaredGroup, stored: StoredRows) -> bool:
+    """Return whether this process should write the rows of a group."""
+    if (whole := stored.get(WHOLE_GROUP)) is None:
+        return True
+
+    age = abs(whole.now - whole.last_seen_at)  # the clock may have stepped back
+    is_stored_elsewhere = whole.evidence == Evidence.ELSEWHERE
+
+    if group.rows[WHOLE_GROUP].evidence == Evidence.ELSEWHERE:
+        return age > (REFRESH_AFTER_SECONDS if is_stored_elsewhere else ABANDONED_AFTER_SECONDS)
+    if not group.is_running:  # a web server or a command may have other code than the workers, which decide
+        return bool(is_stored_elsewhere)
+
+    current = {name: _description_of(row) for name, row in stored.items() if row.last_seen_at >= whole.last_seen_at}
+    return bool(age > REFRESH_AFTER_SECONDS or current != group.rows)
+
+
+def _description_of(row: Row[Any]) -> Description:
+    return Description(row.evidence, row.evidence_seconds, row.history_seconds)
+
+
+async def _write(source: Source, groups: Sequence[DeclaredGroup]) -> None:
+    table = history_tables(source.tables).group
+
+    async with source.engine.begin() as connection:
+        stored = await _read(connection, table, {group.key[0] for group in groups}, lock=True)
+
+        # Taken before the database's clock, so that a time that is derived from both is never too early
+        started = time.monotonic()
+        now = float(await connection.scalar(select(now_seconds())) or 0.0)
+
+        for group in sorted(groups, key=lambda group: group.key):
+            rows = stored.get(group.key, {})
+            if _is_outdated(group, rows):
+                await _write_group(connection, table, group, rows, now, now - (started - group.declared_at))
+
+
+async def _write_group(
+    connection: AsyncConnection, table: Table, group: DeclaredGroup, stored: StoredRows, now: float, declared_at: float
+) -> None:
+    topic, name = group.key
+    if whole := stored.get(WHOLE_GROUP):
+        now = max(now, whole.last_seen_at + 0.001)  # a row that is left out must become older than the group's
+
+    for message_type, description in group.rows.items():
+        key = {"topic": topic, "group_name": name, "message_type": message_type}
+        values = {**asdict(description), "evidence": str(description.evidence), "last_seen_at": now}
+
+        if (row := stored.get(message_type)) is None:
+            await connection.execute(insert(table).values(**key, **values, first_seen_at=declared_at))
+        else:
+            was_removed = whole is not None and row.last_seen_at < whole.last_seen_at
+            changed_at = now if was_removed else _changed_at(row, description, now)
+            await connection.execute(update(table).filter_by(**key).values(**values, changed_at=changed_at))
+
+
+def _changed_at(row: Row[Any], description: Description, now: float) -> float | None:
+    """Return the value of `changed_at` after a row gets this description."""
+    previous: float | None = row.changed_at
+    if row.evidence != description.evidence:
+        return now
+    if row.evidence_seconds < description.evidence_seconds:  # older evidence has expired under the shorter window
+        return max(previous or 0.0, now - float(row.evidence_seconds))
+    return previous
