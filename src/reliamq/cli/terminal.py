@@ -140,6 +140,8 @@ def message_fields(message: Message, topics: Mapping[str, Topic[Any]], *, reveal
         "key": None if message.key is None else message.key.decode(errors="backslashreplace"),
         "sequence": message.sequence,
         "trace_id": trace_id_of(message),
+        "correlation_id": message.correlation_id,
+        "causation_id": message.causation_id,
         "headers": dict(message.headers),
         "body": message.body.decode(errors="backslashreplace") if shows_body else None,
     }

@@ -28,6 +28,7 @@ from reliamq.runtime.tasks import keep_until_it_ends
 from reliamq.spi import DeadLetterRecord, ReliamqError
 from reliamq.telemetry.error_reports import exc_info_of, report_error
 from reliamq.telemetry.errors import describe
+from reliamq.topics.correlation import Cause, current_cause
 
 __all__ = ["DeadLetterHook", "HookRunner"]
 
@@ -113,12 +114,17 @@ class HookRunner:
         return TimeoutError(f"the hook took longer than {HOOK_TIMEOUT_SECONDS:g} s")
 
     async def _call_in_task(self, hook: DeadLetterHook, record: DeadLetterRecord) -> BaseException | None:
+        cause = Cause(record.message)
+        current_cause.set(cause)
+
         try:
             await (hook.call(record=record) if hook.is_async else self._call_in_thread(hook, record))
         except (KeyboardInterrupt, GeneratorExit):
             raise
         except BaseException as error:  # includes sys.exit(), and a CancelledError that a client library has raised
             return error
+        finally:
+            cause.message = None
         return None
 
     async def _call_in_thread(self, hook: DeadLetterHook, record: DeadLetterRecord) -> None:

@@ -19,6 +19,7 @@ from reliamq.handlers.handler import Arguments, connection_class_of
 from reliamq.spi import Delivery, EffectGuard, ProcessedId
 from reliamq.telemetry.logs import handling
 from reliamq.topics import Plain
+from reliamq.topics.correlation import Cause, current_cause
 
 __all__ = ["BatchItem", "HandlerInvoker"]
 
@@ -169,12 +170,18 @@ def _as_lists(batch: Sequence[BatchItem]) -> tuple[list[BaseModel], list[Deliver
 
 
 def _iterate_batch(batch: Sequence[BatchItem], limit: TimeLimit) -> Iterator[BatchItem]:
-    """Yield each message of a batch, and make it the current message for logging meanwhile."""
+    """Yield each message of a batch, and meanwhile make it the current message for logs and new messages."""
     for item in batch:
         if limit.expired:  # a thread cannot be cancelled, and the messages are already being handled one at a time
             raise TimeoutError("the batch was interrupted")
+
+        cause = Cause(item.delivery.message)
+        current_cause.set(cause)
         handling.set(item.delivery)
-        yield item
+        try:
+            yield item
+        finally:
+            cause.message = None
     handling.set(None)
 
 

@@ -41,8 +41,10 @@ from reliamq.spi import (
     Retry,
     Undecodable,
 )
+from reliamq.telemetry.logs import handling
 from reliamq.telemetry.redaction import Redact
 from reliamq.topics import Topic
+from reliamq.topics.correlation import Cause, current_cause
 from reliamq.topics.delay import DUE_HEADER, delay_left
 from reliamq.topics.tenant import TENANT_HEADER
 
@@ -165,8 +167,14 @@ class Pipeline:
         if message.headers and (remaining := self._delay_left(message)):
             return Retry(delivery, remaining, keep_order=False, counts=False, reason=NOT_DUE)
 
+        cause = Cause(message)
+        current_cause.set(cause)
+
         try:
             seen = self._as_seen(delivery)
+            if seen is not delivery:  # the id and the headers of a structured CloudEvent are in its body
+                cause.message = seen.message
+                handling.set(seen)
             if self._has_transforms and seen.message.type in self._invokers:
                 seen = replace(seen, message=await self._topic._unwrap(seen.message))
 
@@ -192,6 +200,8 @@ class Pipeline:
             raise
         except BaseException as error:  # sys.exit() in a handler must not end the process and its other attempts
             return self.on_error(delivery, RuntimeError(f"the handler raised {describe(error)}"))
+        finally:
+            cause.message = None
         return Ack(delivery)
 
     def to_batch_item(self, delivery: Delivery) -> BatchItem | None:

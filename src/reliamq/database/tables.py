@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 
-from sqlalchemy import Connection, Double, Inspector, LargeBinary, MetaData, Table, UniqueConstraint, inspect
+from sqlalchemy import Connection, Double, Index, Inspector, LargeBinary, MetaData, Table, UniqueConstraint, inspect
 from sqlalchemy.dialects.mysql import LONGBLOB
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.compiler import compiles
@@ -81,13 +81,20 @@ def has_table(connection: Connection, table: Table) -> bool:
     return inspect(connection).has_table(table.name, connection.schema_for_object(table))
 
 
-def create_missing_tables(connection: Connection, metadata: MetaData, tables: Sequence[Table] | None = None) -> None:
+def create_missing_tables(
+    connection: Connection,
+    metadata: MetaData,
+    tables: Sequence[Table] | None = None,
+    *,
+    optional_indexes: Collection[Index] = (),
+) -> None:
     """Create the tables that do not exist yet.
 
     Args:
         connection: A connection in a transaction.
         metadata: The table definitions. Their schema is created too if it is missing.
         tables: The tables to create, or None for all tables in `metadata`.
+        optional_indexes: The indexes that a new table gets, but an existing table may lack.
 
     Raises:
         ConfigurationError: An existing table lacks columns, keys or indexes.
@@ -99,7 +106,9 @@ def create_missing_tables(connection: Connection, metadata: MetaData, tables: Se
     inspector = inspect(connection)
     required = metadata.sorted_tables if tables is None else tables
     missing = [
-        part for table in required for part in _describe_missing(inspector, table, connection.schema_for_object(table))
+        part
+        for table in required
+        for part in _describe_missing(inspector, table, connection.schema_for_object(table), optional_indexes)
     ]
     if missing:
         raise ConfigurationError(
@@ -108,7 +117,9 @@ def create_missing_tables(connection: Connection, metadata: MetaData, tables: Se
         )
 
 
-def _describe_missing(inspector: Inspector, table: Table, schema: str | None) -> Iterator[str]:
+def _describe_missing(
+    inspector: Inspector, table: Table, schema: str | None, optional_indexes: Collection[Index]
+) -> Iterator[str]:
     """Yield a description of each column, key and index that the table in the database lacks."""
     columns = {column["name"] for column in inspector.get_columns(table.name, schema)}
     for column in table.columns:
@@ -121,7 +132,7 @@ def _describe_missing(inspector: Inspector, table: Table, schema: str | None) ->
 
     indexes = inspector.get_indexes(table.name, schema)
     indexed = {tuple(index["column_names"]) for index in indexes}
-    for required in table.indexes:
+    for required in table.indexes.difference(optional_indexes):
         if (names := tuple(column.name for column in required.columns)) not in indexed:
             yield f"an index of {table.name} on ({', '.join(names)})"
 

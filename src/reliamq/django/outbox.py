@@ -30,6 +30,7 @@ def add(
     at: datetime | None = None,
     delay: timedelta | None = None,
     ignore_duplicate: bool = False,
+    correlation_id: str | None = None,
 ) -> str:
     """Add a message to the outbox in the current `transaction.atomic()` block.
 
@@ -41,6 +42,7 @@ def add(
         at: Do not publish before this time, by the database's clock. See `reliamq.outbox.add`.
         delay: Do not publish until this much time has passed, by the database's clock.
         ignore_duplicate: If a message with this id is still pending, keep that message and add nothing.
+        correlation_id: See `reliamq.outbox.add`.
 
     Returns:
         The message id.
@@ -53,7 +55,15 @@ def add(
     """
     with _connection() as connection:
         return insert(
-            connection, topic, model, id=id, headers=headers, at=at, delay=delay, ignore_duplicate=ignore_duplicate
+            connection,
+            topic,
+            model,
+            id=id,
+            headers=headers,
+            at=at,
+            delay=delay,
+            ignore_duplicate=ignore_duplicate,
+            correlation_id=correlation_id,
         )
 
 

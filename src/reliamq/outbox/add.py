@@ -139,6 +139,7 @@ def add(
     at: datetime | None = None,
     delay: timedelta | None = None,
     ignore_duplicate: bool = False,
+    correlation_id: str | None = None,
 ) -> str:
     """Add a message to the outbox in the session's transaction.
 
@@ -158,6 +159,8 @@ def add(
         delay: Delay the message by this long after the flush.
         ignore_duplicate: If a message with this id is still pending, keep it and add nothing. By default, the flush
             raises `IntegrityError`.
+        correlation_id: An id by which `Reliamq.history` finds the message and all that it causes, such as an order
+            number: 1 to 200 printable characters. In a handler, the default is that of the handled message.
 
     Returns:
         The message id.
@@ -168,8 +171,9 @@ def add(
         TransactionRequired: The session is in autocommit mode. If only its connection is, the flush raises this.
         ConfigurationError: `at` or `delay` is invalid. The flush raises it if the table of delayed messages is missing.
     """
-    message = create_message(topic, model, id=id, headers=headers)
-    _add(session, target_of(topic), [message], due_of(topic.name, at, delay), ignore_duplicate)
+    due = due_of(topic.name, at, delay)
+    message = create_message(topic, model, id=id, headers=headers, correlation_id=correlation_id, due=due)
+    _add(session, target_of(topic), [message], due, ignore_duplicate)
     return explain_if_awaited(message.id)
 
 
@@ -181,16 +185,20 @@ def add_all(
     headers: Mapping[str, str] = NO_HEADERS,
     at: datetime | None = None,
     delay: timedelta | None = None,
+    correlation_id: str | None = None,
 ) -> Sequence[str]:
     """Add a message for each model. If any model is rejected, no message is added.
 
-    The arguments and errors are those of `add`. `headers`, `at` and `delay` apply to every message.
+    The arguments and errors are those of `add`. The keyword arguments apply to every message.
 
     Returns:
         The message ids, in the order of the models.
     """
-    messages = [create_message(topic, model, headers=headers) for model in models]
-    _add(session, target_of(topic), messages, due_of(topic.name, at, delay))
+    due = due_of(topic.name, at, delay)
+    messages = [
+        create_message(topic, model, headers=headers, correlation_id=correlation_id, due=due) for model in models
+    ]
+    _add(session, target_of(topic), messages, due)
     return explain_if_awaited([message.id for message in messages])
 
 

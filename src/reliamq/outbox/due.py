@@ -16,7 +16,22 @@ from reliamq.database import lacks_table, now_seconds
 from reliamq.spi import ConfigurationError
 from reliamq.spi.arguments import check_time, need
 
-__all__ = ["Due", "cancellation", "checked_id", "due_of", "explain_missing_table", "missing_table", "replacement"]
+__all__ = [
+    "WAS_DUE_HEADER",
+    "Due",
+    "cancellation",
+    "checked_id",
+    "due_of",
+    "explain_missing_table",
+    "missing_table",
+    "replacement",
+]
+
+WAS_DUE_HEADER = "reliamq-was-due"
+"""Keeps the due time (a Unix time) for message history, because the tables of due and sent rows have no such column.
+
+Relays do not send this header. Those of older versions do, which is harmless.
+"""
 
 
 @dataclass(frozen=True, slots=True)

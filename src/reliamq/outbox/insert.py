@@ -50,6 +50,7 @@ def insert(
     at: datetime | None = None,
     delay: timedelta | None = None,
     ignore_duplicate: bool = False,
+    correlation_id: str | None = None,
 ) -> str:
     """Add a message to the outbox in the connection's transaction (O1).
 
@@ -65,6 +66,7 @@ def insert(
         delay: Delay the message by this long, as in `reliamq.outbox.add`.
         ignore_duplicate: If a message with this id is still pending, keep it and add nothing. By default, the driver
             raises its `IntegrityError`.
+        correlation_id: See `reliamq.outbox.add`.
 
     Returns:
         The message id.
@@ -77,10 +79,11 @@ def insert(
             messages is missing, or, on MySQL, the table of key locks lacks its rows.
     """
     driver_connection, dialect = _check_sync_connection(connection, "insert")
-    message = create_message(topic, model, id=id, headers=headers)
+    due = due_of(topic.name, at, delay)
+    message = create_message(topic, model, id=id, headers=headers, correlation_id=correlation_id, due=due)
     target = target_of(topic)
 
-    if (due := due_of(topic.name, at, delay)) is not None:
+    if due is not None:
         with (
             explain_missing_table(target.tables.later),
             _explain_duplicates(message),
@@ -117,6 +120,7 @@ async def insert_async(
     at: datetime | None = None,
     delay: timedelta | None = None,
     ignore_duplicate: bool = False,
+    correlation_id: str | None = None,
 ) -> str:
     """Add a message in the transaction of an async asyncpg or psycopg connection. See `insert` for the arguments.
 
@@ -124,9 +128,10 @@ async def insert_async(
     """
     dialect = _check_async_connection(connection, "insert", "add")
     target = target_of(topic)
-    message = create_message(topic, model, id=id, headers=headers)
+    due = due_of(topic.name, at, delay)
+    message = create_message(topic, model, id=id, headers=headers, correlation_id=correlation_id, due=due)
 
-    if (due := due_of(topic.name, at, delay)) is not None:
+    if due is not None:
         text, parameters = _delayed_statement(target.tables.later, message, due, dialect, ignore_duplicate)
         with explain_missing_table(target.tables.later), _explain_duplicates(message):
             await _execute(connection, dialect, text, parameters)

@@ -4,19 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from functools import cache
 from typing import Any, TypeVar
 
 from pydantic import BaseModel
 
-from reliamq.backends import open_backend
-from reliamq.parts.limits import KnowsLimits, limits_of
-from reliamq.settings import Settings
-from reliamq.settings.brokers import DEFAULT_BROKER
+from reliamq.outbox.due import WAS_DUE_HEADER, Due
+from reliamq.parts.limits import KnowsLimits
 from reliamq.spi import Message, Rejection
 from reliamq.spi.errors import publish_error
 from reliamq.telemetry.otel import with_trace
 from reliamq.topics import Topic
+from reliamq.topics.binding import configured_limits
+from reliamq.topics.correlation import with_correlation_id
 from reliamq.topics.tenant import of_tenant
 
 __all__ = ["create_message"]
@@ -26,15 +25,30 @@ M = TypeVar("M", bound=BaseModel)
 LONGEST_TENANT_NAME = "x" * 63
 
 
-def create_message(topic: Topic[M], model: M, *, id: str | None = None, headers: Mapping[str, str]) -> Message:
+def create_message(
+    topic: Topic[M],
+    model: M,
+    *,
+    id: str | None = None,
+    headers: Mapping[str, str],
+    correlation_id: str | None,
+    due: Due | None,
+) -> Message:
     """Create a message with the current trace context. The context is left out if the message only fits without it.
 
     Raises:
         TooLarge: The message exceeds a size limit of the topic or of its broker.
         InvalidMessage: The model cannot be serialized, or the broker cannot carry the key or a header.
     """
+    if correlation_id is not None:  # not an argument of `message`, because a subclass may override that
+        headers = with_correlation_id(topic.name, id, headers, correlation_id)
+
     message = topic.message(model, id=id, headers=headers)
-    limits = _configured_limits(topic.broker) if topic.home is None else topic.home.limits
+    if due is not None and topic.foreign is None:
+        due_at = due.seconds + message.time.timestamp() if due.is_delay else due.seconds
+        topic._add_header_if_room(message, WAS_DUE_HEADER, f"{due_at:.3f}", topic.room)
+
+    limits = configured_limits(topic.broker) if topic.home is None else topic.home.limits
     if limits is None:
         return with_trace(message, topic.room)
 
@@ -58,11 +72,3 @@ def _check(limits: KnowsLimits, topic: Topic[Any], message: Message) -> Rejectio
         relayed = replace(of_tenant(LONGEST_TENANT_NAME, relayed), id=message.id)
 
     return limits.check_limits(relayed, max_message_bytes=topic.max_message_bytes, foreign=topic.reader.for_backend())
-
-
-@cache
-def _configured_limits(broker: str | None) -> KnowsLimits | None:
-    """Return the broker limits for a topic without an application, from the environment and the settings files."""
-    settings = Settings()
-    url = settings.broker_urls.get(broker or DEFAULT_BROKER)
-    return None if url is None else limits_of(lambda: open_backend(url, settings.backends))

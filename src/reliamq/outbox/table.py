@@ -17,7 +17,7 @@ from __future__ import annotations
 import json
 import logging
 import zlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import nullcontext
 from functools import cache
 from typing import Any
@@ -58,11 +58,15 @@ from reliamq.database import (
 )
 from reliamq.settings import DEFAULT_TABLES, TableSettings
 from reliamq.spi import ConfigurationError, Message, NotPermitted, rfc3339
+from reliamq.spi.messages import CORRELATION_HEADER
 
 __all__ = [
     "BUCKETS",
+    "CORRELATED",
+    "INDEXED_KEY",
     "KEPT_TABLES",
     "KEY_LOCKS",
+    "MAX_INDEXED_KEY_BYTES",
     "OutboxKeyLock",
     "OutboxLease",
     "OutboxMessage",
@@ -84,6 +88,12 @@ KEY_LOCKS = 1024
 """The number of rows in `reliamq_outbox_key_lock`. Transactions whose keys hash to the same row block each other."""
 BUCKETS = 64
 """The number of buckets that keys are hashed into. It cannot change, because each row stores its bucket number."""
+MAX_INDEXED_KEY_BYTES = 2000
+"""PostgreSQL does not index longer keys, because it rejects a row whose B-tree entry exceeds 2,704 bytes."""
+INDEXED_KEY = f"octet_length(key) <= {MAX_INDEXED_KEY_BYTES}"
+"""The predicate of PostgreSQL's indexes of keys. A query must repeat it."""
+CORRELATED = f"headers ^@ '{{\"{CORRELATION_HEADER}\"'"
+"""The predicate of PostgreSQL's indexes of correlation ids. A query must repeat it."""
 
 
 class _Tables(DeclarativeBase):
@@ -106,6 +116,33 @@ class _MessageColumns:
     only_group: Mapped[str | None] = mapped_column(String(255))
     headers: Mapped[str | None] = mapped_column(Text().with_variant(MEDIUMTEXT(), *MYSQL))
     body: Mapped[bytes] = mapped_column(LARGE_BINARY)
+
+
+def _lookup_indexes(table: str) -> tuple[Index, Index]:
+    """Return the indexes that find the rows of a table by key and by correlation id.
+
+    They are on plain columns, because Alembic cannot compare indexes on expressions in every database. The correlation
+    id is the first member of `headers`, so it is found by a prefix search. PostgreSQL's SP-GiST takes text of any size.
+    """
+    by_key = Index(
+        f"{table}_key",
+        "key",
+        "position",
+        sqlite_where=text('"key" IS NOT NULL'),
+        postgresql_where=text(INDEXED_KEY),
+        mysql_length={"key": 100},
+        mariadb_length={"key": 100},
+    )
+    by_correlation_id = Index(
+        f"{table}_chain",
+        "headers",
+        sqlite_where=text("headers IS NOT NULL"),
+        postgresql_using="spgist",
+        postgresql_where=text(CORRELATED),
+        mysql_length=150,
+        mariadb_length=150,
+    )
+    return by_key, by_correlation_id
 
 
 class OutboxMessage(_MessageColumns, _Tables):
@@ -174,7 +211,12 @@ class SentMessage(_MessageColumns, _Tables):
     """
 
     __tablename__ = "reliamq_outbox_sent"
-    __table_args__ = (Index("reliamq_outbox_sent_at", "sent_at"), BY_BYTES)
+    __table_args__ = (
+        Index("reliamq_outbox_sent_at", "sent_at"),
+        Index("reliamq_outbox_sent_id", "message_id"),
+        *_lookup_indexes(__tablename__),
+        BY_BYTES,
+    )
 
     position: Mapped[int] = mapped_column(
         BigInteger().with_variant(Integer, "sqlite"), primary_key=True, autoincrement=False
@@ -209,6 +251,7 @@ class DelayedMessage(_MessageColumns, _Tables):
     __table_args__ = (
         Index("reliamq_outbox_later_id", "message_id", "topic", unique=True),
         Index("reliamq_outbox_later_due", "due_at", "position"),
+        *_lookup_indexes(__tablename__),
         {"sqlite_autoincrement": True, **BY_BYTES},
     )
 
@@ -262,6 +305,13 @@ class OutboxTables:
         """The tables that are needed only if sent rows are retained."""
         return self.sent, self.replay
 
+    @property
+    def lookup_indexes(self) -> Sequence[Index]:
+        """The indexes that only message history needs. Tables from older versions get them through a migration."""
+        by_name = {str(index.name): index for table in (self.sent, self.later) for index in table.indexes}
+        names = ("sent_id", "sent_key", "sent_chain", "later_key", "later_chain")
+        return [by_name[f"{self.settings.prefix}outbox_{name}"] for name in names]
+
 
 @cache  # statements are cached per `OutboxTables` instance
 def outbox_tables(settings: TableSettings) -> OutboxTables:
@@ -284,9 +334,16 @@ def columns_of(message: Message) -> dict[str, Any]:
         "time": rfc3339(message.time),
         "content_type": message.content_type,
         "only_group": message.only_group,
-        "headers": json.dumps(dict(message.headers)) if message.headers else None,
+        "headers": _headers_as_json(message.headers) if message.headers else None,
         "body": message.body,
     }
+
+
+def _headers_as_json(headers: Mapping[str, str]) -> str:
+    """Serialize headers with the correlation id first, where an index finds it."""
+    if CORRELATION_HEADER in headers:
+        return json.dumps({CORRELATION_HEADER: headers[CORRELATION_HEADER], **headers})
+    return json.dumps(dict(headers))
 
 
 def bucket_of(message: Message) -> int:
@@ -356,7 +413,7 @@ def _create_optional(connection: Connection, tables: OutboxTables) -> None:
     savepoint = connection.begin_nested() if connection.dialect.name == "postgresql" else nullcontext()
     try:
         with permanent_errors(connection.engine.url), savepoint:
-            create_missing_tables(connection, tables.metadata, tables.optional)
+            create_missing_tables(connection, tables.metadata, tables.optional, optional_indexes=tables.lookup_indexes)
     except NotPermitted as error:
         logger.info("delayed messages and schedules need tables that this user cannot create: %s", error.right)
     except (ConfigurationError, DBAPIError) as error:  # for example, MySQL created a table but refused its indexes
@@ -374,7 +431,7 @@ def _add_missing(connection: Connection, column: Column[int], count: int) -> Non
 
 def _create_retention_tables(connection: Connection, tables: OutboxTables, lacking: Sequence[str]) -> None:
     try:
-        create_missing_tables(connection, tables.metadata, tables.kept)
+        create_missing_tables(connection, tables.metadata, tables.kept, optional_indexes=tables.lookup_indexes)
     except DBAPIError as error:
         summary = str(error.orig).splitlines()[0]
         raise ConfigurationError(

@@ -24,6 +24,8 @@ JSON = "application/json"
 STRUCTURED_MODE = "application/cloudevents"
 NO_HEADERS: Mapping[str, str] = MappingProxyType({})
 MAX_ID_CHARACTERS = 200  # the column width in the outbox and inbox tables
+CORRELATION_HEADER = "correlationid"
+CAUSATION_HEADER = "causationid"
 UUID = re.compile("[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
 
 
@@ -66,6 +68,23 @@ class Message:
             for name in self.headers:
                 size += len(f"{name}{self.headers[name]}")
         self.size = size  # type: ignore[misc]  # frozen only for type checkers
+
+    @property
+    def correlation_id(self) -> str | None:
+        """The id that all messages of its chain share, or None. The first message of a chain usually has none."""
+        return extension_of(self.headers, CORRELATION_HEADER)
+
+    @property
+    def causation_id(self) -> str | None:
+        """The id of the message whose handler created this one, or None."""
+        return extension_of(self.headers, CAUSATION_HEADER)
+
+
+def extension_of(headers: Mapping[str, str], name: str) -> str | None:
+    """Return a CloudEvents extension attribute, which external producers prefix on Kafka and RabbitMQ."""
+    if not headers:
+        return None
+    return headers.get(name) or headers.get(f"ce_{name}") or headers.get(f"cloudEvents:{name}") or None
 
 
 def _blank_message() -> Message:

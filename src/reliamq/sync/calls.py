@@ -21,6 +21,7 @@ from reliamq.spi.messages import NO_HEADERS
 from reliamq.sync.background import BackgroundLoop
 from reliamq.sync.resources import Resources
 from reliamq.topics import DEFAULT_DEADLINE, Topic
+from reliamq.topics.correlation import with_correlation_id
 
 if TYPE_CHECKING:  # an application without a database starts faster without SQLAlchemy
     from sqlalchemy.orm import Session
@@ -48,6 +49,7 @@ def publish(
     deadline: timedelta = DEFAULT_DEADLINE,
     tenant: str | None = None,
     delay: timedelta | None = None,
+    correlation_id: str | None = None,
 ) -> Confirmation:
     """Publish like `reliamq.topics.Topic.publish`, and block until the outcome is known.
 
@@ -63,6 +65,8 @@ def publish(
     _check_call(app, "publish", "await topic.publish(…)")
     need(isinstance(topic, Topic) and app.topics.get(topic.name) is topic, "publish: topic", "a topic of app", topic)
     check_time(f"topic '{topic.name}': deadline", deadline)
+    if correlation_id is not None:
+        headers = with_correlation_id(topic.name, id, headers, correlation_id)
 
     async def open_and_publish(resources: Resources) -> Confirmation:
         try:

@@ -18,7 +18,7 @@ __all__ = ["JsonFormatter", "MessageFilter", "TextFormatter", "enable_loggers", 
 
 handling: ContextVar[Delivery | None] = ContextVar("reliamq.handling", default=None)
 """The delivery of the running attempt. Tasks that a handler starts inherit it, as do `to_thread` threads."""
-FIELDS = ("message_id", "topic", "group", "attempt", "trace_id")
+FIELDS = ("message_id", "topic", "group", "attempt", "trace_id", "correlation_id", "causation_id")
 _BUILT_IN = {*vars(logging.makeLogRecord({})), "message", "asctime"}
 LOGGER_NAMES = (
     "reliamq",
@@ -88,7 +88,9 @@ def enable_loggers() -> None:
 
 
 class MessageFilter(logging.Filter):
-    """Adds the attributes `message_id`, `topic`, `group`, `attempt` and `trace_id` to log records.
+    """Adds attributes to log records that describe the message being handled.
+
+    They are `message_id`, `topic`, `group`, `attempt`, `trace_id`, `correlation_id` and `causation_id`.
 
     Attach the filter to a `logging.Handler`. It never drops a record. Outside a message handler the attributes are
     None, except that `trace_id` identifies the current trace, if any. Attributes set with `extra=` are not changed.
@@ -105,10 +107,12 @@ def _field_values() -> tuple[object, ...]:
     delivery = handling.get()
     trace_id = None if otel.spans is None else otel.spans.trace_id()
     if delivery is None:
-        return None, None, None, None, trace_id
+        return None, None, None, None, trace_id, None, None
 
     message = delivery.message
-    return message.id, message.topic, delivery.group, delivery.attempt, trace_id or trace_id_of(message)
+    trace_id = trace_id or trace_id_of(message)
+    chain = (message.correlation_id, message.causation_id)
+    return message.id, message.topic, delivery.group, delivery.attempt, trace_id, *chain
 
 
 class TextFormatter(logging.Formatter):

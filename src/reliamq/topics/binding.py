@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cache, cached_property
 
+from reliamq.backends import open_backend
 from reliamq.parts.limits import KnowsLimits, limits_of
 from reliamq.runtime.clock import Clock
 from reliamq.settings import Settings
+from reliamq.settings.brokers import DEFAULT_BROKER
 
-__all__ = ["TopicBinding"]
+__all__ = ["TopicBinding", "configured_limits"]
 
 
 @dataclass(eq=False)
@@ -36,3 +38,11 @@ class TopicBinding:
     @cached_property
     def limits(self) -> KnowsLimits | None:
         return None if self.get_backend is None else limits_of(self.get_backend)
+
+
+@cache
+def configured_limits(broker: str | None) -> KnowsLimits | None:
+    """Return the broker limits for a topic without an application, from the environment and the settings files."""
+    settings = Settings()
+    url = settings.broker_urls.get(broker or DEFAULT_BROKER)
+    return None if url is None else limits_of(lambda: open_backend(url, settings.backends))

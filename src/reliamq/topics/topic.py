@@ -6,6 +6,7 @@ import builtins
 import inspect
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Generic, Protocol, TypeVar, Unpack, get_args, overload
@@ -28,8 +29,9 @@ from reliamq.spi import (
 )
 from reliamq.spi.arguments import check_name, check_time, check_whole_number, need, shown
 from reliamq.spi.messages import JSON, MAX_ID_CHARACTERS, NO_HEADERS, is_structured
-from reliamq.topics.binding import TopicBinding
+from reliamq.topics.binding import TopicBinding, configured_limits
 from reliamq.topics.codecs import SerializerFactory, Transform, with_payload
+from reliamq.topics.correlation import current_cause, inherit_ids, with_correlation_id
 from reliamq.topics.delay import due_header
 from reliamq.topics.external import CloudEvents, Plain, encode_key
 from reliamq.topics.json import check_type, type_name
@@ -46,6 +48,10 @@ DEFAULT_DEADLINE = timedelta(seconds=30)
 DEFAULT_MAX_MESSAGE_BYTES = 1_048_576
 DEFAULT_RETENTION = timedelta(days=7)
 MAX_SOURCE_CHARACTERS = 255  # the width of the outbox column
+SMALL_MESSAGE_BYTES = 2048
+"""No broker's own limits reject a message of this size."""
+RESERVED_HEADER = {"reliamq-reserved": " " * 1024}
+"""Stands for what is added to a message later: a trace context, a sequence number and a tenant's name."""
 NO_UPCASTS = "upcasts cannot be combined with a custom serializer or a transform, because they read the stored JSON"
 
 
@@ -281,8 +287,12 @@ class Topic(Generic[M]):
         id: str | None = None,  # the field's name in CloudEvents
         headers: Mapping[str, str] = NO_HEADERS,
         tenant: str | None = None,
+        correlation_id: str | None = None,
     ) -> Message:
         """Create a message from a model.
+
+        In a handler, the message inherits the correlation id of the handled message, and names that message as its
+        cause. It gets neither id if the topic is external, or if it would then exceed a size limit.
 
         If the model was modified after validation, two errors go undetected: a value that violates a field constraint
         (`gt=0`, `Literal`), and `None` nested inside a value, such as a list. Consumers dead-letter such a message.
@@ -294,10 +304,12 @@ class Topic(Generic[M]):
                 the body uses the id from the body.
             headers: Custom headers. Names and values must be strings.
             tenant: The tenant that the message belongs to. Its name is prefixed to the id and the key.
+            correlation_id: An id by which `Reliamq.history` finds the message and all that it causes, such as an order
+                number: 1 to 200 printable characters. In a handler, the default is that of the handled message.
 
         Raises:
             TooLarge: The message exceeds `max_message_bytes`.
-            InvalidMessage: The model, its key, the id, the tenant or a header is invalid.
+            InvalidMessage: The model, its key, an id, the tenant or a header is invalid.
         """
         message_id = new_message_id() if id is None else self._checked_id(id)
         declared = self._by_model.get(type(model))
@@ -312,6 +324,14 @@ class Topic(Generic[M]):
 
         key = self._extract_key(model, message_id)
         headers = self._checked_headers(headers, message_id) if headers else NO_HEADERS
+        if correlation_id is not None:
+            headers = with_correlation_id(self.name, message_id, headers, correlation_id)
+
+        inherited = None
+        cause = current_cause.get()
+        if cause is not None and (handled := cause.message) is not None and self.foreign is None:
+            headers, inherited = inherit_ids(handled, headers)
+
         source = self._source or self.source
         now = datetime.now(UTC)
         # Positional arguments, because keywords would double the cost of this call on the hot path.
@@ -330,7 +350,30 @@ class Topic(Generic[M]):
         if message.size > limit:
             what = f"{message.size} bytes are over the topic's limit of {limit}; send less, or raise max_message_bytes"
             raise TooLarge(self.name, message_id, what)
+
+        if inherited:
+            for name, value in inherited.items():
+                self._add_header_if_room(message, name, value, limit)
         return message
+
+    def _add_header_if_room(self, message: Message, name: str, value: str, limit: int) -> None:
+        """Add an optional header to a new message, unless `limit` or the broker might then reject the message."""
+        headers = {**message.headers, name: value} if message.headers else {name: value}
+        size = message.size + len(name) + len(value)
+        if size > limit or (size > SMALL_MESSAGE_BYTES and not self._broker_has_room(message, headers)):
+            return
+
+        # In place, because a copy takes three times as long. No other code has a reference to the message yet
+        message.headers = headers  # type: ignore[misc]
+        message.size = size  # type: ignore[misc]
+
+    def _broker_has_room(self, message: Message, headers: Mapping[str, str]) -> bool:
+        limits = configured_limits(self.broker) if self.home is None else self.home.limits
+        if limits is None:
+            return True
+
+        largest = replace(message, headers={**headers, **RESERVED_HEADER})
+        return limits.check_limits(largest, max_message_bytes=self.max_message_bytes, foreign=None) is None
 
     @property
     def room(self) -> int:
@@ -499,6 +542,7 @@ class Topic(Generic[M]):
         deadline: timedelta = DEFAULT_DEADLINE,
         tenant: str | None = None,
         delay: timedelta | None = None,
+        correlation_id: str | None = None,
     ) -> Confirmation:
         """Publish a message, and return once the broker has stored it with the topic's durability (P1).
 
@@ -514,6 +558,8 @@ class Topic(Generic[M]):
             tenant: The tenant that the message belongs to. Its name is prefixed to the id and the key.
             delay: How long to withhold the message from handlers, up to 7 days, measured by the clocks of the publisher
                 and the worker. Later messages with the same key do not wait for it.
+            correlation_id: An id by which `Reliamq.history` finds the message and all that it causes, such as an order
+                number: 1 to 200 printable characters. In a handler, the default is that of the handled message.
 
         Raises:
             Rejected: The message was certainly not stored.
@@ -530,6 +576,8 @@ class Topic(Generic[M]):
             tenant = headers.get(TENANT_HEADER)  # a handler may forward the headers of the message that it handles
         if delay is not None and isinstance(headers, Mapping):
             headers = {**headers, **self._due_header(delay)}
+        if correlation_id is not None:  # not an argument of `message`, because a subclass may override that
+            headers = with_correlation_id(self.name, id, headers, correlation_id)
         return await self._publish(self.message(model, id=id, headers=headers, tenant=tenant), deadline=deadline)
 
     def _due_header(self, delay: timedelta) -> Mapping[str, str]:

@@ -94,8 +94,8 @@ def test_a_topic_without_an_application_has_the_limits_of_the_configured_broker(
     monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
     monkeypatch.setenv("RELIAMQ_BROKER", f"nats://{NOWHERE}")
-    messages._configured_limits.cache_clear()
-    request.addfinalizer(messages._configured_limits.cache_clear)
+    messages.configured_limits.cache_clear()
+    request.addfinalizer(messages.configured_limits.cache_clear)
 
     with pytest.raises(TooLarge):
         add(Topic("notes", Note), note_of_size(NATS_LIMIT + 1))

@@ -80,7 +80,7 @@ def test_the_tables_are_those_for_which_there_are_migrations() -> None:
     statements = [*map(CreateTable, tables), *(CreateIndex(index) for table in tables for index in table.indexes)]
     words = " ".join(sorted(map(str, statements))).split()
 
-    assert hashlib.sha256(" ".join(words).encode()).hexdigest()[:12] == "0d81c5ea9220"
+    assert hashlib.sha256(" ".join(words).encode()).hexdigest()[:12] == "834ced6c7f04"
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ the query has a bind parameter `excluded_topics` with their names.
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from datetime import datetime
 from functools import cache
 from types import MappingProxyType
@@ -31,6 +31,7 @@ from sqlalchemy import (
 )
 
 from reliamq.database import now_seconds
+from reliamq.outbox.due import WAS_DUE_HEADER
 from reliamq.outbox.table import OutboxTables
 from reliamq.spi import Message, OutboxRow
 from reliamq.spi.messages import NO_HEADERS
@@ -190,6 +191,13 @@ def outbox_row(found: Sequence[Any], replays: int = 0) -> OutboxRow:
         content_type,
         position,
         only_group,
-        MappingProxyType(json.loads(headers)) if headers else NO_HEADERS,
+        _parse_headers(headers) if headers else NO_HEADERS,
     )
     return OutboxRow(position, message, attempts, replays)
+
+
+def _parse_headers(text: str) -> Mapping[str, str]:
+    headers = json.loads(text)
+    if WAS_DUE_HEADER in headers:
+        del headers[WAS_DUE_HEADER]
+    return MappingProxyType(headers)
