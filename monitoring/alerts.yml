@@ -57,3 +57,20 @@ groups:
         annotations:
           summary: Consumer lag or outbox backlog cannot be measured
           description: The broker or the database is unavailable or denies a permission, or no worker or relay is scraped.
+
+      # The next two alerts need continuous reconciliation (the setting reconcile.every).
+      - alert: ReliamqMessagesMissing
+        expr: max by (reliamq_tenant) (reliamq_reconcile_missing) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} sent messages were never handled, and the broker will not deliver them"
+          description: The broker or a consumer's database has lost data. See reliamq reconcile, which lists the ids and repairs them with --repair.
+
+      # Raise the threshold if reconcile.every is longer than five minutes.
+      - alert: ReliamqNotReconciled
+        expr: time() - max by (reliamq_tenant) (reliamq_reconcile_last_check_seconds) > 900
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Reconciliation has not finished a check for 15 minutes
+          description: A database is unavailable or lacks the history tables, so a loss would go unnoticed. See the log of the workers and relays.

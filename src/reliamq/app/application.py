@@ -46,10 +46,13 @@ from reliamq.brokers import (
     with_external_topics,
 )
 from reliamq.consuming import DeadLetterDesk
+from reliamq.consuming.dead_letters import BeforeRemoval
 from reliamq.handlers import Handler
 from reliamq.handlers.connections import ASYNC_CONNECTIONS, require_connection_name
 from reliamq.handlers.handler import HandlerFactory
+from reliamq.history.results import ReconciliationStatus
 from reliamq.monitoring import HealthMonitor, Status, observe_publisher, open_status_reader, poll_gauges
+from reliamq.runtime.tasks import background_tasks
 from reliamq.settings import Settings
 from reliamq.spi import (
     Backend,
@@ -533,8 +536,11 @@ class Reliamq(Declarations):
     @asynccontextmanager
     async def dead_letters(self) -> AsyncIterator[DeadLetterDesk]:
         """Open the dead-letter queue, to list, replay or drop messages. Replaying needs an open application."""
-        async with self.backend.dead_letters() as dead_letters:
-            yield DeadLetterDesk(dead_letters, self.publish)
+        async with self.backend.dead_letters() as dead_letters, self._recording_removals() as before_removal:
+            yield DeadLetterDesk(dead_letters, self.publish, before_removal)
+
+    def _recording_removals(self) -> AbstractAsyncContextManager[BeforeRemoval]:
+        return self._history.recording_removals()
 
     # --- pausing ---------------------------------------------------------------------------------------------------
 
@@ -588,6 +594,24 @@ class Reliamq(Declarations):
         async with reading as read_status:
             return await read_status()
 
+    async def reconciliation_status(self) -> ReconciliationStatus | None:
+        """Return the latest result of continuous reconciliation, or None if it has never run on this database.
+
+        This only reads a row, and the application need not be open. With tenants, the counts are their sums, and the
+        times are those of the tenant that is furthest behind.
+
+        Raises:
+            NotPermitted: The database user may not read `reliamq_history_progress`.
+            OSError: A database is unreachable. This may also be a SQLAlchemy error.
+        """
+        async with databases_of(self) as databases:
+            if not databases.has_outbox:
+                return None
+
+            from reliamq.history.status import read_status  # it loads SQLAlchemy
+
+            return await read_status(databases)
+
     def health(self) -> Health:
         """Return the liveness and readiness of the worker and the relay in this process. Any thread may call this.
 
@@ -603,7 +627,8 @@ class Reliamq(Declarations):
         await self._health.watch()
 
     async def _poll_gauges(self, health: ComponentHealth) -> None:
-        await poll_gauges(brokers_of(self.backend), self.specs(), partial(databases_of, self), health)
+        async with background_tasks(self._history.poll_gauges(self.settings)):
+            await poll_gauges(brokers_of(self.backend), self.specs(), partial(databases_of, self), health)
 
 
 def databases_of(app: Reliamq) -> Databases:

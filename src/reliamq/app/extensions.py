@@ -10,7 +10,7 @@ Retries, the inbox and acknowledgements are not extensions, because safety must 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -40,6 +40,7 @@ class WorkerContext:
         groups: The topic and the name of each group that the worker runs.
         pause_states: Whether each group that the worker runs is paused, by group name.
         database_monitor: Whether the database in the settings is reachable.
+        add_listener: Adds a listener for this worker only. Call it while entering `Extension.running`.
     """
 
     settings: Settings
@@ -48,6 +49,7 @@ class WorkerContext:
     groups: Collection[tuple[str, str]]
     pause_states: Mapping[str, PauseState]
     database_monitor: DatabaseMonitor
+    add_listener: Callable[[Listener], None]
 
 
 class Extension:

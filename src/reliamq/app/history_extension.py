@@ -6,15 +6,20 @@ from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
 from typing import TYPE_CHECKING
 
-from reliamq.app.extensions import Extension, WorkerContext
+from reliamq.app.extensions import Extension, Listener, WorkerContext
 from reliamq.app.registry import Registry
 from reliamq.brokers import Brokers
+from reliamq.consuming.dead_letters import BeforeRemoval
 from reliamq.settings import Settings, TableSettings
+from reliamq.spi import DeadLetterRecord
 from reliamq.stores import Databases
+from reliamq.telemetry.registry import metrics_registry
 
 if TYPE_CHECKING:
     from sqlalchemy import Table
 
+    from reliamq.history.recording.descriptions import GroupDescriptions
+    from reliamq.history.recording.removals import RemovalRecorder
     from reliamq.history.recording.upkeep import Upkeep
     from reliamq.history.tables import Evidence
 
@@ -61,23 +66,68 @@ class HistoryExtension(Extension):
                 await stack.enter_async_context(
                     upkeep.running(worker.groups, databases if databases.has_tenants else None)
                 )
+            if databases.has_outbox and worker.settings.history.keep:
+                await stack.enter_async_context(self._recording_attempts(worker))
             yield
 
     def relaying(self, databases: Databases) -> AbstractAsyncContextManager[object]:
         upkeep = self._create_upkeep(databases)
         return nullcontext() if upkeep is None else upkeep.running()
 
+    @asynccontextmanager
+    async def recording_removals(self) -> AsyncIterator[BeforeRemoval]:
+        """Yield the function that records dropped and replayed dead letters. It connects on first use."""
+        recorder: RemovalRecorder | None = None
+
+        async def record(records: Sequence[DeadLetterRecord], *, is_replayed: bool) -> None:
+            nonlocal recorder
+            if recorder is None:
+                databases = await stack.enter_async_context(self._create_databases())
+                if not databases.has_outbox:
+                    return
+
+                from reliamq.history.recording.removals import RemovalRecorder
+
+                recorder = RemovalRecorder(databases)
+            await recorder.record(records, is_replayed=is_replayed)
+
+        async with AsyncExitStack() as stack:
+            yield record
+
+    async def poll_gauges(self, settings: Settings) -> None:
+        """Export the result of continuous reconciliation until cancelled, if metrics are being collected."""
+        if settings.reconcile.every and metrics_registry.enabled:
+            from reliamq.history.status import poll_status_gauges
+
+            await poll_status_gauges(self._create_databases)
+
+    def _recording_attempts(self, worker: WorkerContext) -> AbstractAsyncContextManager[None]:
+        from reliamq.history.recording.attempts import AttemptRecorder
+        from reliamq.history.recording.buffer import EventBuffer
+
+        databases = worker.databases
+        buffer = EventBuffer(databases)
+        groups = self._describe_groups(databases)
+        keep = worker.settings.history.keep
+
+        recorder = AttemptRecorder(buffer, self._registry.topics, groups, keep, has_tenants=databases.has_tenants)
+        worker.add_listener(Listener(attempted=recorder.record))
+        return buffer.writing()
+
     def _create_upkeep(self, databases: Databases) -> Upkeep | None:
         if self._brokers is None or not databases.has_outbox:
             return None
 
-        from reliamq.history.recording.descriptions import describe_groups
         from reliamq.history.recording.upkeep import Upkeep
+
+        return Upkeep(self._describe_groups(databases), self._brokers, self._create_databases)
+
+    def _describe_groups(self, databases: Databases) -> GroupDescriptions:
+        from reliamq.history.recording.descriptions import describe_groups
 
         registry = self._registry
         evidence = self._evidence_by_effects(databases.settings, has_tenants=databases.has_tenants)
-        groups = describe_groups(registry.topics.values(), registry.all_handlers(), evidence, databases.settings)
-        return Upkeep(groups, self._brokers, self._create_databases)
+        return describe_groups(registry.topics.values(), registry.all_handlers(), evidence, databases.settings)
 
     def _evidence_by_effects(self, settings: Settings, *, has_tenants: bool) -> Mapping[str, Evidence]:
         from reliamq.history.tables import Evidence

@@ -23,6 +23,7 @@ from reliamq.consuming.rate_limiter import RateLimitStore
 from reliamq.monitoring import (
     DatabaseMonitor,
     HealthMonitor,
+    attempt_callback,
     monitoring_checkpoints,
     observe_dead_letters,
     observe_subscription,
@@ -69,7 +70,7 @@ class Worker:
         self._extensions = extensions
         self._stop = stop
 
-        self._listeners = listeners_of(extensions)
+        self._listeners = list(listeners_of(extensions))
         self._crash_isolation = CrashIsolation()
         self._hung_threads = HungThreads()
         self._database_monitor = DatabaseMonitor()
@@ -143,6 +144,7 @@ class Worker:
             self._registry.handlers.keys(),
             self._pause_states,
             self._database_monitor,
+            self._listeners.append,
         )
         with otel.quiet():
             for extension in self._extensions:
@@ -176,7 +178,13 @@ class Worker:
         system = self._brokers.backend_for(source_topic).name
         continue_traces = self._settings.traces == "continue"
         observer = Observer(
-            system, source_topic, group, topic.reader.by_type, component, continue_traces=continue_traces
+            system,
+            source_topic,
+            group,
+            topic.reader.by_type,
+            component,
+            continue_traces=continue_traces,
+            on_attempt=attempt_callback(self._listeners),
         )
 
         pipeline = Pipeline(

@@ -159,6 +159,9 @@ class BatchDispatcher(Dispatcher):
         if is_done and self._observer.has_metrics:
             for entry in batch.entries:
                 self._observer.count(entry.delivery.message, limit, Ack(entry.delivery), began)
+        if is_done and self._observer.has_listener:
+            for entry in batch.entries:
+                self._observer.report(limit, Ack(entry.delivery))
 
     def _finish(self, batch: _PendingBatch, *, is_done: bool) -> None:
         """Acknowledge a batch, requeue its messages to run one at a time, or release them after a halt (C8)."""

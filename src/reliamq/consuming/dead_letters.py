@@ -8,12 +8,13 @@ import logging
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Hashable, Iterator, Sequence
 from dataclasses import replace
+from typing import Protocol
 
 from reliamq.parts.paging import remove_from, scan_of, unheard
 from reliamq.runtime.tasks import end_tasks, run_shielded
 from reliamq.spi import Confirmation, DeadLetterRecord, DeadLetters, Message, return_topic
 
-__all__ = ["EXTERNAL_HEADER", "DeadLetterDesk"]
+__all__ = ["EXTERNAL_HEADER", "BeforeRemoval", "DeadLetterDesk"]
 
 logger = logging.getLogger("reliamq.consuming")
 MAX_CONCURRENT_REPLAYS = 500
@@ -26,15 +27,30 @@ EXTERNAL_HEADER = "reliamq-foreign"
 Publish = Callable[[Message], Awaitable[Confirmation]]
 
 
+class BeforeRemoval(Protocol):
+    """Is awaited before dead letters are removed. If it raises, they stay."""
+
+    async def __call__(self, records: Sequence[DeadLetterRecord], *, is_replayed: bool) -> None:
+        """Take note of dead letters that are being dropped, or whose replay the broker has confirmed."""
+
+
+async def _do_nothing(records: Sequence[DeadLetterRecord], *, is_replayed: bool) -> None:
+    return
+
+
 class DeadLetterDesk:
     """Lists, replays and drops dead letters.
 
     Args:
         dead_letters: The broker's store of dead letters.
         publish: Publishes a message, and raises an error unless the broker confirms it.
+        before_removal: Records drops and replays.
     """
 
-    def __init__(self, dead_letters: DeadLetters, publish: Publish) -> None:
+    def __init__(
+        self, dead_letters: DeadLetters, publish: Publish, before_removal: BeforeRemoval = _do_nothing
+    ) -> None:
+        self._before_removal = before_removal
         self._dead_letters = dead_letters
         self._publish = publish
 
@@ -90,8 +106,9 @@ class DeadLetterDesk:
         Raises:
             Rejected: The broker rejected a message.
             Unconfirmed: The broker did not confirm a message.
+            StoreUnavailable: See `drop`.
         """
-        replay = _Replay(self._dead_letters, self._publish, _running_total(progress))
+        replay = _Replay(self._dead_letters, self._publish, self._before_removal, _running_total(progress))
         await replay.run(_group_by_key(records) if together else [records])
         return len(records)
 
@@ -104,14 +121,21 @@ class DeadLetterDesk:
 
         Returns:
             How many of them still existed.
+
+        Raises:
+            StoreUnavailable: `history.keep` or `reconcile.every` is set, and the database cannot record the removal.
         """
+        await self._before_removal(records, is_replayed=False)
         return await remove_from(self._dead_letters, records, _running_total(progress))
 
 
 class _Replay:
     """Publishes messages from many tasks, and meanwhile removes the dead letters of the confirmed ones."""
 
-    def __init__(self, store: DeadLetters, publish: Publish, progress: Callable[[int], None]) -> None:
+    def __init__(
+        self, store: DeadLetters, publish: Publish, before_removal: BeforeRemoval, progress: Callable[[int], None]
+    ) -> None:
+        self._before_removal = before_removal
         self._store = store
         self._publish = publish
         self._progress = progress
@@ -154,6 +178,9 @@ class _Replay:
 
     async def _remove_confirmed(self) -> None:
         records = self._confirmed.copy()
+        if records:
+            await self._before_removal(records, is_replayed=True)
+
         began = time.monotonic()
 
         def on_progress(count: int) -> None:

@@ -119,6 +119,8 @@ class Dispatcher:
 
             if observer.has_metrics:
                 observer.count(delivery.message, limit, disposition, began)
+            if observer.has_listener:
+                observer.report(limit, disposition)
             if traced is not None:
                 observer.leave_trace(traced, limit, disposition)
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextvars import ContextVar
+from dataclasses import dataclass
+from datetime import timedelta
 from time import monotonic, time
 from typing import TYPE_CHECKING
 
@@ -19,7 +21,7 @@ from reliamq.telemetry.registry import Labels, metrics_registry
 if TYPE_CHECKING:
     from reliamq.telemetry.spans import Traced
 
-__all__ = ["Observer"]
+__all__ = ["FinishedAttempt", "Observer"]
 
 DONE = "done"
 SKIPPED = "skipped"
@@ -32,6 +34,23 @@ OUTCOMES = (DONE, SKIPPED, PASSED, RETRIED, POSTPONED, DEAD, RELEASED)
 
 _error_type: ContextVar[str | None] = ContextVar("reliamq_error_type", default=None)
 """The class of the error that ended the running attempt. Each attempt has its own context."""
+
+
+@dataclass(slots=True)
+class FinishedAttempt:
+    """An attempt that has handled its message, found it already handled, or failed.
+
+    Attributes:
+        delivery: The delivery, as the backend returned it.
+        number: The number of the attempt, starting at 1.
+        error: The error as it may be stored, so redacted, and without text on a sensitive topic. None after a success.
+        retry_delay: When the next attempt is due. None after a success, and if the message is dead-lettered.
+    """
+
+    delivery: Delivery
+    number: int
+    error: str | None = None
+    retry_delay: timedelta | None = None
 
 
 class _Measurements:
@@ -61,10 +80,12 @@ class Observer:
         types: The message types that the topic knows.
         health: The consumer's health record.
         continue_traces: Whether an attempt continues the trace of its message, instead of linking to it.
+        on_attempt: Called by `report`.
 
     Attributes:
         has_metrics: Whether metrics are exported. If not, the caller skips `count`.
         has_traces: Whether spans are exported. If not, the caller skips `enter_trace`.
+        has_listener: Whether there is an `on_attempt`. If not, the caller skips `report`.
     """
 
     def __init__(
@@ -76,6 +97,7 @@ class Observer:
         health: ComponentHealth,
         *,
         continue_traces: bool,
+        on_attempt: Callable[[FinishedAttempt], None] | None = None,
     ) -> None:
         self._system = system
         self._continue_traces = continue_traces
@@ -86,6 +108,8 @@ class Observer:
         self._progress_at = 0.0
         self.has_metrics = metrics_registry.enabled
         self.has_traces = self._spans is not None
+        self._on_attempt = on_attempt
+        self.has_listener = on_attempt is not None
 
         if self.has_metrics:
             metrics_registry.increment(names.LEASES_LOST, self._labels, 0)
@@ -109,6 +133,11 @@ class Observer:
             attempts.delays.append(time() - message.time.timestamp())
         else:
             attempts.outcomes[_outcome(disposition, limit)] += 1
+
+    def report(self, limit: TimeLimit, disposition: Disposition) -> None:
+        """Pass an attempt to the listener, unless its message was skipped, postponed or released."""
+        if self._on_attempt is not None and (attempt := _as_finished(disposition, limit)) is not None:
+            self._on_attempt(attempt)
 
     def enter_trace(self, delivery: Delivery) -> Traced | None:
         """Start the span of an attempt. Return what `leave_trace` needs, or None without an OpenTelemetry SDK."""
@@ -174,6 +203,19 @@ class Observer:
 
         if attempts.seconds:
             metrics_registry.observe(names.EFFECT_DELAY, self._labels, attempts.delays)
+
+
+def _as_finished(disposition: Disposition, limit: TimeLimit) -> FinishedAttempt | None:
+    delivery = disposition.delivery
+
+    if isinstance(disposition, Ack):
+        is_skipped = limit.has_no_handler or delivery.message.only_group not in (None, delivery.group)
+        return None if is_skipped else FinishedAttempt(delivery, delivery.attempt)
+    if isinstance(disposition, Retry) and disposition.counts:
+        return FinishedAttempt(delivery, delivery.attempt, disposition.reason, disposition.delay)
+    if isinstance(disposition, DeadLettered):
+        return FinishedAttempt(delivery, disposition.record.attempts, disposition.record.reason)
+    return None
 
 
 def _outcome(disposition: Disposition, limit: TimeLimit) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, Generic, TypeVar
@@ -12,8 +13,10 @@ import anyio
 
 from reliamq.app import Reliamq
 from reliamq.cli.errors import describe_error
+from reliamq.consuming.dead_letters import BeforeRemoval
 from reliamq.django.project import app
 from reliamq.operations.failures import DeadLetterQueue, ParkedMessages
+from reliamq.settings import HistorySettings, ReconcileSettings
 from reliamq.spi import DeadLetterRecord, Message, ParkedRow, TopicSpec
 from reliamq.topics import Topic
 
@@ -122,7 +125,14 @@ class _RequestApp(Reliamq):
     def __init__(self) -> None:
         no_wait = timedelta(0)
         publisher = app.settings.publisher.model_copy(update={"close_deadline": no_wait})
-        changes = {"database": None, "leases": None, "start_deadline": no_wait, "publisher": publisher}
+        changes = {
+            "database": None,
+            "leases": None,
+            "history": HistorySettings(),
+            "reconcile": ReconcileSettings(),
+            "start_deadline": no_wait,
+            "publisher": publisher,
+        }
         super().__init__(app.settings.model_copy(update=changes))
 
     @property
@@ -131,3 +141,6 @@ class _RequestApp(Reliamq):
 
     def specs(self) -> Sequence[TopicSpec]:
         return app.specs()
+
+    def _recording_removals(self) -> AbstractAsyncContextManager[BeforeRemoval]:
+        return app._recording_removals()

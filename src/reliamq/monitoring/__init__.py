@@ -11,6 +11,7 @@ from reliamq.monitoring.health import HealthMonitor as HealthMonitor
 from reliamq.monitoring.listeners import (
     Listener as Listener,
     PublishedBatch as PublishedBatch,
+    attempt_callback as attempt_callback,
     observe_dead_letters as observe_dead_letters,
     observe_publisher as observe_publisher,
     observe_subscription as observe_subscription,

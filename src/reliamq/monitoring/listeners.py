@@ -11,8 +11,10 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from typing import TypeVar
 
+from reliamq.consuming.observer import FinishedAttempt
 from reliamq.spi import (
     Confirmation,
     DeadLetterRecord,
@@ -26,7 +28,14 @@ from reliamq.spi import (
     TellsJoined,
 )
 
-__all__ = ["Listener", "PublishedBatch", "observe_dead_letters", "observe_publisher", "observe_subscription"]
+__all__ = [
+    "Listener",
+    "PublishedBatch",
+    "attempt_callback",
+    "observe_dead_letters",
+    "observe_publisher",
+    "observe_subscription",
+]
 
 logger = logging.getLogger("reliamq.app")
 T = TypeVar("T")
@@ -62,11 +71,19 @@ class Listener:
         settled: Called with the `Ack`, `Retry` and `Release` settlements that the broker has accepted. A dead-lettered
             message is acknowledged too, after its dead letter is stored.
         dead_lettered: Called with the dead letters that a worker has stored.
+        attempted: Called for each single attempt that succeeds or fails, before the broker is told.
     """
 
     published: Callable[[PublishedBatch], None] | None = None
     settled: Callable[[Sequence[Settlement]], None] | None = None
     dead_lettered: Callable[[Sequence[DeadLetterRecord]], None] | None = None
+    attempted: Callable[[FinishedAttempt], None] | None = None
+
+
+def attempt_callback(listeners: Iterable[Listener]) -> Callable[[FinishedAttempt], None] | None:
+    """Return a function that calls each `Listener.attempted`, or None if there is none."""
+    callbacks = [listener.attempted for listener in listeners if listener.attempted is not None]
+    return partial(_notify, callbacks) if callbacks else None
 
 
 def observe_publisher(publisher: Publisher, system: str, listeners: Iterable[Listener]) -> Publisher:

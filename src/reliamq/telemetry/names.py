@@ -84,5 +84,11 @@ OUTBOX_UP = Metric("reliamq.outbox.up", "gauge", "{database}", "1 if the last po
 WAITING = Metric("reliamq.outbox.waiting", "gauge", "{message}", "Outbox rows that are not sent yet")
 OUTBOX_AGE = Metric("reliamq.outbox.oldest.age", "gauge", "s", "Age of the oldest unsent outbox row; 0 if none")
 PARKED = Metric("reliamq.outbox.parked", "gauge", "{message}", "Outbox rows that the broker rejected on every attempt")
+MISSING = Metric("reliamq.reconcile.missing", "gauge", "{message}", "Sent messages that a group has lost")
+UNKNOWN = Metric("reliamq.reconcile.unknown", "gauge", "{message}", "Sent messages whose state in a group is unknown")
+VERIFIED_UNTIL = Metric(
+    "reliamq.reconcile.verified_until", "gauge", "s", "Unix time before which no sent message is missing or pending"
+)
+LAST_CHECK = Metric("reliamq.reconcile.last_check", "gauge", "s", "Unix time of the last reconciliation; 0 if unknown")
 
 METRICS = {value.name: value for value in list(globals().values()) if isinstance(value, Metric)}

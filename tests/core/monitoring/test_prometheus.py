@@ -102,7 +102,7 @@ def test_prometheus_counts_what_happened_loads_the_alerts_and_fills_every_panel(
         wait_until(lambda: prometheus.values(DONE) == [20] and all(map(prometheus.values, queries())))
         wait_until(lambda: prometheus.firing() == {"ReliamqDeadLetters"})
         (group,) = prometheus.ask("rules")["groups"]
-        assert [rule["health"] for rule in group["rules"]] == ["ok"] * 6
+        assert [rule["health"] for rule in group["rules"]] == ["ok"] * 8
 
         wait_until(lambda: run.number("reliamq_deliveries_total", reliamq_outcome="dead") == 1)
         assert run.number("reliamq_deliveries_total", reliamq_outcome="retried", reliamq_message_type="Job") == 1
