@@ -102,6 +102,7 @@ nav:
       - Repair:
           - operations/dead-letters.md
           - operations/pausing.md
+          - operations/reconciliation.md
           - operations/recovery.md
           - operations/troubleshooting.md
   - Brokers:

@@ -8,6 +8,7 @@ from reliamq.app.application import (
     Reliamq as Reliamq,
     broker_optional as broker_optional,
     databases_of as databases_of,
+    history_context as history_context,
     sessions_of as sessions_of,
 )
 from reliamq.app.environment import Environment as Environment

@@ -16,7 +16,7 @@ from contextlib import (
     nullcontext,
 )
 from dataclasses import replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import cached_property, partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
@@ -50,7 +50,8 @@ from reliamq.consuming.dead_letters import BeforeRemoval
 from reliamq.handlers import Handler
 from reliamq.handlers.connections import ASYNC_CONNECTIONS, require_connection_name
 from reliamq.handlers.handler import HandlerFactory
-from reliamq.history.results import ReconciliationStatus
+from reliamq.history.context import HistoryContext
+from reliamq.history.results import Reconciliation, ReconciliationStatus
 from reliamq.monitoring import HealthMonitor, Status, observe_publisher, open_status_reader, poll_gauges
 from reliamq.runtime.tasks import background_tasks
 from reliamq.settings import Settings
@@ -84,7 +85,7 @@ from reliamq.topics.binding import TopicBinding
 if TYPE_CHECKING:  # an application without a database starts faster without SQLAlchemy
     from sqlalchemy.ext.asyncio import AsyncSession
 
-__all__ = ["Reliamq", "broker_optional", "databases_of", "sessions_of"]
+__all__ = ["Reliamq", "broker_optional", "databases_of", "history_context", "sessions_of"]
 
 C = TypeVar("C")
 
@@ -542,6 +543,36 @@ class Reliamq(Declarations):
     def _recording_removals(self) -> AbstractAsyncContextManager[BeforeRemoval]:
         return self._history.recording_removals()
 
+    # --- history ---------------------------------------------------------------------------------------------------
+
+    async def reconcile(
+        self,
+        *,
+        since: datetime | timedelta = timedelta(days=1),
+        until: datetime | timedelta | None = None,
+        tenant: str | None = None,
+        repair: bool = False,
+    ) -> Reconciliation:
+        """Account for every message that the outbox has sent in a time range, in each consumer group.
+
+        This needs the setting `outbox.keep`. The application need not be open. If a broker, a tenant's database or
+        another service's database cannot be read, the result says so, and no message counts as missing because of it.
+
+        Args:
+            since: The start of the range, as a time or as a duration before now.
+            until: The end of the range, in the same form. By default, it is now.
+            tenant: Check only this tenant's outbox. By default, those of all tenants are checked.
+            repair: Republish each missing message, with its original id, to only the groups that miss it. A closed
+                application is opened for that. After an error or a cancellation, it is safe to repair again.
+
+        Raises:
+            ConfigurationError: An argument is invalid, or sent rows are not kept.
+            OSError: The database is unreachable. This may also be a SQLAlchemy error.
+        """
+        from reliamq.history.reconciliation import reconcile  # it loads SQLAlchemy
+
+        return await reconcile(history_context(self), since=since, until=until, tenant=tenant, repair=repair)
+
     # --- pausing ---------------------------------------------------------------------------------------------------
 
     async def pause(self, group: str, *, by: str) -> None:
@@ -640,6 +671,22 @@ def databases_of(app: Reliamq) -> Databases:
     extensions = app._extensions if has_database else ()
     extra_tables = [table for extension in extensions for table in extension.tables(settings.tables)]
     return create_databases(settings, tenants, extra_tables)
+
+
+def history_context(app: Reliamq) -> HistoryContext:
+    """Return what message history and reconciliation need from an application. It need not be open."""
+    return HistoryContext(
+        settings=app.settings,
+        backend=app.backend,
+        brokers=brokers_of(app.backend),
+        specs=app.specs(),
+        topics=app.topics,
+        handlers=app.handlers,
+        has_tenants=app.tenants is not None,
+        databases=partial(databases_of, app),
+        opened=lambda: nullcontext() if app.is_open else app,
+        publish=app.publish,
+    )
 
 
 def sessions_of(app: Reliamq) -> Sessions:

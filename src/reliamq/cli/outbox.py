@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import asdict
-from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Annotated
 
 import typer
-from pydantic import TypeAdapter
 
 from reliamq.app import Reliamq, databases_of
 from reliamq.cli.application import check_topic, load_app
@@ -20,7 +17,6 @@ from reliamq.cli.terminal import (
     EXIT_ERROR,
     confirm,
     escape_controls,
-    fail,
     fail_unknown_ids,
     message_fields,
     print_message,
@@ -28,9 +24,9 @@ from reliamq.cli.terminal import (
     print_records,
     require_ids_or_all,
 )
+from reliamq.cli.times import TIME_FORMATS, format_time, parse_time
 from reliamq.operations.failures import ParkedMessages
 from reliamq.runtime.errors import summarize_error
-from reliamq.settings.durations import Duration
 from reliamq.spi import KeptWindow, OutboxStatus, ParkedRow
 
 if TYPE_CHECKING:  # these load SQLAlchemy
@@ -44,8 +40,6 @@ commands = command_group("Inspect the outbox, and requeue, purge or replay its r
 SelectAll = Annotated[bool, typer.Option("--all", help="All parked rows of the application's topics.")]
 Counts = tuple[OutboxStatus, int]
 """The status of an outbox, and its number of delayed messages."""
-
-TIME_FORMATS = "a duration before now, such as 2h, or a timestamp, such as 2026-11-25T10:00:00Z"
 
 
 @commands.command()
@@ -93,7 +87,7 @@ def _counts_as_json(counts: Counts | Exception) -> dict[str, object]:
         return {"error": summarize_error(counts)}
 
     outbox, delayed = counts
-    return {**asdict(outbox), "kept_since": outbox.kept_since and _format_time(outbox.kept_since), "later": delayed}
+    return {**asdict(outbox), "kept_since": outbox.kept_since and format_time(outbox.kept_since), "later": delayed}
 
 
 def _format_counts(counts: Counts | Exception) -> str:
@@ -110,7 +104,7 @@ def _format_counts(counts: Counts | Exception) -> str:
         text += f"; {delayed} delayed"
     text += f"; {outbox.parked} parked"
     if outbox.kept_since is not None:
-        text += f"; {outbox.kept} sent and retained, since {_format_time(outbox.kept_since)}"
+        text += f"; {outbox.kept} sent and retained, since {format_time(outbox.kept_since)}"
     return text
 
 
@@ -180,7 +174,7 @@ def _summary(parked_row: ParkedRow) -> dict[str, object]:
         "message": parked_row.row.message.id,
         "topic": parked_row.row.message.topic,
         "attempts": str(parked_row.row.attempts),
-        "parked_at": _format_time(parked_row.parked_at),
+        "parked_at": format_time(parked_row.parked_at),
         "error": parked_row.error,
     }
 
@@ -200,8 +194,8 @@ def replay(
     The outbox.keep setting is the retention period. A running relay sends the rows. Handlers with repeatable effects
     run again.
     """
-    start = _parse_time("--since", since)
-    end = None if until is None else _parse_time("--until", until)
+    start = parse_time("--since", since)
+    end = None if until is None else parse_time("--until", until)
     application = load_app(app)
 
     async def find_window() -> KeptWindow:
@@ -228,42 +222,20 @@ def _print_window(app: Reliamq, window: KeptWindow, topic: str | None) -> None:
         check_topic(app, topic)
 
     if window.since < window.complete_from:
-        print_notice(f"rows sent before {_format_time(window.complete_from)} have expired (outbox.keep)")
+        print_notice(f"rows sent before {format_time(window.complete_from)} have expired (outbox.keep)")
     if window.oldest_sent_at is None:
         print_notice("no sent rows are retained")
     elif window.since < window.oldest_sent_at:
-        print_notice(f"the oldest retained row was sent at {_format_time(window.oldest_sent_at)}")
+        print_notice(f"the oldest retained row was sent at {format_time(window.oldest_sent_at)}")
 
     if window.rows:
         rows = [
             {
                 "topic": kept.topic,
                 "rows": kept.rows,
-                "from": _format_time(kept.first_sent_at),
-                "to": _format_time(kept.last_sent_at),
+                "from": format_time(kept.first_sent_at),
+                "to": format_time(kept.last_sent_at),
             }
             for kept in window.topics
         ]
         print_records(("topic", "rows", "first sent", "last sent"), rows)
-
-
-def _parse_time(option: str, text: str) -> datetime | timedelta:
-    """Parse a timestamp with a time zone, or a duration before now. Exit with code 2 if the text is neither."""
-    parsed: datetime | timedelta | None = None
-    with suppress(ValueError):
-        parsed = datetime.fromisoformat(text)
-    with suppress(ValueError):
-        if parsed is None and ":" not in text:  # 10:00 would be parsed as ten hours
-            parsed = TypeAdapter[timedelta](Duration).validate_python(text)
-
-    if parsed is None:
-        fail(f"{option} {text}: must be {TIME_FORMATS}")
-    if isinstance(parsed, datetime) and parsed.tzinfo is None:
-        fail(f"{option} {text}: a timestamp needs a time zone, such as 2026-11-25T10:00:00Z")
-    if isinstance(parsed, timedelta) and parsed <= timedelta(0):
-        fail(f"{option} {text}: must be in the past")
-    return parsed
-
-
-def _format_time(timestamp: datetime) -> str:
-    return timestamp.isoformat(timespec="seconds")

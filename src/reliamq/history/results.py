@@ -198,12 +198,14 @@ class Reconciliation:
         until: The end of the range.
         groups: The totals of each topic, group and tenant.
         notes: What could not be checked, and how to fix that.
+        is_complete: False if a broker or a database could not be read. The notes name it.
     """
 
     since: datetime
     until: datetime
     groups: Sequence[GroupTotals]
     notes: Sequence[str] = ()
+    is_complete: bool = True
 
     @property
     def missing(self) -> int:
@@ -214,6 +216,11 @@ class Reconciliation:
     def unknown(self) -> int:
         """The number of messages in all groups whose state is unknown."""
         return sum(totals.unknown for totals in self.groups)
+
+    @property
+    def repaired(self) -> int:
+        """The number of missing messages in all groups that this run has republished."""
+        return sum(totals.repaired for totals in self.groups)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,0 +1,144 @@
+"""`reliamq reconcile`: accounts for every message that the outbox has sent, and republishes the lost ones."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections.abc import Iterator
+from contextlib import redirect_stdout
+from dataclasses import asdict
+from itertools import islice
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from reliamq.app import history_context
+from reliamq.cli.application import load_shared_app
+from reliamq.cli.arguments import Json, Target, Yes
+from reliamq.cli.runner import run_async
+from reliamq.cli.terminal import EXIT_ERROR, confirm, print_notice
+from reliamq.cli.times import TIME_FORMATS, format_time, parse_time
+from reliamq.history.results import GroupTotals, Reconciliation
+from reliamq.runtime.text import visible
+
+if TYPE_CHECKING:  # it loads SQLAlchemy
+    from reliamq.history.reconciliation import Reconciler
+
+__all__ = ["reconcile"]
+
+EXIT_MISSING = 1
+IDS_PER_WRITE = 1000
+STATES = ("handled", "skipped", "dead", "dropped", "pending", "missing", "unknown")
+
+
+def reconcile(
+    target: Target,
+    since: Annotated[
+        str, typer.Option(metavar="TIME", help=f"Messages sent at or after this time: {TIME_FORMATS}.")
+    ] = "1d",
+    until: Annotated[str | None, typer.Option(metavar="TIME", help="Only messages sent before this time.")] = None,
+    tenant: Annotated[str | None, typer.Option(help="Only this tenant. Default: all tenants.")] = None,
+    repair: Annotated[
+        bool, typer.Option("--repair", help="Republish each missing message to the groups that miss it.")
+    ] = False,
+    yes: Yes = False,
+    as_json: Json = False,
+) -> None:
+    """Check that every message that the outbox has sent is accounted for in each group, and list the missing ids.
+
+    This needs the setting outbox.keep, and does not cover topic.publish. Exit code 1: messages are missing, and were
+    not repaired. Exit code 2: a broker or a database could not be read.
+    """
+    from reliamq.history.reconciliation import open_reconciler
+
+    start = parse_time("--since", since)
+    end = None if until is None else parse_time("--until", until)
+    app = load_shared_app(target)
+
+    async def run() -> Reconciliation:
+        async with open_reconciler(history_context(app)) as reconciler:
+            await reconciler.check(start, end, tenant)
+            reconciler.explain_range()
+            checked = reconciler.result()
+            if not as_json:
+                _print_text(reconciler, checked)
+            for note in checked.notes:
+                print_notice(note)
+
+            if repair and checked.missing:
+                with redirect_stdout(sys.stderr):  # stdout may be a file
+                    confirm(f"Republish {checked.missing} missing messages?", yes, interactive_only=True)
+                await reconciler.repair()
+
+            result = reconciler.result()
+            for note in result.notes:
+                if note not in checked.notes:
+                    print_notice(note)
+
+            if as_json:
+                _print_json(reconciler, result)
+            elif repair:
+                typer.echo(f"{result.repaired} republished")
+            return result
+
+    result = run_async(run)
+    if result.missing > result.repaired:
+        raise typer.Exit(EXIT_MISSING)
+    if not result.is_complete:
+        raise typer.Exit(EXIT_ERROR)
+
+
+def _print_text(reconciler: Reconciler, result: Reconciliation) -> None:
+    for totals in result.groups:
+        terms = [f"{count} {state}" for state in STATES if (count := getattr(totals, state))]
+        typer.echo(visible(f"{_label(totals)}: {totals.sent} sent = {' + '.join(terms)}"))
+
+        for reason in totals.unknown_reasons:
+            typer.echo(visible(f"  unknown: {reason}"))
+        for ids in _in_pages(reconciler.missing_ids(totals)):
+            typer.echo("\n".join(f"  missing: {visible(message_id)}" for message_id in ids))
+
+    typer.echo(
+        f"{result.missing} missing and {result.unknown} unknown among the messages sent from "
+        f"{format_time(result.since)} to {format_time(result.until)}"
+    )
+
+
+def _label(totals: GroupTotals) -> str:
+    label = f"topic '{totals.topic}', group '{totals.group}'"
+    if totals.service is not None:
+        label += f" of service '{totals.service}'"
+    return label if totals.tenant is None else f"tenant '{totals.tenant}', {label}"
+
+
+def _print_json(reconciler: Reconciler, result: Reconciliation) -> None:
+    """Print one JSON object piece by piece, because the ids need not fit into memory."""
+    summary = {
+        "since": result.since.isoformat(),
+        "until": result.until.isoformat(),
+        "missing": result.missing,
+        "unknown": result.unknown,
+        "repaired": result.repaired,
+        "is_complete": result.is_complete,
+        "notes": result.notes,
+    }
+    typer.echo(_begin_object(summary, "groups"), nl=False)
+
+    for index, totals in enumerate(result.groups):
+        counts = {name: value for name, value in asdict(totals).items() if name != "missing_ids"}
+        typer.echo((", " if index else "") + _begin_object(counts, "missing_ids"), nl=False)
+        for page, ids in enumerate(_in_pages(reconciler.missing_ids(totals))):
+            typer.echo((", " if page else "") + ", ".join(map(json.dumps, ids)), nl=False)
+        typer.echo("]}", nl=False)
+
+    typer.echo("]}")
+
+
+def _begin_object(members: dict[str, object], array: str) -> str:
+    """Return a JSON object with these members, up to the opening bracket of a last member that is an array."""
+    return json.dumps({**members, array: []}).removesuffix("]}")
+
+
+def _in_pages(ids: Iterator[str]) -> Iterator[list[str]]:
+    while page := list(islice(ids, IDS_PER_WRITE)):
+        yield page

@@ -1,0 +1,223 @@
+"""Decides the state of one message in one consumer group. Nothing here does I/O.
+
+A message is missing only on positive evidence: the group had to handle it, handling would have left a record that
+still exists, and the broker will not deliver it. Every doubt makes it unknown.
+
+Each database has its own clock. Times that are compared are therefore *local*: converted to `time.monotonic()`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from reliamq.history.backlog import Backlog
+from reliamq.history.results import FailedAttempt, GroupState
+
+__all__ = [
+    "MARGIN_SECONDS",
+    "MISSING",
+    "NO_EVENTS",
+    "BrokerView",
+    "Expectation",
+    "MessageEvents",
+    "Period",
+    "Sending",
+    "Verdict",
+    "decide",
+    "skipped",
+    "unknown",
+]
+
+MARGIN_SECONDS = 60.0
+"""The tolerance for moments that are known only roughly, such as when a group was created or a row expires."""
+
+
+class Verdict(NamedTuple):
+    """The state of a message in a group.
+
+    Attributes:
+        state: The state.
+        at: The Unix time at which the message was handled, dead-lettered or dropped, if that is known.
+        detail: See `GroupOutcome.detail`.
+        is_open: Whether the message still has to be checked again, because it may be or become missing.
+    """
+
+    state: GroupState
+    at: float | None = None
+    detail: str = ""
+    is_open: bool = False
+
+
+def skipped(reason: str) -> Verdict:
+    """Return the verdict for a message that was not meant for the group."""
+    return Verdict(GroupState.SKIPPED, detail=reason)
+
+
+def unknown(reason: str, *, is_temporary: bool = False) -> Verdict:
+    """Return the verdict for a message in doubt. If the doubt is temporary, a later check may resolve it."""
+    return Verdict(GroupState.UNKNOWN, detail=reason, is_open=is_temporary)
+
+
+MISSING = Verdict(GroupState.MISSING, is_open=True)
+PENDING = Verdict(GroupState.PENDING, is_open=True)
+RETRYING = Verdict(GroupState.RETRYING, is_open=True)
+NO_SENT_ROW = unknown(
+    "the message has no sent row; set outbox.keep, and publish with outbox.add instead of topic.publish"
+)
+EXPIRED = unknown("the inbox row may have expired; raise worker.processed_window in the service that runs the group")
+UNLISTED_RETRIES = unknown(
+    "the broker does not list the messages in non-blocking retries; set history.keep in the service that runs the "
+    "group, or check again when the retries are over",
+    is_temporary=True,
+)
+RETIRED = unknown(
+    "the broker does not have the group, and no worker of it has run since the message was sent; start a worker, or "
+    "delete the group's rows from reliamq_history_group if it is retired"
+)
+
+
+class Sending(NamedTuple):
+    """When a message was sent.
+
+    Attributes:
+        id: The message id, as the broker has it.
+        sent_at: The local time at which a relay recorded the broker's confirmation, or None if there is no sent row.
+        first_sent_at: A local time that precedes every earlier confirmation too, or None if there was none.
+    """
+
+    id: str
+    sent_at: float | None
+    first_sent_at: float | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class MessageEvents:
+    """What `reliamq_history_event` says about a message in a group that has not handled it.
+
+    Attributes:
+        dropped: The verdict if its dead letter was dropped, and not replayed afterwards.
+        resent_at: The local time of its last replay as a dead letter, or of its last repair.
+        retry_at: The local time at which its next attempt was due, if its last failed attempt was to be retried.
+        failures: Its failed attempts, oldest first.
+    """
+
+    dropped: Verdict | None = None
+    resent_at: float = -math.inf
+    retry_at: float = -math.inf
+    failures: Sequence[FailedAttempt] = ()
+
+
+NO_EVENTS = MessageEvents()
+
+
+class Period(NamedTuple):
+    """The verdict for messages that were sent at or after a local time."""
+
+    start: float
+    verdict: Verdict
+
+
+@dataclass(frozen=True, slots=True)
+class Expectation:
+    """What it means if a message of one type has left the backlog of a group without any record.
+
+    Attributes:
+        periods: The last one that has started applies. The first starts at -inf.
+        has_records: Whether handling leaves a record. Otherwise a pending message looks like a handled one.
+        retention: For how many seconds after handling the record exists.
+        can_skip_unseen: Whether a skipped message cannot be a dead letter, so that the broker need not be asked.
+        retired_after: A group that the broker lacks may have been deleted on purpose before a message later than this.
+    """
+
+    periods: Sequence[Period]
+    has_records: bool = True
+    retention: float = math.inf
+    can_skip_unseen: bool = False
+    retired_after: float = math.inf
+
+    def without_record(self, sent_at: float | None) -> Verdict:
+        """Return the verdict for a message that was sent at this local time, or at an unknown time."""
+        if sent_at is None:
+            verdict = self.periods[0].verdict
+            return verdict if len(self.periods) == 1 and verdict is not MISSING else NO_SENT_ROW
+        return next(period.verdict for period in reversed(self.periods) if sent_at >= period.start)
+
+
+class BrokerView(NamedTuple):
+    """What the broker had for a message and a group. The backlog was read first, and then the dead letters.
+
+    Attributes:
+        observed_at: The local time just before the backlog was read.
+        backlog: The backlog, or the reason why it or the dead letters could not be read.
+        dead: The verdict if the message has a dead letter.
+    """
+
+    observed_at: float
+    backlog: Backlog | str
+    dead: Verdict | None = None
+
+
+def decide(
+    sending: Sending, expectation: Expectation, events: MessageEvents, view: BrokerView | None, now: float
+) -> Verdict | None:
+    """Return the state of a message that a group has no record of handling, or None if that takes a `view`.
+
+    Args:
+        sending: When the message was sent.
+        expectation: What the absence of a record means.
+        events: The events of the message. They and the inbox must have been read after `view`.
+        view: What the broker had, or None if it has not been asked.
+        now: The local time, no earlier than the read of the inbox.
+    """
+    absence = expectation.without_record(sending.sent_at)
+    is_skipped = absence.state is GroupState.SKIPPED
+    if view is None:
+        return absence if is_skipped and expectation.can_skip_unseen else None
+
+    if view.dead is not None:
+        return view.dead
+    if events.dropped is not None:
+        return events.dropped
+    if is_skipped:
+        return absence
+
+    backlog = view.backlog
+    if isinstance(backlog, str):
+        return unknown(backlog, is_temporary=True) if expectation.has_records else absence
+
+    if (waiting := _find_in_backlog(sending, expectation, events, view.observed_at, backlog)) is not None:
+        return waiting
+
+    if sending.sent_at is None:
+        return absence
+    if not backlog.is_declared and sending.sent_at > expectation.retired_after:
+        return RETIRED
+    if absence is not MISSING:
+        return absence
+    if backlog.hidden and backlog.hidden_ids is None:
+        return UNLISTED_RETRIES
+
+    earliest = sending.sent_at if sending.first_sent_at is None else min(sending.sent_at, sending.first_sent_at)
+    return EXPIRED if now - earliest > expectation.retention - MARGIN_SECONDS else MISSING
+
+
+def _find_in_backlog(
+    sending: Sending, expectation: Expectation, events: MessageEvents, observed_at: float, backlog: Backlog
+) -> Verdict | None:
+    """Return the verdict for a message that the broker may still deliver, or None."""
+    waiting = RETRYING if events.retry_at > events.resent_at or sending.id in backlog.retrying_ids else PENDING
+    if sending.id in backlog.pending_ids:
+        return waiting
+    if not expectation.has_records:  # so it may just as well have been handled
+        return None
+    if backlog.hidden_ids is None and backlog.hidden and events.retry_at > observed_at:
+        return RETRYING
+    if sending.sent_at is None:
+        return None
+
+    # The listing lacks what was sent, replayed or repaired after it, and part of a backlog that is too large
+    last_sent_at = max(sending.sent_at, events.resent_at)
+    return waiting if last_sent_at >= observed_at - backlog.oldest_seconds else None

@@ -1,0 +1,371 @@
+"""Compares the sent rows of a time range with what each consumer group has done with their messages.
+
+Memory does not grow with the range: rows are read in pages, and dead letters and missing messages are spooled.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, closing
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from itertools import islice
+from typing import Any, NamedTuple
+
+from sqlalchemy import Row, or_, select
+
+from reliamq.database import now_seconds
+from reliamq.history.context import HistoryContext
+from reliamq.history.decision import Sending, Verdict
+from reliamq.history.evidence import DATABASE_ERRORS, EvidenceReader
+from reliamq.history.outcomes import PAGE, Kind, Tracker, open_tracker
+from reliamq.history.repair import Repair
+from reliamq.history.results import GroupState, GroupTotals, Reconciliation
+from reliamq.history.sources import Source
+from reliamq.history.spool import Spool
+from reliamq.outbox.sent import SentRows
+from reliamq.outbox.table import outbox_tables
+from reliamq.runtime.errors import summarize_error
+from reliamq.spi import ConfigurationError
+from reliamq.spi.arguments import check_time, need
+from reliamq.topics.tenant import id_of_tenant
+
+__all__ = ["Moment", "Reconciler", "open_reconciler", "reconcile"]
+
+Moment = datetime | timedelta
+"""A point in time, or how long ago it was by the clock of the outbox's database."""
+
+MAX_LISTED_IDS = 1000
+"""The length of `GroupTotals.missing_ids`."""
+NOT_KEPT = (
+    "sent rows are not kept, so there is nothing to reconcile; set outbox.keep, such as '1d', to keep the rows that "
+    "are sent from then on"
+)
+
+
+class _Key(NamedTuple):
+    tenant: str | None
+    topic: str
+    group: str
+
+
+@dataclass(slots=True)
+class _Tally:
+    """The running totals of a group. `missing_list` is the number of its list in the spool."""
+
+    service: str | None
+    missing_list: int
+    states: Counter[GroupState] = field(default_factory=Counter)
+    unknown_reasons: dict[str, None] = field(default_factory=dict)
+    repaired: int = 0
+
+
+class Reconciler:
+    """One reconciliation: call `check` for each range, optionally `repair`, and then `result`.
+
+    Create it with `open_reconciler`. A relay commits a sent row a moment after its `sent_at`. So a caller that checks
+    consecutive ranges must end each one some seconds in the past.
+
+    Attributes:
+        open_since: For each tenant that was checked, the Unix time from which its range must be checked again: the
+            `sent_at` of the oldest message that is pending, missing, or unknown for a temporary reason. If a database
+            could not be read, it is the start of the range, or 0 if even that is unknown. A tenant without such a
+            message has no entry. A single outbox has the key None.
+    """
+
+    def __init__(self, context: HistoryContext, tracker: Tracker, spool: Spool) -> None:
+        self.open_since: dict[str | None, float] = {}
+        self._context = context
+        self._tracker = tracker
+        self._spool = spool
+
+        self._tallies: dict[_Key, _Tally] = {}
+        self._topics_with_rows: set[str] = set()
+        self._notes: dict[str, None] = {}
+        self._has_failed = False
+        self._since = math.inf
+        self._until = -math.inf
+
+    # --- checking --------------------------------------------------------------------------------------------------
+
+    async def check(self, since: Moment, until: Moment | None = None, tenant: str | None = None) -> None:
+        """Check the messages that were sent at or after `since`, and before `until` or now.
+
+        Args:
+            since: The start of the range.
+            until: The end of the range.
+            tenant: The only tenant to check. By default all are, and the error of one becomes a note.
+
+        Raises:
+            ConfigurationError: An argument is invalid, or sent rows are not kept.
+            OSError: The database is unreachable. This may also be a SQLAlchemy error.
+        """
+        _check_range(since, until)
+        settings = self._context.settings
+        tenants = await self._tracker.sources.tenants()
+        if tenant is not None or not self._context.has_tenants:
+            source = await self._tracker.sources.own(tenant)  # names the problem if there is no such outbox
+            tenants = [source.tenant]
+        if not settings.outbox.keep:
+            raise ConfigurationError(NOT_KEPT)
+
+        for name in tenants:
+            try:
+                await self._check_outbox(name, since, until)
+            except DATABASE_ERRORS as error:
+                if name == tenant:
+                    raise
+                self._fail(f"tenant '{name}' was not checked completely: {summarize_error(error)}")
+                self.open_since[name] = since.timestamp() if isinstance(since, datetime) else 0.0
+
+    async def _check_outbox(self, tenant: str | None, since: Moment, until: Moment | None) -> None:
+        source = await self._tracker.sources.own(tenant)
+        now, was_replayed = await _read_outbox_state(source)
+        start = _as_unix_time(since, now)
+        end = now if until is None else min(now, _as_unix_time(until, now))
+        self._since = min(self._since, start)
+        self._until = max(self._until, end, start)
+
+        readers = await self._tracker.readers(tenant)
+        async for rows in _sent_rows(source, start, end, with_creation_time=was_replayed):
+            await self._check_page(readers[0], rows)
+
+        if any(reader.problem is not None for reader in readers):  # the service may have groups that nobody declares
+            self.open_since[tenant] = start
+
+    async def _check_page(self, outbox: EvidenceReader, rows: Sequence[Row[Any]]) -> None:
+        tenant = outbox.source.tenant
+        rows_by_kind = defaultdict[tuple[str, str, str | None], list[Row[Any]]](list)
+        for row in rows:
+            rows_by_kind[row[:3]].append(row)
+
+        for (topic, message_type, only_group), its_rows in rows_by_kind.items():
+            self._topics_with_rows.add(topic)
+            kind = Kind(topic, message_type, tenant, only_group, service=None)
+            sendings = _sendings_of(its_rows, tenant, outbox.offset)
+
+            groups = await self._tracker.groups(tenant, topic)
+            if not groups:
+                self._note(f"topic '{topic}' has no known group; add its consumers to the setting 'services'")
+
+            for group in groups:
+                key = _Key(tenant, topic, group.name)
+                if key not in self._tallies:
+                    self._tallies[key] = _Tally(group.service, self._spool.new_list())
+                self._count(key, its_rows, await self._tracker.verdicts(group, kind, sendings))
+
+    def _count(self, key: _Key, rows: Sequence[Row[Any]], verdicts: Sequence[Verdict]) -> None:
+        tally = self._tallies[key]
+        tally.states.update(verdict.state for verdict in verdicts)
+
+        reasons = [verdict.detail for verdict in verdicts if verdict.state is GroupState.UNKNOWN]
+        tally.unknown_reasons.update(dict.fromkeys(reasons))
+
+        still_open = [(row, verdict) for row, verdict in zip(rows, verdicts, strict=True) if verdict.is_open]
+        if still_open:
+            oldest, _ = still_open[0]
+            self.open_since[key.tenant] = min(self.open_since.get(key.tenant, math.inf), oldest.sent_at)
+
+            missing = [row[3:5] for row, verdict in still_open if verdict.state is GroupState.MISSING]
+            self._spool.add_missing(tally.missing_list, missing)
+
+    def explain_range(self) -> None:
+        """Add notes about the messages that the checked range cannot include."""
+        kept_since = self._until - self._context.settings.outbox.keep.total_seconds()
+        if self._since < kept_since - 1:
+            self._note(f"rows sent before {_format_time(kept_since)} may have expired; raise outbox.keep to keep more")
+
+        if idle := sorted(self._context.topics.keys() - self._topics_with_rows):
+            self._note(
+                f"this application's outbox has sent nothing in the range to: {', '.join(idle)}. Messages from "
+                "topic.publish are never checked, and those of another service are checked by reconciling that service"
+            )
+
+    # --- repairing -------------------------------------------------------------------------------------------------
+
+    @property
+    def missing(self) -> int:
+        """The number of missing messages that the checks have found in all groups."""
+        return sum(tally.states[GroupState.MISSING] for tally in self._tallies.values())
+
+    async def repair(self) -> None:
+        """Republish each missing message to the group that misses it. The application is opened if that is needed.
+
+        An error ends the repair of its group, and becomes a note. Errors while the application opens are raised.
+        """
+        if not self.missing:
+            return
+
+        async with self._context.opened():
+            for key, tally in self._tallies.items():
+                if tally.states[GroupState.MISSING]:
+                    await self._repair_group(key, tally)
+
+    async def _repair_group(self, key: _Key, tally: _Tally) -> None:
+        repair = Repair(self._context, await self._tracker.sources.own(key.tenant), key.group)
+        subject = f"topic '{key.topic}', group '{key.group}'"
+
+        try:
+            for page in self._spool.missing(tally.missing_list):
+                await repair.republish(page)
+        except DATABASE_ERRORS as error:  # they include the errors of publishing
+            self._note(f"{subject}: the repair has stopped; run it again after fixing this: {summarize_error(error)}")
+        finally:
+            tally.repaired = repair.republished
+
+        if repair.vanished:
+            self._note(f"{subject}: the sent rows of {repair.vanished} messages have expired or are being replayed")
+        if repair.recording_error is not None:
+            self._note(f"{subject}: the repair was not recorded: {summarize_error(repair.recording_error)}")
+
+    # --- results ---------------------------------------------------------------------------------------------------
+
+    def result(self) -> Reconciliation:
+        """Return the totals of all checks and repairs so far."""
+        keys = sorted(self._tallies, key=lambda key: (key.tenant or "", key.topic, key.group))
+        notes = [*self._tracker.notes, *self._notes, *self._describe_large_backlogs(keys)]
+
+        now = datetime.now(UTC).timestamp()  # for an application without any tenant
+        since, until = (self._since, self._until) if math.isfinite(self._since) else (now, now)
+        return Reconciliation(
+            datetime.fromtimestamp(since, UTC),
+            datetime.fromtimestamp(until, UTC),
+            [self._totals(key) for key in keys],
+            notes,
+            is_complete=not (self._has_failed or self._tracker.problems),
+        )
+
+    def missing_ids(self, totals: GroupTotals) -> Iterator[str]:
+        """Yield the ids of all messages that a group in the result misses, as the outbox has them, in its order."""
+        return self._missing_ids(_Key(totals.tenant, totals.topic, totals.group))
+
+    def _missing_ids(self, key: _Key) -> Iterator[str]:
+        for page in self._spool.missing(self._tallies[key].missing_list):
+            yield from (message_id for _, message_id in page)
+
+    def _totals(self, key: _Key) -> GroupTotals:
+        tally = self._tallies[key]
+        states = tally.states
+        return GroupTotals(
+            key.topic,
+            key.group,
+            tally.service,
+            key.tenant,
+            sent=states.total(),
+            handled=states[GroupState.HANDLED],
+            skipped=states[GroupState.SKIPPED],
+            dead=states[GroupState.DEAD],
+            dropped=states[GroupState.DROPPED],
+            pending=states[GroupState.PENDING] + states[GroupState.RETRYING],
+            missing=states[GroupState.MISSING],
+            unknown=states[GroupState.UNKNOWN],
+            repaired=tally.repaired,
+            missing_ids=tuple(islice(self._missing_ids(key), MAX_LISTED_IDS)),
+            unknown_reasons=tuple(tally.unknown_reasons),
+        )
+
+    def _describe_large_backlogs(self, keys: Sequence[_Key]) -> Iterator[str]:
+        for topic, group in dict.fromkeys((key.topic, key.group) for key in keys):
+            if self._tracker.observer.is_too_large(topic, group):
+                yield (
+                    f"topic '{topic}', group '{group}': the broker cannot list the whole backlog, so lost messages "
+                    "count as pending; check again when the group has caught up"
+                )
+
+    def _note(self, text: str) -> None:
+        self._notes[text] = None
+
+    def _fail(self, text: str) -> None:
+        self._note(text)
+        self._has_failed = True
+
+
+async def _read_outbox_state(source: Source) -> tuple[float, bool]:
+    """Return the database's time, and whether its outbox was ever replayed."""
+    tables = outbox_tables(source.tables)
+    await SentRows(source.engine, tables, timedelta(0)).check()
+
+    async with source.reading.connect() as connection:
+        now, last_replay = (await connection.execute(select(now_seconds(), tables.replay.c.number))).one()
+    return float(now), bool(last_replay)
+
+
+async def _sent_rows(
+    source: Source, start: float, end: float, *, with_creation_time: bool
+) -> AsyncIterator[Sequence[Row[Any]]]:
+    """Yield the rows that were sent in a range in pages, oldest first.
+
+    Their columns are read by index, which is several times as fast as by name.
+    """
+    sent = outbox_tables(source.tables).sent.c
+    columns = [sent.topic, sent.type, sent.only_group, sent.position, sent.message_id, sent.sent_at]
+    query = select(*columns, *([sent.time] if with_creation_time else []))
+
+    # The end is not in the query. Without statistics, PostgreSQL would expect few rows, and sort all for each page
+    query = query.order_by(sent.sent_at, sent.position).limit(PAGE)
+    page = query.where(sent.sent_at >= start)
+
+    while True:
+        async with source.reading.connect() as connection:
+            rows = (await connection.execute(page)).all()
+
+        if not rows or rows[-1].sent_at >= end or len(rows) < PAGE:
+            yield [row for row in rows if row.sent_at < end]
+            return
+
+        yield rows
+        last = rows[-1]
+        is_later = or_(sent.sent_at > last.sent_at, sent.position > last.position)
+        page = query.where(sent.sent_at >= last.sent_at, is_later)
+
+
+def _sendings_of(rows: Sequence[Row[Any]], tenant: str | None, offset: float) -> Sequence[Sending]:
+    sendings = []
+    for _, _, _, _, message_id, sent_at, *created in rows:
+        # A replay renews `sent_at`, but not the inbox row that the first delivery has left
+        first_sent_at = datetime.fromisoformat(created[0]).timestamp() - offset if created else None
+        broker_id = message_id if tenant is None else id_of_tenant(tenant, message_id)
+        sendings.append(Sending(broker_id, sent_at - offset, first_sent_at))
+    return sendings
+
+
+def _check_range(since: Moment, until: Moment | None) -> None:
+    for name, moment in {"since": since, **({} if until is None else {"until": until})}.items():
+        if isinstance(moment, datetime):
+            need(moment.tzinfo is not None, name, "a datetime with a time zone", moment)
+        else:
+            check_time(name, moment)
+
+    now = datetime.now(UTC).timestamp()
+    if until is not None and _as_unix_time(until, now) < _as_unix_time(since, now):
+        raise ConfigurationError("the range is empty, because 'until' is earlier than 'since'")
+
+
+def _as_unix_time(moment: Moment, now: float) -> float:
+    return max(0.0, moment.timestamp() if isinstance(moment, datetime) else now - moment.total_seconds())
+
+
+def _format_time(seconds: float) -> str:
+    return datetime.fromtimestamp(seconds, UTC).isoformat(timespec="seconds")
+
+
+@asynccontextmanager
+async def open_reconciler(context: HistoryContext) -> AsyncIterator[Reconciler]:
+    """Yield a new reconciliation, which connects on first use."""
+    with closing(Spool()) as spool:
+        async with open_tracker(context, spool) as tracker:
+            yield Reconciler(context, tracker, spool)
+
+
+async def reconcile(
+    context: HistoryContext, *, since: Moment, until: Moment | None, tenant: str | None, repair: bool
+) -> Reconciliation:
+    """See `reliamq.Reliamq.reconcile`."""
+    async with open_reconciler(context) as reconciler:
+        await reconciler.check(since, until, tenant)
+        reconciler.explain_range()
+        if repair:
+            await reconciler.repair()
+        return reconciler.result()
