@@ -51,7 +51,7 @@ from reliamq.handlers import Handler
 from reliamq.handlers.connections import ASYNC_CONNECTIONS, require_connection_name
 from reliamq.handlers.handler import HandlerFactory
 from reliamq.history.context import HistoryContext
-from reliamq.history.results import Reconciliation, ReconciliationStatus
+from reliamq.history.results import History, Reconciliation, ReconciliationStatus
 from reliamq.monitoring import HealthMonitor, Status, observe_publisher, open_status_reader, poll_gauges
 from reliamq.runtime.tasks import background_tasks
 from reliamq.settings import Settings
@@ -544,6 +544,26 @@ class Reliamq(Declarations):
         return self._history.recording_removals()
 
     # --- history ---------------------------------------------------------------------------------------------------
+
+    async def history(self, query: str, *, tenant: str | None = None, limit: int = 100) -> History:
+        """Find messages, with their state in each consumer group and the chains that they belong to.
+
+        This searches the application's database, those in the setting `services`, and the dead letters. Sent messages
+        are found while `outbox.keep` retains them. It is read-only, and the application need not be open. If a broker,
+        a tenant or another service cannot be read, `History.notes` says so.
+
+        Args:
+            query: A message id, a key or a correlation id. It must match exactly.
+            tenant: Leave out the messages of other tenants. By default, all tenants are searched.
+            limit: The maximum number of messages, up to 1,000. The newest matches and their chains are kept.
+
+        Raises:
+            ConfigurationError: An argument is invalid, or the tenant is unknown.
+            OSError: The application's database is unreachable. This may also be a SQLAlchemy error.
+        """
+        from reliamq.history.lookup import look_up  # it loads SQLAlchemy
+
+        return await look_up(history_context(self), query, tenant=tenant, limit=limit)
 
     async def reconcile(
         self,

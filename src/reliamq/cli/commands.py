@@ -24,6 +24,7 @@ COMMANDS = {
     "audit": ("reliamq.cli.audit:audit", "Report live settings that can lose messages."),
     "dead-letters": ("reliamq.cli.dead_letters:commands", "Inspect, replay and drop dead letters."),
     "outbox": ("reliamq.cli.outbox:commands", "Inspect the outbox; requeue, purge or replay rows."),
+    "history": ("reliamq.cli.history:history", "Find messages by id, key or correlation id."),
     "reconcile": ("reliamq.cli.reconcile:reconcile", "Find lost messages by id, and republish them."),
     "ui": ("reliamq.cli.ui:ui", "Serve the dashboard."),
     "adopt": ("reliamq.cli.adopt:adopt", "Let reliamq trim a topic that it did not create."),

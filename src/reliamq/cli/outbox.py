@@ -217,6 +217,47 @@ def replay(
     typer.echo(f"{run_async(replay_window)} replayed")
 
 
+@commands.command("create-indexes")
+def create_indexes(
+    app: App,
+    sql: Annotated[bool, typer.Option("--sql", help="Print the statements, and change nothing.")] = False,
+    tenant: TenantName = None,
+) -> None:
+    """Add the indexes that 'reliamq history' uses to tables that an older version has created.
+
+    Workers and relays can keep running. Only SQLite blocks writers while it builds an index. The database user must own
+    the tables. Without --tenant, the tables of all tenants are indexed.
+    """
+    from reliamq.history import indexes  # loads SQLAlchemy
+
+    application = load_app(app)
+    tables = application.settings.tables
+
+    async def migrate() -> int:
+        created = 0
+        async with databases_of(application) as databases:
+            is_every_tenant = databases.has_tenants and tenant is None
+            for name in await databases.tenant_names() if is_every_tenant else [tenant]:
+                engine = await databases.engine(name)
+                if name is not None:
+                    typer.echo(f"-- tenant {name}")
+
+                if sql:
+                    for statement in await indexes.index_statements(engine, tables):
+                        _print_statement(statement)
+                else:
+                    created += await indexes.create_indexes(engine, tables, _print_statement)
+        return created
+
+    created = run_async(migrate)
+    if not sql:
+        typer.echo(f"{created} created")
+
+
+def _print_statement(statement: str) -> None:
+    typer.echo(f"{statement};")
+
+
 def _print_window(app: Reliamq, window: KeptWindow, topic: str | None) -> None:
     if not window.rows and topic is not None:
         check_topic(app, topic)
