@@ -179,12 +179,14 @@ def decide(
 
     if view.dead is not None:
         return view.dead
-    if events.dropped is not None:
+
+    backlog = view.backlog
+    is_listed = isinstance(backlog, Backlog) and sending.id in backlog.pending_ids
+    if events.dropped is not None and not is_listed:  # an outbox replay redelivers even a dropped message
         return events.dropped
     if is_skipped:
         return absence
 
-    backlog = view.backlog
     if isinstance(backlog, str):
         return unknown(backlog, is_temporary=True) if expectation.has_records else absence
 

@@ -13,7 +13,7 @@ import anyio
 from sqlalchemy import ARRAY, ColumnElement, Row, Select, String, Table, any_, bindparam, select
 from sqlalchemy.exc import DBAPIError, SQLAlchemyError
 
-from reliamq.database import lacks_table, now_seconds
+from reliamq.database import lacks_table, now_seconds, permanent_errors
 from reliamq.history.decision import MessageEvents, Verdict
 from reliamq.history.results import FailedAttempt, GroupState
 from reliamq.history.sources import Source
@@ -166,8 +166,9 @@ class EvidenceReader:
             return []
 
         try:
-            async with self._engine.connect() as connection:
-                return (await connection.execute(query)).all()
+            with permanent_errors(self._engine.url):
+                async with self._engine.connect() as connection:
+                    return (await connection.execute(query)).all()
         except DBAPIError as error:
             if not any(lacks_table(error, table) for table in tables):
                 raise

@@ -305,8 +305,8 @@ def _doubt_if_unreadable(group: Group, verdicts: Sequence[Verdict]) -> Sequence[
         return verdicts
 
     doubt = unknown(problem, is_temporary=True)
-    certain = (GroupState.HANDLED, GroupState.DEAD, GroupState.DROPPED)
-    return [verdict if verdict.state in certain else doubt for verdict in verdicts]
+    by_absence = (GroupState.MISSING, GroupState.SKIPPED, GroupState.UNKNOWN)
+    return [doubt if verdict.state in by_absence else verdict for verdict in verdicts]
 
 
 def _describe_missing_tables(reader: EvidenceReader) -> str:

@@ -18,7 +18,7 @@ from sqlalchemy import Row, or_, select
 
 from reliamq.database import now_seconds
 from reliamq.history.context import HistoryContext
-from reliamq.history.decision import Sending, Verdict
+from reliamq.history.decision import MARGIN_SECONDS, Sending, Verdict
 from reliamq.history.evidence import DATABASE_ERRORS, EvidenceReader
 from reliamq.history.outcomes import PAGE, Kind, Tracker, open_tracker
 from reliamq.history.repair import Repair
@@ -87,6 +87,7 @@ class Reconciler:
         self._has_failed = False
         self._since = math.inf
         self._until = -math.inf
+        self._kept_since = -math.inf
 
     # --- checking --------------------------------------------------------------------------------------------------
 
@@ -103,32 +104,33 @@ class Reconciler:
             OSError: The database is unreachable. This may also be a SQLAlchemy error.
         """
         _check_range(since, until)
-        settings = self._context.settings
-        tenants = await self._tracker.sources.tenants()
-        if tenant is not None or not self._context.has_tenants:
-            source = await self._tracker.sources.own(tenant)  # names the problem if there is no such outbox
-            tenants = [source.tenant]
-        if not settings.outbox.keep:
+        if not self._context.settings.outbox.keep:
             raise ConfigurationError(NOT_KEPT)
 
-        for name in tenants:
+        is_every_tenant = self._context.has_tenants and tenant is None
+        if not is_every_tenant:
+            await self._tracker.sources.own(tenant)  # raises if there is no such outbox
+
+        for name in await self._tracker.sources.tenants() if is_every_tenant else [tenant]:
             try:
                 await self._check_outbox(name, since, until)
             except DATABASE_ERRORS as error:
-                if name == tenant:
+                if not is_every_tenant:
                     raise
-                self._fail(f"tenant '{name}' was not checked completely: {summarize_error(error)}")
+                self._has_failed = True
+                self._note(f"tenant '{name}' was not checked completely: {summarize_error(error)}")
                 self.open_since[name] = since.timestamp() if isinstance(since, datetime) else 0.0
 
     async def _check_outbox(self, tenant: str | None, since: Moment, until: Moment | None) -> None:
-        source = await self._tracker.sources.own(tenant)
+        readers = await self._tracker.readers(tenant)
+        source = readers[0].source
         now, was_replayed = await _read_outbox_state(source)
         start = _as_unix_time(since, now)
         end = now if until is None else min(now, _as_unix_time(until, now))
+        self._kept_since = max(self._kept_since, now - self._context.settings.outbox.keep.total_seconds())
         self._since = min(self._since, start)
         self._until = max(self._until, end, start)
 
-        readers = await self._tracker.readers(tenant)
         async for rows in _sent_rows(source, start, end, with_creation_time=was_replayed):
             await self._check_page(readers[0], rows)
 
@@ -173,9 +175,9 @@ class Reconciler:
 
     def explain_range(self) -> None:
         """Add notes about the messages that the checked range cannot include."""
-        kept_since = self._until - self._context.settings.outbox.keep.total_seconds()
-        if self._since < kept_since - 1:
-            self._note(f"rows sent before {_format_time(kept_since)} may have expired; raise outbox.keep to keep more")
+        if self._since < self._kept_since - MARGIN_SECONDS:
+            kept_since = datetime.fromtimestamp(self._kept_since, UTC).isoformat(timespec="seconds")
+            self._note(f"rows sent before {kept_since} may have expired; raise outbox.keep to keep them longer")
 
         if idle := sorted(self._context.topics.keys() - self._topics_with_rows):
             self._note(
@@ -277,10 +279,6 @@ class Reconciler:
     def _note(self, text: str) -> None:
         self._notes[text] = None
 
-    def _fail(self, text: str) -> None:
-        self._note(text)
-        self._has_failed = True
-
 
 async def _read_outbox_state(source: Source) -> tuple[float, bool]:
     """Return the database's time, and whether its outbox was ever replayed."""
@@ -345,10 +343,6 @@ def _check_range(since: Moment, until: Moment | None) -> None:
 
 def _as_unix_time(moment: Moment, now: float) -> float:
     return max(0.0, moment.timestamp() if isinstance(moment, datetime) else now - moment.total_seconds())
-
-
-def _format_time(seconds: float) -> str:
-    return datetime.fromtimestamp(seconds, UTC).isoformat(timespec="seconds")
 
 
 @asynccontextmanager

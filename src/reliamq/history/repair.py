@@ -93,9 +93,12 @@ class Repair:
 
         async def publish_in_order(chain: Sequence[Message]) -> None:
             for message in chain:
+                if errors:
+                    return
+
                 try:
                     await self._context.publish(message)
-                except PublishError as error:  # raised once the other keys have their outcomes
+                except PublishError as error:  # raised once the messages in flight have their outcomes
                     errors.append(error)
                     return
 

@@ -21,6 +21,7 @@ COMMANDS = [
     ("status", ""),
     ("audit", ""),
     ("asyncapi", ""),
+    ("reconcile", "--since 2h"),
     ("pause", "g"),
     ("resume", "g"),
     ("adopt", "orders"),

@@ -1,0 +1,167 @@
+"""Applications on an embedded broker whose messages a test can send, handle and lose step by step."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager, closing, nullcontext
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import anyio
+from pydantic import BaseModel
+from sqlalchemy.ext.asyncio import AsyncSession
+
+from reliamq import DeadLetter, Delivery, GroupSpec, Reliamq, RetryAfter, Settings, outbox
+from reliamq.history.results import GroupTotals, Reconciliation
+from tests.support.outbox import PATIENCE_SECONDS
+from tests.support.tenants import sql
+
+STATES = ("handled", "skipped", "dead", "dropped", "pending", "missing", "unknown")
+
+
+class Order(BaseModel):
+    account: str = "ada"
+
+
+class Refund(BaseModel):
+    account: str = "ada"
+
+
+class Service:
+    """An application with the topic `orders`. Its handlers fail for the ids in `rejected` and `postponed`.
+
+    Attributes:
+        effects: The group and the message id of each handler call that has succeeded.
+    """
+
+    def __init__(
+        self,
+        folder: Path,
+        name: str = "shop",
+        *,
+        groups: Sequence[str | GroupSpec] = (),
+        tenants: Any = None,
+        topic: dict[str, Any] | None = None,
+        **settings: Any,
+    ) -> None:
+        self.broker_file = folder / "broker.db"
+        defaults = {
+            "broker": f"embedded:///{self.broker_file}",
+            "database": f"sqlite:///{folder}/{name}.db",
+            "outbox": {"keep": "1d"},
+            "relay": {"poll": 0.01},
+        }
+        self.app = Reliamq(Settings(**{**defaults, **settings}), tenants=tenants)
+        self.database = str(self.app.settings.database)
+        self.orders = self.app.topic(
+            "orders", Order, Refund, key=lambda order: order.account, groups=groups, **(topic or {})
+        )
+        self.effects: list[tuple[str, str]] = []
+        self.rejected: set[str] = set()
+        self.postponed: set[str] = set()
+
+    def handle(
+        self, group: str, model: type[BaseModel] = Order, effects: Any = "transaction", **options: Any
+    ) -> Service:
+        async def handler(order: Any, delivery: Delivery) -> None:
+            if delivery.message.id in self.rejected:
+                raise DeadLetter("declined")
+            if delivery.message.id in self.postponed:
+                raise RetryAfter(timedelta(hours=1))
+            self.effects.append((group, delivery.message.id))
+
+        async def in_transaction(order: Any, delivery: Delivery, session: AsyncSession) -> None:
+            await handler(order, delivery)
+
+        function: Any = in_transaction if effects == "transaction" else handler
+        function.__annotations__["order"] = model
+        self.app.handler(self.orders, group=group, effects=effects, **options)(function)
+        return self
+
+    @asynccontextmanager
+    async def running(self, run: Callable[[anyio.Event], Awaitable[None]]) -> AsyncIterator[None]:
+        stop = anyio.Event()
+        async with nullcontext() if self.app.is_open else self.app, anyio.create_task_group() as tasks:
+            tasks.start_soon(run, stop)
+            yield
+            stop.set()
+
+    async def start(self) -> None:
+        """Open and close the application, which declares and records its groups."""
+        async with self.app:
+            pass
+
+    async def send(self, ids: Iterable[str], model: BaseModel | None = None, *, tenant: str | None = None) -> None:
+        """Add messages to the outbox, and relay them."""
+
+        async def is_empty() -> bool:
+            async with self.app.outbox_store(tenant=tenant) as store:
+                return not (await store.status()).waiting
+
+        async with nullcontext() if self.app.is_open else self.app:
+            async with self.app.transaction(tenant=tenant) as session:
+                for message_id in ids:
+                    outbox.add(session, self.orders, model or Order(), id=message_id)
+            async with self.running(self.app.run_relay):
+                await wait_for(is_empty)
+
+    async def work(self, *, retrying: int = 0) -> None:
+        """Run a worker until its groups have nothing left but this many retries."""
+        own = {(handler.topic.name, handler.group) for handler in self.app.handlers}
+
+        async def is_done() -> bool:
+            groups = [group for group in (await self.app.status()).groups if (group.topic, group.group) in own]
+            return all(group.unfinished == group.retrying == retrying for group in groups)
+
+        async with self.running(self.app.run_worker):
+            await wait_for(is_done)
+
+    def lose(self, *ids: str) -> None:
+        """Delete messages from the broker."""
+        with closing(sqlite3.connect(self.broker_file)) as connection, connection:
+            connection.executemany("DELETE FROM message WHERE id = ?", [(message_id,) for message_id in ids])
+
+    def wipe(self) -> None:
+        for path in self.broker_file.parent.glob(f"{self.broker_file.name}*"):
+            path.unlink()
+
+    async def age(self, seconds: float) -> None:
+        """Make everything in the database older."""
+        shifted = {
+            "outbox_sent": ("sent_at",),
+            "processed": ("expires_at",),
+            "history_group": ("first_seen_at", "last_seen_at", "changed_at"),
+        }
+        updates = [
+            f"UPDATE reliamq_{table} SET {column} = {column} - {seconds}"
+            for table, columns in shifted.items()
+            for column in columns
+        ]
+        await sql(self.database, *updates)
+
+    async def counts(self, group: str = "billing") -> dict[str, int]:
+        """Reconcile, and return a group's counts that are not zero."""
+        return counts_of(await self.app.reconcile(), group)
+
+
+def totals_of(result: Reconciliation, group: str = "billing", tenant: str | None = None) -> GroupTotals:
+    (totals,) = [totals for totals in result.groups if (totals.group, totals.tenant) == (group, tenant)]
+    assert totals.sent == sum(getattr(totals, state) for state in STATES)
+    return totals
+
+
+def counts_of(result: Reconciliation, group: str = "billing", tenant: str | None = None) -> dict[str, int]:
+    totals = totals_of(result, group, tenant)
+    return {state: count for state in STATES if (count := getattr(totals, state))}
+
+
+def reasons_of(result: Reconciliation, group: str = "billing") -> str:
+    return "\n".join(totals_of(result, group).unknown_reasons)
+
+
+async def wait_for(condition: Callable[[], Awaitable[bool]]) -> None:
+    with anyio.fail_after(PATIENCE_SECONDS):
+        while not await condition():
+            await anyio.sleep(0.03)
