@@ -233,7 +233,7 @@ async def test_the_test_harness_records_the_message_of_an_external_topic_as_its_
 
     async with run(shop.app) as stage:
         await legacy.publish(Order(number=1))
-        await stage.settle()
+        await stage.settled()
         (event,) = await wait_for_events(str(shop.app.settings.database), 1)
 
     assert (event.event, event.topic, event.message_type, [event.message_id]) == ("handled", "legacy", "Order", seen)
