@@ -73,4 +73,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Reconciliation has not finished a check for 15 minutes
-          description: A database is unavailable or lacks the history tables, so a loss would go unnoticed. See the log of the workers and relays.
+          description: A database or the broker is unavailable, or the history tables are missing, so a loss would go unnoticed. See the log of the workers and relays.

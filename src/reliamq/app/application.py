@@ -143,6 +143,7 @@ class Reliamq(Declarations):
         self._history = HistoryExtension(
             self._registry,
             partial(databases_of, self),
+            partial(history_context, self),
             has_inbox=transactions is None,
             has_own_leases=lease_store is not None,
         )
@@ -240,6 +241,7 @@ class Reliamq(Declarations):
         """
         self._require_closed()
         self._create_guards(self._registry.all_handlers(), databases_of(self)).check()
+        self._history.check_settings()
 
         self._stack = AsyncExitStack()  # prevents a concurrent open
         try:

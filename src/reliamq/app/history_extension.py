@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from reliamq.app.extensions import Extension, Listener, WorkerContext
 from reliamq.app.registry import Registry
 from reliamq.brokers import Brokers
 from reliamq.consuming.dead_letters import BeforeRemoval
+from reliamq.history.context import HistoryContext
 from reliamq.settings import Settings, TableSettings
-from reliamq.spi import DeadLetterRecord
-from reliamq.stores import Databases
+from reliamq.spi import ConfigurationError, DeadLetterRecord
+from reliamq.stores import Databases, require_database
 from reliamq.telemetry.registry import metrics_registry
 
 if TYPE_CHECKING:
@@ -25,6 +27,8 @@ if TYPE_CHECKING:
 
 __all__ = ["HistoryExtension"]
 
+MIN_KEEP_MARGIN = timedelta(minutes=1)
+
 
 class HistoryExtension(Extension):
     """Records what history lookups and reconciliation need to know about an application that has a database.
@@ -32,6 +36,7 @@ class HistoryExtension(Extension):
     Args:
         registry: The application's topics and handlers.
         create_databases: Returns a new `Databases` of the application.
+        create_context: Returns what reconciliation needs from the application.
         has_own_leases: Whether the user has replaced the lease store.
 
     Attributes:
@@ -39,11 +44,18 @@ class HistoryExtension(Extension):
     """
 
     def __init__(
-        self, registry: Registry, create_databases: Callable[[], Databases], *, has_inbox: bool, has_own_leases: bool
+        self,
+        registry: Registry,
+        create_databases: Callable[[], Databases],
+        create_context: Callable[[], HistoryContext],
+        *,
+        has_inbox: bool,
+        has_own_leases: bool,
     ) -> None:
         self.has_inbox = has_inbox
         self._registry = registry
         self._create_databases = create_databases
+        self._create_context = create_context
         self._has_own_leases = has_own_leases
         self._brokers: Brokers | None = None
 
@@ -51,6 +63,25 @@ class HistoryExtension(Extension):
         from reliamq.history.tables import history_tables
 
         return history_tables(settings).metadata.sorted_tables
+
+    def check_settings(self) -> None:
+        """Raise ConfigurationError if a setting of history or reconciliation cannot work."""
+        databases = self._create_databases()  # it does not connect
+        settings = databases.settings
+        every = settings.reconcile.every
+
+        if not databases.has_outbox and (every or settings.history.keep):
+            require_database(settings, "reconcile.every" if every else "history.keep")
+        if every and not settings.outbox.keep:
+            raise ConfigurationError(
+                "reconcile.every is set, but sent rows are not kept, so there is nothing to reconcile; "
+                "set outbox.keep, such as '1d'"
+            )
+        if every and settings.outbox.keep < (needed := 2 * every + MIN_KEEP_MARGIN):
+            raise ConfigurationError(
+                f"outbox.keep is {settings.outbox.keep}, so sent rows could expire between two checks; set it to at "
+                f"least {needed}, or reduce reconcile.every"
+            )
 
     async def opened(self, brokers: Brokers, databases: Databases) -> None:
         self._brokers = brokers
@@ -68,11 +99,18 @@ class HistoryExtension(Extension):
                 )
             if databases.has_outbox and worker.settings.history.keep:
                 await stack.enter_async_context(self._recording_attempts(worker))
+            if worker.settings.reconcile.every:
+                await stack.enter_async_context(self._reconciling())
             yield
 
-    def relaying(self, databases: Databases) -> AbstractAsyncContextManager[object]:
-        upkeep = self._create_upkeep(databases)
-        return nullcontext() if upkeep is None else upkeep.running()
+    @asynccontextmanager
+    async def relaying(self, databases: Databases) -> AsyncIterator[None]:
+        async with AsyncExitStack() as stack:
+            if upkeep := self._create_upkeep(databases):
+                await stack.enter_async_context(upkeep.running())
+            if databases.settings.reconcile.every:
+                await stack.enter_async_context(self._reconciling())
+            yield
 
     @asynccontextmanager
     async def recording_removals(self) -> AsyncIterator[BeforeRemoval]:
@@ -100,6 +138,11 @@ class HistoryExtension(Extension):
             from reliamq.history.status import poll_status_gauges
 
             await poll_status_gauges(self._create_databases)
+
+    def _reconciling(self) -> AbstractAsyncContextManager[None]:
+        from reliamq.history.continuous.runner import reconciling
+
+        return reconciling(self._create_context())
 
     def _recording_attempts(self, worker: WorkerContext) -> AbstractAsyncContextManager[None]:
         from reliamq.history.recording.attempts import AttemptRecorder

@@ -50,6 +50,10 @@ class Sources:
         """Return the application's tenants, or `[None]` if it has a single database."""
         return await self._databases.tenant_names()
 
+    async def cache_tenants(self) -> None:
+        """List the tenants in the background from now on, instead of once for each call."""
+        await self._databases.start_refreshing()
+
     async def own(self, tenant: str | None) -> Source:
         """Return the application's own tables for one of `tenants`."""
         return Source(None, tenant, await self._databases.engine(tenant), self._databases.settings.tables)

@@ -16,10 +16,14 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+import anyio
 import httpx
 import psutil
 import pytest
+from sqlalchemy.ext.asyncio import AsyncSession
 
+from reliamq import Reliamq, Settings, outbox
+from reliamq.settings import OutboxSettings
 from reliamq.telemetry.names import METRICS
 from tests import ROOT
 from tests.core.monitoring.conftest import Running, Service
@@ -27,6 +31,7 @@ from tests.core.monitoring.service import Job
 from tests.support.broker_app import wait_until
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.installing import program
+from tests.support.tenants import sql
 
 ALERTS, DASHBOARD = ROOT / "monitoring" / "alerts.yml", ROOT / "monitoring" / "dashboard.json"
 PORTS = range(10_000, 11_000)
@@ -115,6 +120,37 @@ def test_prometheus_counts_what_happened_loads_the_alerts_and_fills_every_panel(
         service.add(Job(number=21))
         wait_until(lambda: prometheus.values(DONE) == [21])
         assert run.number("reliamq_worker_restarts_total") == 2
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.server
+def test_a_message_that_the_broker_has_lost_fires_an_alert(service: Service) -> None:
+    service.environment |= {"RELIAMQ_OUTBOX__KEEP": "1h", "RELIAMQ_RECONCILE__EVERY": "1s"}
+    app = Reliamq(Settings(**service.settings, outbox=OutboxSettings(keep=timedelta(hours=1))))
+    jobs = app.topic("lost", Job)
+
+    @app.handler(jobs, group="books", effects="transaction")
+    async def book(job: Job, session: AsyncSession) -> None: ...
+
+    async def lose_a_message() -> None:
+        async with app:
+            async with app.transaction() as session:
+                outbox.add(session, jobs, Job(number=1))
+            async with app.outbox_store() as store:  # as if the broker had confirmed it a minute ago
+                rows = await store.claim("relay", limit=1, lease=timedelta(minutes=1))
+                await store.settle("relay", confirmed=rows, rejected=[])
+        await sql(
+            service.settings["database"],
+            "UPDATE reliamq_outbox_sent SET sent_at = sent_at - 60",
+            "UPDATE reliamq_history_group SET first_seen_at = first_seen_at - 60",
+        )
+
+    anyio.run(lose_a_message)
+    with service.running("run", "--metrics", "0") as run, scraping(service.folder, run=run.address) as prometheus:
+        wait_until(lambda: prometheus.firing() == {"ReliamqMessagesMissing"})
+        assert run.number("reliamq_reconcile_missing") == 1
+        assert run.number("reliamq_reconcile_unknown") == 0
+        assert 0 < (run.number("reliamq_reconcile_verified_until_seconds") or 0) < time.time() - 60
 
 
 def test_alerts_dashboard_and_manual_name_only_metrics_that_exist() -> None:

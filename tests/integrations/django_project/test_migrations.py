@@ -74,6 +74,17 @@ def test_an_installation_from_before_django_is_adopted_and_completed(project: Pr
     assert take_tables(project.url, names) == whole
 
 
+@matrix()
+def test_an_installation_from_before_message_history_gets_its_tables(project: Project) -> None:
+    project.manage("migrate", "reliamq", "0002")
+    with open_sync_engine(project.url) as engine:
+        history_tables(TableSettings()).metadata.drop_all(engine)
+
+    project.manage("migrate", "reliamq")
+
+    assert project.rows("SELECT name FROM reliamq_history_progress") == []
+
+
 def test_the_tables_are_those_for_which_there_are_migrations() -> None:
     """If this fails, add a migration that changes existing tables and leaves new ones alone; then note the digest."""
     tables = metadata_for(TableSettings()).sorted_tables

@@ -6,7 +6,11 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping
 
 import pytest
+from sqlalchemy import select
 
+from reliamq.database import open_sync_engine
+from reliamq.history.tables import history_tables
+from reliamq.settings import DEFAULT_TABLES
 from tests.system.upgrade.application import GROUPS
 from tests.system.upgrade.conftest import CASES, Running, Surroundings, brokers_of, case
 from tests.system.upgrade.process import ENOUGH
@@ -50,6 +54,14 @@ def take_turns(surroundings: Surroundings, release: str, direction: str) -> None
     assert attempts["soon"] > 1, "a failure in one version counts in the other"
     versions = {effect.process: effect.version for effect in surroundings.effects()}
     assert versions == {first.pid: one, second.pid: other, third.pid: one, last.pid: other}
+    assert recorded_groups(surroundings) == set(GROUPS), "today's version adds its tables, and the other ignores them"
+
+
+def recorded_groups(surroundings: Surroundings) -> set[str]:
+    """Return the groups that have a handler in `reliamq_history_group`."""
+    table = history_tables(DEFAULT_TABLES).group
+    with open_sync_engine(surroundings.database) as engine, engine.connect() as connection:
+        return set(connection.scalars(select(table.c.group_name).where(table.c.message_type == "Order")))
 
 
 @pytest.mark.slow

@@ -22,8 +22,6 @@ from reliamq.telemetry.errors import storable
 
 __all__ = ["EventRecord", "add_events", "delete_expired_events", "operator_event_retention"]
 
-CORRELATION_HEADER = "correlationid"
-CAUSATION_HEADER = "causationid"
 MAX_TYPE_CHARACTERS = 255
 MAX_DETAIL_CHARACTERS = 2_000
 DELETE_CHUNK = 500
@@ -66,10 +64,16 @@ class EventRecord:
     @classmethod
     def from_message(cls, event: Event, message: Message, group: str, keep: timedelta) -> EventRecord:
         """Return an event that is happening now to a message, as the broker has it."""
-        correlation_id = message.headers.get(CORRELATION_HEADER)
-        causation_id = message.headers.get(CAUSATION_HEADER)
         return cls(
-            event, message.topic, group, message.id, message.type, keep, message.key, correlation_id, causation_id
+            event,
+            message.topic,
+            group,
+            message.id,
+            message.type,
+            keep,
+            message.key,
+            message.correlation_id,
+            message.causation_id,
         )
 
 

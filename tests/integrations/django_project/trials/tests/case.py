@@ -30,7 +30,7 @@ class Case(TransactionTestCase):
 
     def setUp(self) -> None:
         self.use_broker(f"embedded:///{settings.BASE_DIR}/broker-{next(_numbers)}.db")
-        self.addCleanup(sql, *(delete(TABLES[name]) for name in ("outbox", "processed", "lease")))
+        self.addCleanup(sql, *(delete(TABLES[name]) for name in ("outbox", "processed", "lease", "history_event")))
 
     def use_broker(self, url: str | None) -> None:
         self.enterContext(

@@ -53,6 +53,10 @@ def bury(*ids: str, group: str = "accounting") -> None:
     anyio.run(add)
 
 
+def events() -> list[tuple[str, str]]:
+    return [(row.event, row.message_id) for row in sql(select(TABLES["history_event"]))]
+
+
 def log() -> list[tuple[str, str, str]]:
     return list(LogEntry.objects.values_list("user__username", "object_id", "change_message"))
 
@@ -94,6 +98,7 @@ class AdminTests(Case):
             assert "no longer listed" in self.text(page, action="drop", chosen=keys, confirmed="yes")
 
         assert (rows(), dead_letters(), len(log())) == (set(), [], 3)
+        assert events() == [("dropped", "m1")]
 
     def test_a_dead_letter_is_replayed_to_its_group_alone(self) -> None:
         bury("m1", "m2")
@@ -104,6 +109,9 @@ class AdminTests(Case):
 
         assert (Account.objects.get().charged, notes()) == (7, [])
         assert ([one.message.id for one in dead_letters()], log()) == (["m2"], [("operator", "m1", "Replayed.")])
+        assert events() == [("replayed", "m1")]
+        groups = sql(select(TABLES["history_group"]).filter_by(topic="orders", group_name="accounting"))
+        assert {row.evidence for row in groups if row.message_type} == {"inbox"}
 
     def test_a_page_has_the_oldest_of_this_application_and_says_that_there_are_more(self) -> None:
         bury(*(f"other {number}" for number in range(101)), group="another-application")

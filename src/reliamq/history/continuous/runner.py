@@ -1,0 +1,91 @@
+"""Runs continuous reconciliation in the background. A lock in each outbox's database admits one process at a time."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, closing
+from datetime import timedelta
+from functools import partial
+
+from reliamq.history.context import HistoryContext
+from reliamq.history.continuous.rounds import Round
+from reliamq.history.continuous.storage import Stored, load_progress, store_progress
+from reliamq.history.outcomes import Tracker, open_tracker
+from reliamq.history.reconciliation import Reconciler
+from reliamq.history.spool import Spool
+from reliamq.history.tables import is_unusable
+from reliamq.idempotency import SqlLock
+from reliamq.runtime.errors import summarize_error
+from reliamq.runtime.outage_log import OutageLog
+from reliamq.runtime.polling import poll
+from reliamq.runtime.tasks import background_tasks
+
+__all__ = ["reconciling"]
+
+logger = logging.getLogger("reliamq.history")
+
+LOCK_NAME = "reliamq-reconciliation"
+LOCK_LEASE = timedelta(seconds=30)
+DUE_FRACTION = 0.9
+"""A round is due slightly early, so that the process that ran the last one does not miss its next turn."""
+
+
+def reconciling(context: HistoryContext) -> AbstractAsyncContextManager[None]:
+    """Take part in continuous reconciliation during the block. The application must be open. Errors are logged."""
+    runner = _Runner(context)
+    polling = poll(runner.check_all, context.settings.reconcile.every.total_seconds(), runner.log_error)
+    return background_tasks(polling, name="reliamq reconciliation")
+
+
+class _Runner:
+    def __init__(self, context: HistoryContext) -> None:
+        self._context = context
+        self._outage_log = OutageLog(logger)
+
+    async def check_all(self) -> None:
+        """Run a round for each outbox that is due. The connections are closed afterwards."""
+        with closing(Spool()) as spool:
+            async with open_tracker(self._context, spool) as tracker:
+                tenants = await tracker.sources.tenants()
+                await tracker.sources.cache_tenants()
+
+                for tenant in tenants:
+                    try:
+                        await self._check(tenant, tracker, partial(Reconciler, self._context, tracker, spool))
+                    except Exception as error:  # one tenant's failure must not affect the others
+                        self.log_error(error, tenant)
+
+                if tracker.notes:
+                    self._outage_log.warning("reconciliation is incomplete: %s", "; ".join(tracker.notes))
+
+    def log_error(self, error: Exception, tenant: str | None = None) -> None:
+        """Log why a round has failed."""
+        subject = "" if tenant is None else f" tenant '{tenant}'"
+        fix = "add the history tables with a migration, and grant access" if is_unusable(error) else "retrying later"
+        self._outage_log.warning("cannot reconcile%s; %s: %s", subject, fix, summarize_error(error))
+
+    async def _check(self, tenant: str | None, tracker: Tracker, create_reconciler: Callable[[], Reconciler]) -> None:
+        source = await tracker.sources.own(tenant)
+        if not self._is_due(await load_progress(source)):
+            return
+
+        async with AsyncExitStack() as stack:
+            lock = SqlLock(source.engine, tables=source.tables).hold(LOCK_NAME, lease=LOCK_LEASE, wait=timedelta(0))
+            try:
+                await stack.enter_async_context(lock)
+            except TimeoutError:  # another process is running this round
+                return
+
+            stored = await load_progress(source)
+            if self._is_due(stored):
+                current = Round(self._context.settings, source, tracker, create_reconciler, stored.progress, stored.now)
+                await current.run()
+                await store_progress(source, current.progress, is_complete=not tracker.problems)
+
+    def _is_due(self, stored: Stored) -> bool:
+        if stored.checked_at is None:
+            return True
+
+        age = abs(stored.now - stored.checked_at)  # the clock may have stepped back
+        return age >= DUE_FRACTION * self._context.settings.reconcile.every.total_seconds()
