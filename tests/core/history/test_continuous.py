@@ -85,7 +85,7 @@ class Service:
             await store.settle("lossy", confirmed=rows, rejected=[])
 
     async def wait_for(self, condition: Callable[[ReconciliationStatus], object]) -> ReconciliationStatus:
-        with anyio.fail_after(120):
+        with anyio.fail_after(60):
             while (status := await self.app.reconciliation_status()) is None or not condition(status):
                 await anyio.sleep(0.05)
         return status
@@ -228,19 +228,18 @@ async def test_one_process_checks_at_a_time_and_a_missing_message_causes_no_resc
 async def test_a_backlog_is_pending_and_an_unreadable_service_is_not_verified(
     url: str, broker: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    file = tmp_path / "billing.db"
-    file.write_text("This is not a database. " * 100)
-    services = {"billing": {"database": f"sqlite:///{file}"}}
-    shop = Service(url, broker, has_handler=False, services=services)
+    billing_url = f"sqlite:///{tmp_path}/billing.db"
+    billing = Service(billing_url, broker, every=timedelta(0))
+    shop = Service(url, broker, has_handler=False, services={"billing": {"database": billing_url}})
 
-    async with shop.app, running(shop.app.run_relay):
-        await shop.add(1)
-        unreadable = await shop.wait_for(lambda status: status.unknown)
-        sent_at = datetime.now(UTC)
+    async with billing.app, shop.app:
+        await sql(billing_url, "ALTER TABLE reliamq_history_group RENAME COLUMN evidence TO broken")
+        async with running(shop.app.run_relay):
+            await shop.add(1)
+            unreadable = await shop.wait_for(lambda status: status.unknown)
+            sent_at = datetime.now(UTC)
 
-        file.unlink()
-        billing = Service(services["billing"]["database"], broker, every=timedelta(0))
-        async with billing.app:
+            await sql(billing_url, "ALTER TABLE reliamq_history_group RENAME COLUMN broken TO evidence")
             pending = await shop.wait_for(lambda status: not status.unknown and status.checked_at > sent_at)
             async with running(billing.app.run_worker):
                 await shop.wait_until_verified()

@@ -189,7 +189,7 @@ async def test_failures_are_recorded_for_all_handlers_and_successes_only_without
 
 async def test_each_message_of_a_batch_is_recorded_but_not_a_replay_for_another_group(url: str) -> None:
     shop = Shop(url, history=KEEP)
-    seen = []
+    seen: list[int] = []
 
     @shop.app.handler(shop.orders, group="audit", effects="repeatable")
     async def audit(orders: list[Order]) -> None:

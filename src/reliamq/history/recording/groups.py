@@ -84,7 +84,7 @@ def _is_outdated(group: DeclaredGroup, stored: StoredRows) -> bool:
     if (whole := stored.get(WHOLE_GROUP)) is None:
         return True
 
-    age = abs(whole.now - whole.last_seen_at)  # the clock may have stepped back
+    age: float = abs(whole.now - whole.last_seen_at)  # the clock may have stepped back
     is_stored_elsewhere = whole.evidence == Evidence.ELSEWHERE
 
     if group.rows[WHOLE_GROUP].evidence == Evidence.ELSEWHERE:
