@@ -1,4 +1,4 @@
-"""The system under test: a broker, a database, two workers, two relays and a producer, each on its own host."""
+"""The system under test: a broker, a database, two workers, two relays, a producer and a reconciler."""
 
 import os
 import sys
@@ -27,10 +27,11 @@ class Deployment:
         self.workers = [self.network.add_host(f"worker-{number}") for number in (1, 2)]
         self.relays = [self.network.add_host(f"relay-{number}") for number in (1, 2)]
         self.producer = self.network.add_host("producer")
+        self.reconciler = self.network.add_host("reconciler")
 
         self.records = SCRATCH / "records"
         self.records.mkdir()
-        for name in ("produced", "external-effects"):
+        for name in ("produced", "external-effects", "reconciliations"):
             (self.records / name).touch()
 
         # Settings of the caller must not point the application at anything outside the sandbox.
@@ -77,8 +78,12 @@ class Deployment:
             options = ["--log-format=json", f"--health={host.address}:{HEALTH_PORT}"]
             host.start(RELIAMQ, command, APPLICATION, *options, environment=self._environment)
 
+        self.reconciler.start(
+            sys.executable, "-m", "tests.system.chaos.workload.reconciler", environment=self._environment
+        )
+
     def kill_application(self):
-        for host in [self.producer, *self.services]:
+        for host in [self.producer, self.reconciler, *self.services]:
             host.kill()
 
     def expire_sent_messages(self, created_before):

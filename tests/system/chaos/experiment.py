@@ -9,6 +9,7 @@ from tests.system.chaos.faults.definition import Scene
 from tests.system.chaos.history import read_history
 from tests.system.chaos.judge import Judge
 from tests.system.chaos.laboratory import STEADY_SECONDS
+from tests.system.chaos.reconciliation import ReconciliationJudge
 from tests.system.chaos.result import Result
 
 LONGEST_HOLD_SECONDS = 50
@@ -29,6 +30,7 @@ class Experiment:
         self._note = laboratory.timeline.add
         self._fault = fault
         self._scene = Scene(self._deployment, laboratory.timeline, random.Random(f"{seed}/{fault.name}"))
+        self._reconciliation = ReconciliationJudge(laboratory, self._scene, self.result, self.began_at)
         self._replayed_since = None
         self._before_the_fault = f"{datetime.now(UTC) - timedelta(seconds=30):%Y-%m-%dT%H:%M:%SZ}"
 
@@ -52,6 +54,7 @@ class Experiment:
         judge.check_safety(history, missing)
         judge.check_liveness(history, healed_at)
         judge.check_logs(expected)
+        self._reconciliation.check_after_recovery()
         if expected.progress:
             pause = history.longest_pause(started_at, ended_at, timed=expected.timed_progress)
             self.result.pause_seconds = round(pause, 1)
@@ -112,6 +115,7 @@ class Experiment:
             return False
         if self._replayed_since is None:
             time.sleep(REACTION_SECONDS)
+            self._reconciliation.check_before_replay()
         elif self._earliest_reported_time() >= self._replayed_since:
             return False
 

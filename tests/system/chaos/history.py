@@ -75,8 +75,8 @@ class History:
 
 def read_history(deployment):
     # Each effect and each recorded commit is read before the table that must contain its order.
-    records = _by_stream(_read_file(deployment.records / "produced"))
-    external = _read_file(deployment.records / "external-effects")
+    records = _by_stream(read_lines(deployment.records / "produced"))
+    external = read_lines(deployment.records / "external-effects")
     with deployment.database.connect() as connection:
         effect_rows = connection.execute("SELECT stream, number, key, at FROM effects ORDER BY position").fetchall()
         order_rows = connection.execute("SELECT number, key FROM orders").fetchall()
@@ -109,7 +109,7 @@ def _scheduled_runs(effects):
     return [Entry(str(number), "", number, at=number - clock_difference) for number in numbers]
 
 
-def _read_file(path):
+def read_lines(path):
     *complete_lines, _ = path.read_text().split("\n")
     return [json.loads(line) for line in complete_lines]
 

@@ -22,6 +22,9 @@ class Result:
         paused_until_healed: Whether that pause ended only with the fault.
         unready_seconds: From the start of the fault until the affected processes failed /readyz.
         log_lines_per_minute: Of the noisiest process, in its noisiest minute.
+        reconciliations: How often reconciliation finished during the cell; 0 for a result from before it existed.
+        false_alarms: Effects that it reported as missing although they were not lost.
+        reconciled_missing: Effects that it listed as missing before the replay.
         failures: Why the cell failed. Missing a time target is not a failure.
     """
 
@@ -44,6 +47,9 @@ class Result:
     readiness_true: bool = True
     cause_logged: bool | None = None
     log_lines_per_minute: int = 0
+    reconciliations: int = 0
+    false_alarms: int = 0
+    reconciled_missing: int = 0
     failures: list[str] = field(default_factory=list)
 
     @property
@@ -58,6 +64,8 @@ class Result:
             f"duplicated {self.duplicated}",
             f"out of order {self.out_of_order}",
             *([f"replayed, reported lost {self.reported_lost}"] if self.replayed else []),
+            f"{self.reconciliations} reconciliations",
+            *([f"reconciled missing {self.reconciled_missing}"] if self.replayed else []),
             *(f"{name} {seconds:.0f} s" for name, seconds in times.items() if seconds is not None),
             f"{self.log_lines_per_minute} log lines/min",
         ]

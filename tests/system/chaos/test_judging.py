@@ -8,6 +8,7 @@ from reliamq.proving.checker import Entry
 from tests.system.chaos.faults.definition import BROKER, DATABASE, AllowedLoss
 from tests.system.chaos.history import SEQUENCES, History
 from tests.system.chaos.losses import Losses
+from tests.system.chaos.reconciliation import Report, differences, without_effect
 from tests.system.chaos.result import Result
 from tests.system.chaos.runner import failure_report
 from tests.system.chaos.workload.streams import STREAMS
@@ -80,6 +81,17 @@ def test_the_effect_of_a_rolled_back_order_is_never_excused():
 
     assert after().phantoms(facts) == [entry(15), entry(16)]
     assert after(AllowedLoss(DATABASE, 10, 20)).phantoms(facts) == [entry(15)]
+
+
+def test_reconciliation_must_list_exactly_the_messages_without_an_effect():
+    expected = {("accounting", "a"): ("transaction", 1000), ("accounting", "b"): ("transaction", 2000)}
+    lost = without_effect(expected, history(effects={"transaction": [entry(1)], "batch": [entry(2)]}))
+
+    (false_alarm, overlooked) = differences(Report(0, frozenset({("accounting", "a")})), lost)
+
+    assert "not lost, such as accounting/a" in false_alarm
+    assert "overlooks 1 lost messages, such as accounting/b" in overlooked
+    assert not differences(Report(0, frozenset({("accounting", "b")})), lost)
 
 
 def test_one_stalled_key_determines_the_pause():

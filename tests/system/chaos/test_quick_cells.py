@@ -23,4 +23,4 @@ def test_the_guarantees_hold_under_faults(broker, tmp_path):
 
     assert [result.fault for result in results] == CELLS[broker]
     assert not any(result.failures for result in results), "\n".join(report)
-    assert all(result.produced > 0 for result in results)
+    assert all(result.produced > 0 and result.reconciliations > 0 for result in results)

@@ -45,7 +45,13 @@ def _restore(scene, cluster, server):
 
 @fault("broker-wipe", "Wipe: all of the broker's data", target=BROKER)
 def broker_wipe(scene):
-    scene.broker.kill()
+    # Without a backlog, the wipe would lose only messages that have had their effect.
+    with ExitStack() as stack:
+        for worker in scene.deployment.workers:
+            stack.enter_context(worker.paused())
+        time.sleep(BACKLOG_SECONDS)
+        scene.broker.kill()
+
     if scene.broker.runs_in_application:
         scene.deployment.kill_application()
     yield Expectation(DOWN_SECONDS)
