@@ -175,3 +175,20 @@ async def test_a_group_that_may_be_on_another_broker_is_not_taken_for_a_wiped_on
     assert "does not know which broker" in await read(local, specs=[])
     assert "is external" in await read(local, specs=[local.spec(foreign=Foreign(read=lambda message: message))])
     assert "memory of another process" in await read(local, backend=open_backend("memory://"))
+
+
+@pytest.mark.slow
+@pytest.mark.xdist_group("rabbitmq")
+async def test_a_queue_without_a_quorum_is_not_taken_for_an_empty_one(whole_rabbitmq):
+    url = f"{whole_rabbitmq.url}?lanes=1&management_url={whole_rabbitmq.management_urls[-1]}"
+    stage = Stage(lambda: open_backend(url))
+    message = stage.message()
+    await stage.declare()
+    await stage.publish(message)
+
+    for node in whole_rabbitmq.nodes[:-1]:
+        node.kill()
+    backlog = await read(stage)
+
+    # If the surviving node leads the queue, it still counts the message
+    assert "no quorum" in backlog if isinstance(backlog, str) else backlog.total == 1

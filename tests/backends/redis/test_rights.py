@@ -31,6 +31,7 @@ from reliamq.spi import (
 from reliamq_redis.catalog.dead_letters import open_dead_letters
 from reliamq_redis.consuming.subscription import open_subscription
 from reliamq_redis.leases.provider import RedisLeases
+from reliamq_redis.pending import list_pending
 from reliamq_redis.publisher import open_publisher
 from reliamq_redis.settings import RedisSettings, read_settings
 from reliamq_redis.status import open_status
@@ -141,6 +142,9 @@ async def tell_status(settings: RedisSettings, topic: str) -> None:
     async with open_status(settings) as reader:
         (status,) = await reader.read([TopicSpec(topic, (GroupSpec("g"),))])
     assert (status.retrying > 0, status.unfinished > status.retrying) == (True, True)
+
+    listing = (await list_pending(settings, [(topic, "g")]))[topic, "g"]
+    assert listing.retrying_ids
 
 
 Task = Callable[[RedisSettings, str], Awaitable[None]]
