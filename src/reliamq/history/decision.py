@@ -143,7 +143,11 @@ class Expectation:
         if sent_at is None:
             verdict = self.periods[0].verdict
             return verdict if len(self.periods) == 1 and verdict is not MISSING else NO_SENT_ROW
-        return next(period.verdict for period in reversed(self.periods) if sent_at >= period.start)
+
+        index = -1
+        while sent_at < self.periods[index].start:
+            index -= 1
+        return self.periods[index].verdict
 
 
 class BrokerView(NamedTuple):

@@ -119,7 +119,7 @@ class EvidenceReader:
         """Return those of `ids` that are in the inbox or have a completed lease, with their expiry times."""
         table = self._tables[evidence]
         query = self._select_processed(table, topic, group, message_type).where(self._among(table, ids))
-        return {message_id: expires_at for message_id, expires_at in await self._read(query)}  # noqa: C416  # rows
+        return dict(await self._read(query))
 
     async def has_processed_any(self, topic: str, group: str, message_type: str) -> bool:
         """Return whether a group has a record of any message of this type."""
@@ -146,7 +146,7 @@ class EvidenceReader:
             return table.c.message_id == any_(bindparam("ids", ids, ARRAY(String)))
         return table.c.message_id.in_(ids)
 
-    async def _read(self, query: Select[Any]) -> Sequence[Row[Any]]:
+    async def _read(self, query: Select[Any]) -> Sequence[Any]:
         if self.source.service is None:
             return await self._execute(query)
         if self.problem is not None:

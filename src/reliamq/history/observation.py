@@ -18,7 +18,7 @@ from reliamq.history.results import GroupState
 from reliamq.history.spool import Spool
 from reliamq.parts.paging import scan_of
 from reliamq.runtime.errors import summarize_error
-from reliamq.spi import DeadLetterRecord, ReliamqError
+from reliamq.spi import BrokerUnavailable, DeadLetterRecord, ReliamqError
 
 __all__ = ["Observation", "Observer"]
 
@@ -56,6 +56,7 @@ class Observer:
         self._context = context
         self._backlogs = backlogs
         self._spool = spool
+        self._outages: dict[str, str] = {}  # by the broker's URL
         self._too_large: set[tuple[str, str]] = set()
         self._spooled: dict[tuple[str, str, int], tuple[Observation, int | None]] = {}
 
@@ -65,10 +66,14 @@ class Observer:
 
     async def observe(self, topic: str, group: str, ids: Sequence[str], round_number: int) -> Observation:
         """Return an observation that includes the dead letters of `ids`. It follows those of earlier rounds."""
+        key = (topic, group, round_number)
+        outage = self._outages.get(self._context.brokers.backend_for(topic).url)
+        if outage is not None and key not in self._spooled:  # otherwise each group would wait for its own timeout
+            now = time.monotonic()
+            return Observation(now, now, outage, {})
         if self._spool is None:
             return await self._observe_messages(topic, group, ids)
 
-        key = (topic, group, round_number)
         if key not in self._spooled:
             self._spooled[key] = await self._observe_group(topic, group, self._spool)
 
@@ -142,9 +147,14 @@ class Observer:
         return backlog
 
     def _without_dead_letters(self, backlog: Backlog | str, topic: str, error: Exception) -> str:
-        if isinstance(backlog, str):  # most likely for the same reason, which has been reported
-            return backlog
-        return self._report(f"topic '{topic}': the dead letters cannot be read: {summarize_error(error)}")
+        if isinstance(backlog, str) and backlog != NOT_LISTED:  # most likely for the same reason, which was reported
+            problem = backlog
+        else:
+            problem = self._report(f"topic '{topic}': the dead letters cannot be read: {summarize_error(error)}")
+
+        if isinstance(error, BrokerUnavailable):
+            self._outages[self._context.brokers.backend_for(topic).url] = problem
+        return problem
 
     def _report(self, problem: str) -> str:
         self.problems[problem] = None

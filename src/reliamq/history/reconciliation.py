@@ -12,9 +12,9 @@ from contextlib import asynccontextmanager, closing
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from sqlalchemy import Row, or_, select
+from sqlalchemy import null, or_, select
 
 from reliamq.database import now_seconds
 from reliamq.history.context import HistoryContext
@@ -45,6 +45,18 @@ NOT_KEPT = (
 )
 
 
+class _SentRow(NamedTuple):
+    """The columns of a sent row. `time`, the message's own timestamp, is read only if the outbox was ever replayed."""
+
+    position: int
+    message_id: str
+    topic: str
+    type: str
+    only_group: str | None
+    sent_at: float
+    time: str | None
+
+
 class _Key(NamedTuple):
     tenant: str | None
     topic: str
@@ -52,7 +64,7 @@ class _Key(NamedTuple):
 
 
 @dataclass(slots=True)
-class _Tally:
+class _Counts:
     """The running totals of a group. `missing_list` is the number of its list in the spool."""
 
     service: str | None
@@ -81,7 +93,7 @@ class Reconciler:
         self._tracker = tracker
         self._spool = spool
 
-        self._tallies: dict[_Key, _Tally] = {}
+        self._counts: dict[_Key, _Counts] = {}
         self._topics_with_rows: set[str] = set()
         self._notes: dict[str, None] = {}
         self._has_failed = False
@@ -134,14 +146,16 @@ class Reconciler:
         async for rows in _sent_rows(source, start, end, with_creation_time=was_replayed):
             await self._check_page(readers[0], rows)
 
-        if any(reader.problem is not None for reader in readers):  # the service may have groups that nobody declares
+        if any(
+            reader.problem is not None for reader in readers
+        ):  # the service may have groups that are not declared here
             self.open_since[tenant] = start
 
-    async def _check_page(self, outbox: EvidenceReader, rows: Sequence[Row[Any]]) -> None:
+    async def _check_page(self, outbox: EvidenceReader, rows: Sequence[_SentRow]) -> None:
         tenant = outbox.source.tenant
-        rows_by_kind = defaultdict[tuple[str, str, str | None], list[Row[Any]]](list)
+        rows_by_kind = defaultdict[tuple[str, str, str | None], list[_SentRow]](list)
         for row in rows:
-            rows_by_kind[row[:3]].append(row)
+            rows_by_kind[row.topic, row.type, row.only_group].append(row)
 
         for (topic, message_type, only_group), its_rows in rows_by_kind.items():
             self._topics_with_rows.add(topic)
@@ -154,24 +168,26 @@ class Reconciler:
 
             for group in groups:
                 key = _Key(tenant, topic, group.name)
-                if key not in self._tallies:
-                    self._tallies[key] = _Tally(group.service, self._spool.new_list())
+                if key not in self._counts:
+                    self._counts[key] = _Counts(group.service, self._spool.new_list())
                 self._count(key, its_rows, await self._tracker.verdicts(group, kind, sendings))
 
-    def _count(self, key: _Key, rows: Sequence[Row[Any]], verdicts: Sequence[Verdict]) -> None:
-        tally = self._tallies[key]
-        tally.states.update(verdict.state for verdict in verdicts)
+    def _count(self, key: _Key, rows: Sequence[_SentRow], verdicts: Sequence[Verdict]) -> None:
+        counts = self._counts[key]
+        counts.states.update(verdict.state for verdict in verdicts)
 
         reasons = [verdict.detail for verdict in verdicts if verdict.state is GroupState.UNKNOWN]
-        tally.unknown_reasons.update(dict.fromkeys(reasons))
+        counts.unknown_reasons.update(dict.fromkeys(reasons))
 
         still_open = [(row, verdict) for row, verdict in zip(rows, verdicts, strict=True) if verdict.is_open]
         if still_open:
             oldest, _ = still_open[0]
             self.open_since[key.tenant] = min(self.open_since.get(key.tenant, math.inf), oldest.sent_at)
 
-            missing = [row[3:5] for row, verdict in still_open if verdict.state is GroupState.MISSING]
-            self._spool.add_missing(tally.missing_list, missing)
+            missing = [
+                (row.position, row.message_id) for row, verdict in still_open if verdict.state is GroupState.MISSING
+            ]
+            self._spool.add_missing(counts.missing_list, missing)
 
     def explain_range(self) -> None:
         """Add notes about the messages that the checked range cannot include."""
@@ -190,7 +206,7 @@ class Reconciler:
     @property
     def missing(self) -> int:
         """The number of missing messages that the checks have found in all groups."""
-        return sum(tally.states[GroupState.MISSING] for tally in self._tallies.values())
+        return sum(counts.states[GroupState.MISSING] for counts in self._counts.values())
 
     async def repair(self) -> None:
         """Republish each missing message to the group that misses it. The application is opened if that is needed.
@@ -201,21 +217,21 @@ class Reconciler:
             return
 
         async with self._context.opened():
-            for key, tally in self._tallies.items():
-                if tally.states[GroupState.MISSING]:
-                    await self._repair_group(key, tally)
+            for key, counts in self._counts.items():
+                if counts.states[GroupState.MISSING]:
+                    await self._repair_group(key, counts)
 
-    async def _repair_group(self, key: _Key, tally: _Tally) -> None:
+    async def _repair_group(self, key: _Key, counts: _Counts) -> None:
         repair = Repair(self._context, await self._tracker.sources.own(key.tenant), key.group)
         subject = f"topic '{key.topic}', group '{key.group}'"
 
         try:
-            for page in self._spool.missing(tally.missing_list):
+            for page in self._spool.missing(counts.missing_list):
                 await repair.republish(page)
         except DATABASE_ERRORS as error:  # they include the errors of publishing
             self._note(f"{subject}: the repair has stopped; run it again after fixing this: {summarize_error(error)}")
         finally:
-            tally.repaired = repair.republished
+            counts.repaired = repair.republished
 
         if repair.vanished:
             self._note(f"{subject}: the sent rows of {repair.vanished} messages have expired or are being replayed")
@@ -226,7 +242,7 @@ class Reconciler:
 
     def result(self) -> Reconciliation:
         """Return the totals of all checks and repairs so far."""
-        keys = sorted(self._tallies, key=lambda key: (key.tenant or "", key.topic, key.group))
+        keys = sorted(self._counts, key=lambda key: (key.tenant or "", key.topic, key.group))
         notes = [*self._tracker.notes, *self._notes, *self._describe_large_backlogs(keys)]
 
         now = datetime.now(UTC).timestamp()  # for an application without any tenant
@@ -244,16 +260,16 @@ class Reconciler:
         return self._missing_ids(_Key(totals.tenant, totals.topic, totals.group))
 
     def _missing_ids(self, key: _Key) -> Iterator[str]:
-        for page in self._spool.missing(self._tallies[key].missing_list):
+        for page in self._spool.missing(self._counts[key].missing_list):
             yield from (message_id for _, message_id in page)
 
     def _totals(self, key: _Key) -> GroupTotals:
-        tally = self._tallies[key]
-        states = tally.states
+        counts = self._counts[key]
+        states = counts.states
         return GroupTotals(
             key.topic,
             key.group,
-            tally.service,
+            counts.service,
             key.tenant,
             sent=states.total(),
             handled=states[GroupState.HANDLED],
@@ -263,9 +279,9 @@ class Reconciler:
             pending=states[GroupState.PENDING] + states[GroupState.RETRYING],
             missing=states[GroupState.MISSING],
             unknown=states[GroupState.UNKNOWN],
-            repaired=tally.repaired,
+            repaired=counts.repaired,
             missing_ids=tuple(islice(self._missing_ids(key), MAX_LISTED_IDS)),
-            unknown_reasons=tuple(tally.unknown_reasons),
+            unknown_reasons=tuple(counts.unknown_reasons),
         )
 
     def _describe_large_backlogs(self, keys: Sequence[_Key]) -> Iterator[str]:
@@ -292,14 +308,11 @@ async def _read_outbox_state(source: Source) -> tuple[float, bool]:
 
 async def _sent_rows(
     source: Source, start: float, end: float, *, with_creation_time: bool
-) -> AsyncIterator[Sequence[Row[Any]]]:
-    """Yield the rows that were sent in a range in pages, oldest first.
-
-    Their columns are read by index, which is several times as fast as by name.
-    """
+) -> AsyncIterator[Sequence[_SentRow]]:
+    """Yield the rows that were sent in a range in pages, oldest first."""
     sent = outbox_tables(source.tables).sent.c
-    columns = [sent.topic, sent.type, sent.only_group, sent.position, sent.message_id, sent.sent_at]
-    query = select(*columns, *([sent.time] if with_creation_time else []))
+    columns = [sent[name] for name in _SentRow._fields if name != "time"]
+    query = select(*columns, sent.time if with_creation_time else null())
 
     # The end is not in the query. Without statistics, PostgreSQL would expect few rows, and sort all for each page
     query = query.order_by(sent.sent_at, sent.position).limit(PAGE)
@@ -307,7 +320,7 @@ async def _sent_rows(
 
     while True:
         async with source.reading.connect() as connection:
-            rows = (await connection.execute(page)).all()
+            rows = list(map(_SentRow._make, (await connection.execute(page)).all()))
 
         if not rows or rows[-1].sent_at >= end or len(rows) < PAGE:
             yield [row for row in rows if row.sent_at < end]
@@ -319,13 +332,13 @@ async def _sent_rows(
         page = query.where(sent.sent_at >= last.sent_at, is_later)
 
 
-def _sendings_of(rows: Sequence[Row[Any]], tenant: str | None, offset: float) -> Sequence[Sending]:
+def _sendings_of(rows: Sequence[_SentRow], tenant: str | None, offset: float) -> Sequence[Sending]:
     sendings = []
-    for _, _, _, _, message_id, sent_at, *created in rows:
+    for row in rows:
         # A replay renews `sent_at`, but not the inbox row that the first delivery has left
-        first_sent_at = datetime.fromisoformat(created[0]).timestamp() - offset if created else None
-        broker_id = message_id if tenant is None else id_of_tenant(tenant, message_id)
-        sendings.append(Sending(broker_id, sent_at - offset, first_sent_at))
+        first_sent_at = None if row.time is None else datetime.fromisoformat(row.time).timestamp() - offset
+        broker_id = row.message_id if tenant is None else id_of_tenant(tenant, row.message_id)
+        sendings.append(Sending(broker_id, row.sent_at - offset, first_sent_at))
     return sendings
 
 

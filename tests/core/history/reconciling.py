@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import asynccontextmanager, closing, nullcontext
 from datetime import timedelta
 from pathlib import Path
@@ -81,7 +81,7 @@ class Service:
         return self
 
     @asynccontextmanager
-    async def running(self, run: Callable[[anyio.Event], Awaitable[None]]) -> AsyncIterator[None]:
+    async def running(self, run: Callable[[anyio.Event], Coroutine[Any, Any, None]]) -> AsyncIterator[None]:
         stop = anyio.Event()
         async with nullcontext() if self.app.is_open else self.app, anyio.create_task_group() as tasks:
             tasks.start_soon(run, stop)
@@ -93,7 +93,7 @@ class Service:
         async with self.app:
             pass
 
-    async def send(self, ids: Iterable[str], model: BaseModel | None = None, *, tenant: str | None = None) -> None:
+    async def send(self, ids: Iterable[str], model: Any = None, *, tenant: str | None = None) -> None:
         """Add messages to the outbox, and relay them."""
 
         async def is_empty() -> bool:
@@ -112,7 +112,7 @@ class Service:
         own = {(handler.topic.name, handler.group) for handler in self.app.handlers}
 
         async def is_done() -> bool:
-            groups = [group for group in (await self.app.status()).groups if (group.topic, group.group) in own]
+            groups = [group for group in (await self.app.status()).groups or () if (group.topic, group.group) in own]
             return all(group.unfinished == group.retrying == retrying for group in groups)
 
         async with self.running(self.app.run_worker):

@@ -21,8 +21,8 @@ pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(900)]
 MAX_GROWTH_MB = 20
 SENT_ID = "'00000000-0000-7000-8000-' || lpad(n::text, 12, '0')"
 
-# Runs the command with its output in a file, and prints what it has used. The kernel's other record of peak memory,
-# in getrusage, includes that of the parent process
+# Runs the command with its output in a file, and prints what it has used. It reads the peak memory from /proc, because
+# the figure of getrusage includes the parent process
 MEASURE = """
 import json, re, sys, time
 from pathlib import Path
@@ -44,11 +44,12 @@ print(json.dumps({"seconds": time.monotonic() - started[0], "cpu": time.process_
 async def add_sent_rows(shop: Service, first: int, last: int, *, is_handled: bool) -> None:
     """Add rows in batches of 500 with the same time, as a relay does. If `is_handled`, all but each 10,000th are."""
     numbers = f"FROM generate_series({first}, {last}) n"
-    statements = [
+    sent = (
         "INSERT INTO reliamq_outbox_sent (position, message_id, sent_at, bucket, topic, type, source, time, "
         f"content_type, body) SELECT n, {SENT_ID}, extract(epoch FROM now()) - 3600 + n / 500, 0, 'orders', 'Order', "
         f"'shop', '2026-01-01T00:00:00+00:00', 'application/json', repeat('x', 200)::bytea {numbers}"
-    ]
+    )
+    statements = [sent]
     if is_handled:
         statements.append(
             f"INSERT INTO reliamq_processed SELECT 'orders', 'billing', 'Order', {SENT_ID}, "
@@ -93,7 +94,8 @@ async def test_memory_is_flat(is_handled: bool, postgresql_url: str, tmp_path: P
             add_dead_letters(shop, first, last)
 
         used, totals = measure(shop, tmp_path)
-        print(f"\n{last:,} rows: {used['seconds']:.1f} s, {used['cpu']:.1f} s of CPU, {used['mb']:.0f} MB")
+        figures = f"{used['seconds']:.1f} s, {used['cpu']:.1f} s of CPU, {used['mb']:.0f} MB"
+        print(f"\n{last:,} rows: {figures}")  # noqa: T201  # the figures in the manual
         peaks.append(used["mb"])
 
         missing, dead = (last // 10_000, 0) if is_handled else (last - last // 10, last // 10)
