@@ -95,6 +95,7 @@ nav:
           - operations/personal-data.md
       - Observe:
           - operations/consumer-lag.md
+          - operations/history.md
           - operations/monitoring.md
           - operations/health-checks.md
           - operations/tracing.md

@@ -11,7 +11,7 @@ from sqlalchemy import Connection, RowMapping, Select, Table, and_, func, inspec
 from reliamq.database import permanent_errors
 from reliamq.history.context import HistoryContext
 from reliamq.history.indexes import missing_indexes
-from reliamq.history.lookup.outbox import outbox_queries, outbox_record
+from reliamq.history.lookup.outbox import combine, outbox_queries, outbox_record
 from reliamq.history.lookup.records import Criteria, Record, consumer_record, time_of
 from reliamq.history.sources import Source
 from reliamq.history.tables import WHOLE_GROUP, history_tables, stored_key
@@ -145,20 +145,22 @@ class DatabaseSearch:
         first_at = func.min(event.happened_at).label("first_at")
         messages = select(*columns, first_at).group_by(*columns).order_by(first_at.desc())
 
-        for column, values in searches:
-            for page in pages_of(sorted(values), IDS_PER_QUERY):
-                for row in self._read(connection, table, messages.where(column.in_(page)), limit):
-                    stored = row["message_key"]
-                    yield consumer_record(
-                        row["topic"],
-                        row["message_id"],
-                        row["message_type"],
-                        self._tenant_of(row["message_id"]),
-                        key=None if stored is None else keys.get(stored, stored.encode()),
-                        correlation_id=row["correlation_id"],
-                        causation_id=row["causation_id"],
-                        seen_at=time_of(row["first_at"]),
-                    )
+        conditions = [
+            column.in_(page) for column, values in searches for page in pages_of(sorted(values), IDS_PER_QUERY)
+        ]
+        for condition in combine(conditions, connection.dialect.name):
+            for row in self._read(connection, table, messages.where(condition), limit):
+                stored = row["message_key"]
+                yield consumer_record(
+                    row["topic"],
+                    row["message_id"],
+                    row["message_type"],
+                    self._tenant_of(row["message_id"]),
+                    key=None if stored is None else keys.get(stored, stored.encode()),
+                    correlation_id=row["correlation_id"],
+                    causation_id=row["causation_id"],
+                    seen_at=time_of(row["first_at"]),
+                )
 
     def _find_in_inbox(self, connection: Connection, criteria: Criteria, limit: int) -> Iterator[Record]:
         for table in (placed(processed, self.source.tables), placed(lease, self.source.tables)):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
@@ -20,31 +20,47 @@ from reliamq.parts.paging import pages_of
 from reliamq.spi.messages import CAUSATION_HEADER, CORRELATION_HEADER, extension_of
 from reliamq.topics.tenant import TENANT_HEADER, id_of_tenant
 
-__all__ = ["outbox_queries", "outbox_record"]
+__all__ = ["combine", "outbox_queries", "outbox_record"]
 
+CONDITIONS_PER_QUERY = 5
 IDS_PER_QUERY = 500
 PREFIXES_PER_QUERY = 100
 """SQLite limits the depth of an expression, and every alternative adds a level."""
 
 
 def outbox_queries(table: Table, criteria: Criteria, tenant: str | None, dialect: str) -> Iterator[Select[Any]]:
-    """Yield the queries for the matching rows of a table, newest first. Each can use one index."""
+    """Yield the queries for the matching rows of a table, newest first."""
     row = table.c
     rows = select(*[column for column in table.columns if column.name != "body"])
+
+    by_id = [row.message_id.in_(ids) for ids in pages_of(sorted(criteria.ids_for(tenant)), IDS_PER_QUERY)]
+    by_key = [_has_key(row.key, key, dialect) for key in criteria.keys_for(tenant)]
+    by_correlation_id = [
+        _has_correlation_id(row.headers, ids, dialect)
+        for ids in pages_of(sorted(criteria.correlation_ids), PREFIXES_PER_QUERY)
+    ]
+
+    # A key can have very many sent rows, and its index has them in order. MySQL's has only a prefix, so it must sort
+    if "sent_at" in row and dialect not in MYSQL:
+        yield from (rows.where(condition).order_by(row.position.desc()) for condition in by_key)
+        by_key = []
+
     # With the plain column, a planner may read the whole table by its primary key to avoid sorting a few rows
     sorted_rows = rows.order_by((row.position + literal_column("0")).desc())
+    for condition in combine([*by_id, *by_key, *by_correlation_id], dialect):
+        yield sorted_rows.where(condition)
 
-    for ids in pages_of(sorted(criteria.ids_for(tenant)), IDS_PER_QUERY):
-        yield sorted_rows.where(row.message_id.in_(ids))
 
-    for key in criteria.keys_for(tenant):
-        # MySQL cannot return the rows in order from an index of a prefix
-        with_key = (sorted_rows if dialect in MYSQL else rows.order_by(row.position.desc())).where(row.key == key)
-        is_in_partial_index = dialect == "postgresql" and len(key) <= MAX_INDEXED_KEY_BYTES
-        yield with_key.where(text(INDEXED_KEY)) if is_in_partial_index else with_key
+def combine(alternatives: Sequence[ColumnElement[bool]], dialect: str) -> Sequence[ColumnElement[bool]]:
+    """Join conditions into fewer queries, which cost more than their rows. MySQL may not use an index for each."""
+    if dialect in MYSQL:
+        return alternatives
+    return [or_(*some) for some in pages_of(alternatives, CONDITIONS_PER_QUERY)]
 
-    for correlation_ids in pages_of(sorted(criteria.correlation_ids), PREFIXES_PER_QUERY):
-        yield sorted_rows.where(_has_correlation_id(row.headers, correlation_ids, dialect))
+
+def _has_key(column: ColumnElement[bytes], key: bytes, dialect: str) -> ColumnElement[bool]:
+    is_in_partial_index = dialect == "postgresql" and len(key) <= MAX_INDEXED_KEY_BYTES
+    return and_(column == key, text(INDEXED_KEY)) if is_in_partial_index else column == key
 
 
 def _has_correlation_id(headers: ColumnElement[str], ids: Collection[str], dialect: str) -> ColumnElement[bool]:

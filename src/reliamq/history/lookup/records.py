@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Set
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
@@ -50,8 +50,8 @@ class Criteria:
         is_query: Whether a user has entered the values. An id or a key may then lack its tenant's prefix.
     """
 
-    ids: Set[str]
-    correlation_ids: Set[str]
+    ids: set[str]
+    correlation_ids: set[str]
     key: bytes | None = None
     is_query: bool = False
 
@@ -83,7 +83,7 @@ class Criteria:
         return {self.key, self.key.removeprefix(prefix), prefix + self.key}
 
     def filter(self, records: Iterable[Record]) -> list[Record]:
-        """Return the records that match exactly. A database may also return others, as MySQL ignores trailing spaces."""
+        """Return the records that match exactly. A database may return more: MySQL ignores trailing spaces."""
         return [record for record in records if self._matches(record)]
 
     def _matches(self, record: Record) -> bool:
