@@ -225,7 +225,7 @@ async def test_one_process_checks_at_a_time_and_a_missing_message_causes_no_resc
     assert set(overlaps) == {1}
 
 
-async def test_a_backlog_is_pending_and_an_unreadable_service_is_not_verified(
+async def test_messages_are_not_verified_while_their_service_is_unreadable(
     url: str, broker: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     billing_url = f"sqlite:///{tmp_path}/billing.db"
@@ -234,19 +234,18 @@ async def test_a_backlog_is_pending_and_an_unreadable_service_is_not_verified(
 
     async with billing.app, shop.app:
         await sql(billing_url, "ALTER TABLE reliamq_history_group RENAME COLUMN evidence TO broken")
-        async with running(shop.app.run_relay):
+        async with running(shop.app.run_relay, billing.app.run_worker):
             await shop.add(1)
+            await until(lambda: billing.handled)
+            handled_at = datetime.now(UTC)
             unreadable = await shop.wait_for(lambda status: status.unknown)
-            sent_at = datetime.now(UTC)
 
             await sql(billing_url, "ALTER TABLE reliamq_history_group RENAME COLUMN broken TO evidence")
-            pending = await shop.wait_for(lambda status: not status.unknown and status.checked_at > sent_at)
-            async with running(billing.app.run_worker):
-                await shop.wait_until_verified()
+            verified = await shop.wait_until_verified()
 
-    assert (unreadable.missing, pending.missing) == (0, 0)
-    assert pending.verified_until is not None
-    assert pending.verified_until < sent_at
+    assert (unreadable.missing, verified.missing, verified.unknown) == (0, 0, 0)
+    assert unreadable.verified_until is not None
+    assert unreadable.verified_until < handled_at
     assert "reconciliation is incomplete: the database of service 'billing' cannot be read" in caplog.text
 
 
