@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from sqlalchemy import Engine, event
 
 from reliamq import Batch, CloudEvents, ConfigurationError, GroupSpec, Reliamq, Settings, Tenant, outbox
 from reliamq.app import history_context
@@ -161,6 +162,34 @@ async def test_each_tenant_is_checked_and_repaired_with_its_own_ids(tmp_path: Pa
     assert {totals.tenant for totals in partial.groups} == {"bolt"}
     assert not partial.is_complete
     assert "tenant 'acme'" in partial.notes[0]
+
+
+async def test_no_query_scans_or_sorts_a_table_of_messages(
+    shop: Service, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reconciliation, "PAGE", 1)
+    await shop.send(["a", "lost"])
+    shop.lose("lost")
+    queries = []
+
+    def record(_connection: object, _cursor: object, query: str, parameters: Any, *_: object) -> None:
+        if query.startswith("SELECT") and "WHERE" in query:
+            queries.append((query, parameters))
+
+    event.listen(Engine, "before_cursor_execute", record)
+    try:
+        await shop.app.reconcile()
+    finally:
+        event.remove(Engine, "before_cursor_execute", record)
+
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as database:
+        plans = [database.execute(f"EXPLAIN QUERY PLAN {query}", parameters) for query, parameters in queries]
+        steps = {step for plan in plans for *_, step in plan}
+
+    assert all(step.startswith("SEARCH") for step in steps), steps
+    assert {step.split()[1] for step in steps} == {
+        f"reliamq_{table}" for table in ("outbox_sent", "processed", "lease", "history_event")
+    }
 
 
 # --- repairs -----------------------------------------------------------------------------------------------------
