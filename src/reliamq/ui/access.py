@@ -5,18 +5,20 @@ from __future__ import annotations
 import base64
 import hmac
 import logging
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from ipaddress import ip_address, ip_network
 from urllib.parse import urlsplit
 
 from pydantic import SecretStr
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
+from starlette.responses import Response
 
 from reliamq.settings import UiSettings
+from reliamq.ui.sessions import SessionCookie
 from reliamq.ui.text import as_json
 
-__all__ = ["NO_LOGIN", "Access", "User", "is_loopback"]
+__all__ = ["NO_LOGIN", "Access", "User", "is_loopback", "refuse_cross_site"]
 
 logger = logging.getLogger("reliamq.ui")
 
@@ -32,13 +34,14 @@ class User:
     Attributes:
         name: Empty for an anonymous user.
         may_change: Whether the user is an operator, who may also replay, drop and pause.
+        has_session: Whether the user has logged in with the form, and so can log out.
     """
 
     name: str
     may_change: bool = False
+    has_session: bool = False
 
 
-@dataclass(frozen=True, slots=True)
 class Access:
     """Checks the credentials and permissions of requests.
 
@@ -46,22 +49,33 @@ class Access:
         open_on_loopback: Whether local users may read without logging in.
     """
 
-    settings: UiSettings
-    open_on_loopback: bool
+    def __init__(self, settings: UiSettings, open_on_loopback: bool) -> None:
+        self.settings = settings
+        self.open_on_loopback = open_on_loopback
+        self._operator_cookie = SessionCookie(settings.password)
+        self._reader_cookie = SessionCookie(settings.reader_password)
+
+    @property
+    def has_password(self) -> bool:
+        """Whether users can log in with a password."""
+        return bool(self.settings.password or self.settings.reader_password)
 
     def authenticate(self, request: Request) -> User:
         """Return the user who sent a request. Raise HTTPException if that user has no read access."""
-        user = self._user_from_proxy(request) or self._user_from_credentials(request)
+        user = (
+            self._user_from_proxy(request) or self._user_from_credentials(request) or self._user_from_session(request)
+        )
         if user is None and self.open_on_loopback and _is_local(request):
             return User("")
         if user is None:
             raise self.login_required()
-        return User(user.name[:MAX_NAME_LENGTH], user.may_change and not self.settings.read_only)
+        return replace(
+            user, name=user.name[:MAX_NAME_LENGTH], may_change=user.may_change and not self.settings.read_only
+        )
 
     def authorize_change(self, request: Request, user: User) -> None:
         """Raise HTTPException unless this request may make changes."""
-        if _is_cross_site(request):
-            raise HTTPException(403, "The request came from another site, so nothing was done.")
+        refuse_cross_site(request)
         if self.settings.read_only:
             raise HTTPException(403, "The dashboard is read-only, so nothing was done.")
         if not user.name:
@@ -74,10 +88,35 @@ class Access:
         if not self.settings.has_login:
             return HTTPException(403, f"This requires a login, but none is configured; {NO_LOGIN}.")
 
-        has_password = bool(self.settings.password or self.settings.reader_password)
-        challenge = 'Basic realm="reliamq", charset="UTF-8"' if has_password else "Bearer"
-        detail = "Log in with your name and the dashboard's password." if has_password else "This requires a login."
-        return HTTPException(401, detail, {"www-authenticate": challenge})
+        if not self.has_password:
+            return HTTPException(401, "This requires a login.", {"www-authenticate": "Bearer"})
+
+        challenge = {"www-authenticate": 'Basic realm="reliamq", charset="UTF-8"'}
+        return HTTPException(401, "Log in with your name and the dashboard's password.", challenge)
+
+    def log_in(self, request: Request, response: Response, name: str, password: str) -> bool:
+        """Add a session cookie to `response` and return True, or return False if the credentials are wrong."""
+        is_operator = _matches(password, self.settings.password)
+        if not name or not (is_operator or _matches(password, self.settings.reader_password)):
+            _log_refusal(request)
+            return False
+
+        self.log_out(request, response)  # the browser may have a session with the other role
+        cookie = self._operator_cookie if is_operator else self._reader_cookie
+        cookie.set(request, response, name[:MAX_NAME_LENGTH])
+        return True
+
+    def log_out(self, request: Request, response: Response) -> None:
+        """Make `response` remove the browser's session cookies."""
+        self._operator_cookie.delete(request, response)
+        self._reader_cookie.delete(request, response)
+
+    def _user_from_session(self, request: Request) -> User | None:
+        if name := self._operator_cookie.read(request):
+            return User(name, may_change=True, has_session=True)
+        if name := self._reader_cookie.read(request):
+            return User(name, has_session=True)
+        return None
 
     def _user_from_proxy(self, request: Request) -> User | None:
         settings = self.settings
@@ -106,8 +145,18 @@ class Access:
         if name and (_matches(secret, operator_secret) or _matches(secret, reader_secret)):
             return User(name, _matches(secret, operator_secret))
 
-        logger.warning("a login from %s was refused", as_json(_client_address(request)))
+        _log_refusal(request)
         raise self.login_required()
+
+
+def refuse_cross_site(request: Request) -> None:
+    """Raise HTTPException if another site has made the browser send this request."""
+    if _is_cross_site(request):
+        raise HTTPException(403, "The request came from another site, so nothing was done.")
+
+
+def _log_refusal(request: Request) -> None:
+    logger.warning("a login from %s was refused", as_json(_client_address(request)))
 
 
 def _decode_basic_credentials(encoded: str) -> tuple[str, str]:

@@ -1,4 +1,4 @@
-"""Looks up one message in the dead-letter queue and the outbox."""
+"""Looks up one message in the history, the dead-letter queue and the outbox."""
 
 from __future__ import annotations
 
@@ -14,15 +14,18 @@ from pydantic import Field
 from starlette.exceptions import HTTPException
 
 from reliamq.app import Reliamq, databases_of
+from reliamq.history.results import MessageHistory
 from reliamq.operations.failures import DeadLetterQueue
 from reliamq.outbox.finding import FoundRow, find_rows
 from reliamq.spi import DeadLetterRecord, Message
 from reliamq.telemetry.traceparent import trace_id_of
+from reliamq.topics.tenant import id_of_tenant
 from reliamq.ui.access import User
 from reliamq.ui.background import describe_cause, with_timeout
-from reliamq.ui.failed_messages import tenant_names
 from reliamq.ui.filters import failure_ref, non_sensitive_topics
 from reliamq.ui.params import Params
+from reliamq.ui.search import all_messages
+from reliamq.ui.tenants import select_tenants
 from reliamq.ui.text import as_json, key_text
 
 __all__ = ["MessageParams", "Whereabouts", "locate_message"]
@@ -32,6 +35,7 @@ logger = logging.getLogger("reliamq.ui")
 
 class MessageParams(Params):
     id: str = Field(min_length=1, max_length=1000)
+    tenant: str = Field(default="", max_length=100, description="The tenant, whose name `id` may then omit.")
     reveal: bool = Field(default=False, description="Show the body even if its topic is sensitive. This is logged.")
 
 
@@ -97,17 +101,23 @@ class Whereabouts:
     Attributes:
         sightings: Its occurrences. There are none while the message is on the broker, or once it is processed.
         troubles: An error message for each source that could not be read.
+        history: What happened to the message. Several topics or tenants may have a message with this id.
+        notes: What the history lacks, and how to fix that.
     """
 
     id: str
     sightings: list[Sighting]
     troubles: list[str]
+    history: list[MessageHistory]
+    notes: list[str]
 
 
 async def locate_message(app: Reliamq, params: MessageParams, user: User) -> Whereabouts:
-    """Look up a message. Raise HTTPException if a reader asks to reveal a hidden body."""
+    """Look up a message. Raise HTTPException if a reader asks to reveal a hidden body, or the tenant is unknown."""
     if params.reveal and not user.may_change:
         raise HTTPException(403, "Only an operator may see the bodies of a sensitive topic.")
+    if params.tenant:
+        await select_tenants(app, params.tenant)
     if params.reveal:
         logger.warning("%s has viewed the body of message %s", as_json(user.name), as_json(params.id))
 
@@ -121,11 +131,13 @@ class _Lookup:
         self._app = app
         self._params = params
         self._visible_topics = non_sensitive_topics(app)
-        self._result = Whereabouts(params.id, sightings=[], troubles=[])
+        self._broker_id = _broker_id(params.id, params.tenant)
+        self._result = Whereabouts(params.id, sightings=[], troubles=[], history=[], notes=[])
 
     async def run(self) -> Whereabouts:
         await self._try("The dead-letter queue", self._search_dead_letters)
         await self._try("The outbox", self._search_outboxes)
+        await self._try("The history", self._search_history)
         return self._result
 
     async def _try(self, source: str, search: Callable[[], Awaitable[list[Sighting]]]) -> None:
@@ -135,11 +147,11 @@ class _Lookup:
             self._result.troubles.append(f"{source} cannot be read: {describe_cause(error)}")
 
     async def _search_dead_letters(self) -> list[Sighting]:
-        matches = await DeadLetterQueue(self._app).find([self._params.id])
+        matches = await DeadLetterQueue(self._app).find([self._broker_id])
         return [self._from_dead_letter(record) for record in matches.records]
 
     async def _search_outboxes(self) -> list[Sighting]:
-        for tenant in await tenant_names(self._app):
+        for tenant in await select_tenants(self._app, self._params.tenant):
             source = "The outbox" if tenant is None else f"The outbox of tenant '{tenant}'"
             await self._try(source, partial(self._search_outbox, tenant))
         return []  # each outbox has added its own results
@@ -149,6 +161,16 @@ class _Lookup:
             engine = await databases.engine(tenant)
             rows = await find_rows(engine, self._app.settings.tables, self._params.id)
         return [self._from_row(row, tenant) for row in rows]
+
+    async def _search_history(self) -> list[Sighting]:
+        history = await self._app.history(self._params.id, tenant=self._params.tenant or None)
+        self._result.notes.extend(history.notes)
+        self._result.history.extend(
+            message
+            for message in all_messages(history.messages)
+            if _broker_id(message.id, message.tenant) == _broker_id(self._params.id, message.tenant)
+        )
+        return []  # the history has no bodies
 
     def _from_dead_letter(self, record: DeadLetterRecord) -> Sighting:
         return Sighting(
@@ -180,3 +202,7 @@ class _Lookup:
 
     def _content(self, message: Message) -> Content:
         return Content.of(message, hide_body=not self._params.reveal and message.topic not in self._visible_topics)
+
+
+def _broker_id(message_id: str, tenant: str | None) -> str:
+    return id_of_tenant(tenant, message_id) if tenant else message_id

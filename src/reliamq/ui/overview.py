@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 from dataclasses import dataclass
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any
 
@@ -15,6 +15,7 @@ import anyio
 
 from reliamq.app import Reliamq, databases_of
 from reliamq.brokers import brokers_of
+from reliamq.history.results import ReconciliationStatus
 from reliamq.monitoring import open_group_reader, open_outbox_reader, outbox_delay_factor, poll_source, total_status
 from reliamq.operations.audit import audit_all
 from reliamq.runtime.polling import poll
@@ -22,17 +23,21 @@ from reliamq.spi import Finding, GroupStatus, OutboxStatus, Severity
 from reliamq.telemetry import otel
 from reliamq.ui.background import BackgroundTasks, describe_cause, with_grace_period
 
-__all__ = ["Overview", "OverviewPoller"]
+__all__ = ["GroupRow", "GroupSample", "Overview", "OverviewPoller"]
 
 SAMPLE_SECONDS = 10.0
 MAX_SAMPLES = 360
 AUDIT_SECONDS = 300.0
 FIRST_RESULT_WAIT_SECONDS = 1.5
 """How long a request waits for sources that have not responded yet."""
+RECONCILIATION_GRACE = timedelta(minutes=5)
+"""The reconciliation status is out of date after this time plus three times `reconcile.every`."""
 
 # The labels of the sources that are not brokers
 OUTBOX = "The outbox"
 PAUSES = "The list of paused groups"
+RECONCILIATION = "The reconciliation status"
+DATABASE_SOURCES = (OUTBOX, PAUSES, RECONCILIATION)
 
 Connect = Callable[[], AbstractAsyncContextManager[Callable[[], Awaitable[Any]]]]
 """Connects to a source, and provides a function that reads its current state."""
@@ -75,6 +80,25 @@ class Sample:
 
 
 @dataclass(frozen=True, slots=True)
+class GroupSample:
+    """The lag of one consumer group at one time. Null means unknown.
+
+    Attributes:
+        oldest_seconds: The age of its oldest pending message, or 0 if there is none.
+    """
+
+    at: datetime
+    lag: int | None
+    oldest_seconds: float | None
+
+    @classmethod
+    def of(cls, status: GroupStatus | None, at: datetime) -> GroupSample:
+        if status is None:
+            return cls(at, None, None)
+        return cls(at, status.unfinished, status.oldest_seconds if status.unfinished else 0)
+
+
+@dataclass(frozen=True, slots=True)
 class Overview:
     """The current state of the consumer groups and the outbox.
 
@@ -83,6 +107,8 @@ class Overview:
         troubles: An error message for each source that is unavailable.
         findings: Null until the audit has finished.
         history: The samples of this process, taken every ten seconds for up to an hour.
+        reconciliation: The latest result of continuous reconciliation. Null if there is none.
+        is_reconciliation_stale: Whether a newer result is overdue.
     """
 
     groups: list[GroupRow]
@@ -92,6 +118,8 @@ class Overview:
     now: Sample
     history: list[Sample]
     can_pause: bool
+    reconciliation: ReconciliationStatus | None
+    is_reconciliation_stale: bool
 
 
 class OverviewPoller:
@@ -105,6 +133,7 @@ class OverviewPoller:
         self._results: dict[str, Any] = {}
         self._findings: Sequence[Finding] | Exception | None = None
         self._history = deque[Sample](maxlen=MAX_SAMPLES)
+        self._group_history = defaultdict[tuple[str, str], deque[GroupSample]](partial(deque, maxlen=MAX_SAMPLES))
         self._ready = asyncio.Event()
 
         self._polling = background.start(self._poll_sources())
@@ -123,6 +152,11 @@ class OverviewPoller:
         if databases.has_outbox:
             connect = partial(_open_gracefully, lambda: open_outbox_reader(databases_of(app)))
             sources[OUTBOX] = (connect, outbox_delay_factor(databases))
+
+        # The process that reconciles may be the only one with reconcile.every
+        if databases.has_outbox and (app.settings.outbox.keep or app.settings.reconcile.every):
+            connect = partial(_open_gracefully, lambda: nullcontext(app.reconciliation_status))
+            sources[RECONCILIATION] = (connect, outbox_delay_factor(databases))
 
         sources[PAUSES] = (partial(_open_gracefully, lambda: nullcontext(app.paused)), 0)
         return sources
@@ -153,7 +187,12 @@ class OverviewPoller:
 
     async def _take_sample(self) -> None:
         await self._ready.wait()
-        self._history.append(Sample.of(self._group_rows(), self._outbox_status()))
+
+        rows = self._group_rows()
+        sample = Sample.of(rows, self._outbox_status())
+        self._history.append(sample)
+        for row in rows:
+            self._group_history[row.topic, row.group].append(GroupSample.of(row.status, sample.at))
 
     async def _audit(self) -> None:
         async with asyncio.timeout(AUDIT_SECONDS):
@@ -170,6 +209,8 @@ class OverviewPoller:
 
         rows = self._group_rows()
         outbox = self._outbox_status()
+        reconciliation = self._reconciliation_status()
+        max_age = 3 * self._app.settings.reconcile.every + RECONCILIATION_GRACE
         return Overview(
             groups=rows,
             outbox=outbox,
@@ -178,7 +219,14 @@ class OverviewPoller:
             now=Sample.of(rows, outbox),
             history=list(self._history),
             can_pause=self._app.settings.database is not None,
+            reconciliation=reconciliation,
+            is_reconciliation_stale=reconciliation is not None
+            and reconciliation.checked_at < datetime.now(UTC) - max_age,
         )
+
+    def group_history(self, topic: str, group: str) -> list[GroupSample]:
+        """Return the samples of one group, oldest first."""
+        return list(self._group_history[topic, group])
 
     def unavailable_brokers(self) -> list[str]:
         """With several brokers, return the labels of those whose last poll failed. A single one fails the scan."""
@@ -187,11 +235,11 @@ class OverviewPoller:
         return [label for label, result in self._broker_results().items() if isinstance(result, Exception)]
 
     def _broker_results(self) -> Mapping[str, Any]:
-        return {label: result for label, result in self._results.items() if label not in (OUTBOX, PAUSES)}
+        return {label: result for label, result in self._results.items() if label not in DATABASE_SOURCES}
 
     def _group_rows(self) -> list[GroupRow]:
         responses = [result for result in self._broker_results().values() if isinstance(result, Sequence)]
-        all_responded = len(responses) == len(self._sources.keys() - {OUTBOX, PAUSES})
+        all_responded = len(responses) == len(self._sources.keys() - set(DATABASE_SOURCES))
         statuses = {(status.topic, status.group): status for response in responses for status in response}
         pauses = self._results.get(PAUSES)
         own_groups = {handler.group for handler in self._app.handlers}
@@ -218,6 +266,10 @@ class OverviewPoller:
         if isinstance(result, Mapping) and all(isinstance(status, OutboxStatus) for status in result.values()):
             return total_status(result)
         return None
+
+    def _reconciliation_status(self) -> ReconciliationStatus | None:
+        result = self._results.get(RECONCILIATION)
+        return result if isinstance(result, ReconciliationStatus) else None
 
     def _error_messages(self) -> list[str]:
         results = {**self._results, "The audit": self._findings}

@@ -19,11 +19,12 @@ from reliamq.app import Reliamq
 from reliamq.settings import UiSettings
 from reliamq.spi import ReliamqError
 from reliamq.spi.arguments import need
-from reliamq.ui.access import Access, User
+from reliamq.ui.access import Access, User, refuse_cross_site
 from reliamq.ui.background import BackgroundTasks, describe_cause
 from reliamq.ui.jobs import Job
+from reliamq.ui.login import Credentials, Login, login_url, referring_page, return_url
 from reliamq.ui.openapi import openapi_document
-from reliamq.ui.params import Params, parse_params, wants_json
+from reliamq.ui.params import Params, is_from_browser, parse_params, wants_json
 from reliamq.ui.rendering import Problem, render_html
 from reliamq.ui.routes import ROUTES, Endpoints, Route, Switched
 from reliamq.ui.text import as_json
@@ -42,6 +43,7 @@ HEADERS = {
     "cache-control": "no-store",
 }
 STATIC_FILES = {"page.css": "text/css", "page.js": "text/javascript", "icon.svg": "image/svg+xml"}
+ANONYMOUS = User("")
 RequestHandler = Callable[[Request, User], Awaitable[Response]]
 
 
@@ -49,7 +51,7 @@ class Page:
     """The dashboard of an application, as an ASGI application that can be mounted under any path.
 
     It starts polling the broker and the database when the server starts, or at the first request if it is mounted.
-    Jobs and history are kept in the memory of this process.
+    Jobs and chart samples are kept in the memory of this process.
 
     Args:
         app: The application to show.
@@ -69,7 +71,12 @@ class Page:
         self._endpoints: Endpoints | None = None
 
         routes = [self._protect(route.path, partial(self._dispatch, route), route.method) for route in ROUTES]
-        routes += [self._protect("/login", self._login), self._protect("/openapi.json", _serve_openapi)]
+        routes += [
+            self._protect("/openapi.json", _serve_openapi),
+            self._open("/login", self._show_login, "GET"),
+            self._open("/login", self._log_in, "POST"),
+            self._open("/logout", self._log_out, "POST"),
+        ]
         routes += [routing.Route(f"/{name}", partial(_serve_static, name)) for name in STATIC_FILES]
         self._starlette = Starlette(routes=routes, lifespan=self._lifespan)
 
@@ -103,32 +110,87 @@ class Page:
         """Return a route that checks access before it calls `handler`, and renders errors as HTML or JSON."""
 
         async def protected(request: Request) -> Response:
-            user = User("")
+            user = ANONYMOUS
             try:
                 user = self._access.authenticate(request)
                 if method == "POST":
                     self._access.authorize_change(request, user)
                 return await handler(request, user)
             except HTTPException as error:
-                return self._respond(request, user, Problem(error.status_code, error.detail), headers=error.headers)
+                if error.status_code == 401 and self._can_use_form(request):
+                    return self._ask_for_login(path, request)
+                return self._refuse(request, user, error)
             except (ReliamqError, SQLAlchemyError, OSError) as error:
                 caveat = " The change may have been applied; check before you retry." if method == "POST" else ""
                 return self._respond(request, user, Problem(503, f"{describe_cause(error)}.{caveat}"))
 
         return routing.Route(path, protected, methods=[method])
 
+    def _open(self, path: str, handler: Callable[[Request], Awaitable[Response]], method: str) -> routing.Route:
+        """Return a route that needs no login."""
+
+        async def handle(request: Request) -> Response:
+            try:
+                if method == "POST":
+                    refuse_cross_site(request)
+                return await handler(request)
+            except HTTPException as error:
+                return self._refuse(request, ANONYMOUS, error)
+
+        return routing.Route(path, handle, methods=[method])
+
     async def _dispatch(self, route: Route, request: Request, user: User) -> Response:
         params = await parse_params(request, route.params)
         result = await route.endpoint(self._ensure_started(), params, user)
 
         if route.method == "POST" and not wants_json(request) and isinstance(result, Job | Switched):
-            return RedirectResponse(f"job?id={result.id}" if isinstance(result, Job) else "./", 303, HEADERS)
+            target = f"job?id={result.id}" if isinstance(result, Job) else return_url(referring_page(request))
+            return RedirectResponse(target, 303, HEADERS)
         return self._respond(request, user, result, params)
 
-    async def _login(self, request: Request, user: User) -> Response:
-        if not user.name:
+    def _can_use_form(self, request: Request) -> bool:
+        """Return whether to offer the login form. All other clients get a challenge for HTTP authentication."""
+        return self._access.has_password and is_from_browser(request) and "authorization" not in request.headers
+
+    def _ask_for_login(self, path: str, request: Request) -> Response:
+        if request.method == "POST":
+            return self._render_login(Login(error="You are not logged in, so nothing was done."))
+        return RedirectResponse(login_url(path, request), 303, HEADERS)
+
+    async def _show_login(self, request: Request) -> Response:
+        target = request.query_params.get("next") or referring_page(request)
+        try:
+            if not self._access.authenticate(request).name:
+                raise self._access.login_required()
+        except HTTPException:
+            if self._can_use_form(request):
+                return self._render_login(Login(target))
+            raise
+        return RedirectResponse(return_url(target), 303, HEADERS)
+
+    async def _log_in(self, request: Request) -> Response:
+        if not self._access.has_password:
             raise self._access.login_required()
-        return RedirectResponse("./", 303, HEADERS)
+
+        credentials = await parse_params(request, Credentials)
+        name = credentials.name.strip()
+        response = RedirectResponse(return_url(credentials.next), 303, HEADERS)
+        if self._access.log_in(request, response, name, credentials.password):
+            return response
+        return self._render_login(Login(credentials.next, name, "Wrong password." if name else "Enter your name."))
+
+    async def _log_out(self, request: Request) -> Response:
+        response = RedirectResponse("./", 303, HEADERS)
+        self._access.log_out(request, response)
+        return response
+
+    def _render_login(self, form: Login) -> Response:
+        # Not 401, which needs a challenge, for which the browser would open its own dialog
+        html = render_html(form, user=ANONYMOUS, settings=self._access.settings)
+        return HTMLResponse(html, 403 if form.error else 200, HEADERS)
+
+    def _refuse(self, request: Request, user: User, error: HTTPException) -> Response:
+        return self._respond(request, user, Problem(error.status_code, error.detail), headers=error.headers)
 
     def _respond(
         self,

@@ -10,7 +10,7 @@ from pydantic import BaseModel, ConfigDict, ValidationError
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
 
-__all__ = ["Params", "parse_params", "wants_json"]
+__all__ = ["MAX_BODY_BYTES", "Params", "is_from_browser", "parse_params", "wants_json"]
 
 MAX_BODY_BYTES = 100_000
 MAX_ERRORS_SHOWN = 5
@@ -29,6 +29,11 @@ P = TypeVar("P", bound=Params)
 def wants_json(request: Request) -> bool:
     accepted = request.headers.get("accept", "")
     return request.query_params.get("format") == "json" or ("json" in accepted and "text/html" not in accepted)
+
+
+def is_from_browser(request: Request) -> bool:
+    """Return whether a request explicitly asks for HTML, which API clients and curl do not."""
+    return "text/html" in request.headers.get("accept", "") and not wants_json(request)
 
 
 async def parse_params(request: Request, model: type[P]) -> P:

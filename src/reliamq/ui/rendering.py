@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from functools import cache
 from urllib.parse import urlencode
 
@@ -13,12 +11,12 @@ from markupsafe import Markup, escape
 
 from reliamq.runtime.text import visible
 from reliamq.ui.bodies import hex_dump, json_tree
+from reliamq.ui.charts import build_chart
+from reliamq.ui.formats import exact_time, format_duration, format_latency, format_number, format_rate, time_ago
+from reliamq.ui.text import key_text
+from reliamq.ui.timeline import TONES, timeline_of
 
 __all__ = ["Problem", "render_html"]
-
-TIME_UNITS = ((86_400, "d"), (3600, "h"), (60, "min"))
-CHART_WIDTH = 300
-CHART_HEIGHT = 48
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,6 +36,7 @@ def render_html(view: object, **context: object) -> str:
 def _environment() -> Environment:
     environment = Environment(
         loader=PackageLoader("reliamq.ui"),
+        extensions=["jinja2.ext.do"],
         autoescape=True,
         finalize=_finalize,
         undefined=StrictUndefined,
@@ -45,13 +44,17 @@ def _environment() -> Environment:
         lstrip_blocks=True,
         auto_reload=False,
     )
-    environment.globals["link"] = _link
+    environment.globals |= {"link": _link, "build_chart": build_chart, "tones": TONES}
     environment.filters |= {
         "lines": _multiline,
-        "number": _format_number,
-        "duration": _format_duration,
-        "ago": _relative_time,
-        "sparkline": _sparkline,
+        "number": format_number,
+        "rate": format_rate,
+        "duration": format_duration,
+        "latency": format_latency,
+        "ago": time_ago,
+        "exact": exact_time,
+        "key": key_text,
+        "timeline": timeline_of,
         "tree": json_tree,
         "hex": hex_dump,
     }
@@ -72,42 +75,3 @@ def _link(path: str, *base_params: dict[str, object], **overrides: object) -> st
     merged = {name: value for params in (*base_params, overrides) for name, value in params.items()}
     query = urlencode({name: value for name, value in merged.items() if value}, doseq=True, errors="backslashreplace")
     return f"{path}?{query}" if query else path
-
-
-def _format_number(number: int | None) -> str:
-    return "?" if number is None else f"{number:,}"
-
-
-def _format_duration(seconds: float) -> str:
-    """Use the largest unit that fits at least twice."""
-    for length, unit in TIME_UNITS:
-        if seconds >= 2 * length:
-            return f"{seconds // length:.0f} {unit}"
-    return f"{int(seconds)} s"
-
-
-def _relative_time(timestamp: datetime) -> Markup:
-    seconds = (datetime.now(UTC) - timestamp).total_seconds()
-    relative = f"in {_format_duration(-seconds)}" if seconds < -1 else f"{_format_duration(max(0, seconds))} ago"
-    exact = f"{timestamp.astimezone(UTC):%Y-%m-%d %H:%M:%S} UTC"
-    return Markup('<time datetime="{}" title="{}">{}</time>').format(timestamp.isoformat(), exact, relative)
-
-
-def _sparkline(values: Sequence[int | None]) -> str:
-    """Return the SVG path of a line chart. An unknown value leaves a gap."""
-    if len(values) == 1:
-        values = [*values, *values]
-    maximum = max([1, *(value for value in values if value is not None)])
-
-    segments = []
-    command = "M"
-    for index, value in enumerate(values):
-        if value is None:
-            command = "M"
-            continue
-
-        x = CHART_WIDTH * index / (len(values) - 1)
-        y = CHART_HEIGHT - 2 - (CHART_HEIGHT - 4) * value / maximum
-        segments.append(f"{command}{x:.1f} {y:.1f}")
-        command = "L"
-    return "".join(segments)

@@ -9,9 +9,12 @@ from typing import Any, Literal
 from starlette.exceptions import HTTPException
 
 from reliamq.app import Reliamq
+from reliamq.history.results import History
 from reliamq.spi import ConfigurationError
 from reliamq.ui.access import User
+from reliamq.ui.activity import ActivityCache
 from reliamq.ui.background import BackgroundTasks
+from reliamq.ui.delayed import DelayedList, DelayedParams, list_delayed
 from reliamq.ui.failures import FailureGroups, FailureList, PagedFilter, group_failures, list_failures
 from reliamq.ui.filters import Filter
 from reliamq.ui.jobs import Count, Job, JobRunner, Order, count_matches
@@ -19,6 +22,9 @@ from reliamq.ui.message import MessageParams, Whereabouts, locate_message
 from reliamq.ui.overview import Overview, OverviewPoller
 from reliamq.ui.params import Params
 from reliamq.ui.scans import ScanCache
+from reliamq.ui.schedules import ScheduleList, ScheduleParams, list_schedules
+from reliamq.ui.search import SearchParams, search_history
+from reliamq.ui.topics import GroupDetail, GroupParams, TopicDetail, TopicList, TopicParams, TopicViews
 
 __all__ = ["ROUTES", "Endpoints", "JobList", "Route", "Switched"]
 
@@ -52,6 +58,7 @@ class Endpoints:
     def __init__(self, app: Reliamq, background: BackgroundTasks) -> None:
         self._app = app
         self._poller = OverviewPoller(app, background)
+        self._topics = TopicViews(app, self._poller, ActivityCache(app, background))
         self._scans = ScanCache(app, background)
         self._jobs = JobRunner(app, background, self._invalidate)
 
@@ -60,8 +67,28 @@ class Endpoints:
         self._poller.refresh()
 
     async def overview(self, params: Params, user: User) -> Overview:
-        """Show the lag of each consumer group, the outbox backlog and the audit findings."""
+        """Show the lag of each consumer group, the outbox backlog, the reconciliation status and the audit."""
         return await self._poller.overview()
+
+    async def topics(self, params: Params, user: User) -> TopicList:
+        """List the topics."""
+        return await self._topics.topics()
+
+    async def topic(self, params: TopicParams, user: User) -> TopicDetail:
+        """Show the throughput of a topic, and the throughput, latency and lag of its consumer groups."""
+        return await self._topics.topic(params)
+
+    async def group(self, params: GroupParams, user: User) -> GroupDetail:
+        """Show the throughput, latency, lag, consumers and handlers of a consumer group on one topic."""
+        return await self._topics.group(params)
+
+    async def delayed(self, params: DelayedParams, user: User) -> DelayedList:
+        """List the delayed messages."""
+        return await list_delayed(self._app, params)
+
+    async def schedules(self, params: ScheduleParams, user: User) -> ScheduleList:
+        """List the cron schedules."""
+        return await list_schedules(self._app, params)
 
     async def failures(self, params: Filter, user: User) -> FailureGroups:
         """Show the failed messages, grouped by error and handler."""
@@ -71,8 +98,12 @@ class Endpoints:
         """List the failed messages that match a filter."""
         return list_failures(await self._scans.get_partial(params), params, self._poller.unavailable_brokers())
 
+    async def search(self, params: SearchParams, user: User) -> History:
+        """Find messages by id, key or correlation id, with the chains of messages that they caused."""
+        return await search_history(self._app, params)
+
     async def message(self, params: MessageParams, user: User) -> Whereabouts:
-        """Look up a message in the dead-letter queue and the outbox."""
+        """Show the history of a message, and its dead letters and unsent outbox rows."""
         return await locate_message(self._app, params, user)
 
     async def order(self, order: Order, user: User) -> Count | Job:
@@ -137,8 +168,14 @@ class Route:
 # All paths are on one level, so that relative links work under any mount path, and behind a proxy that rewrites it
 ROUTES = (
     Route("GET", "/", Endpoints.overview, Params, Overview),
+    Route("GET", "/topics", Endpoints.topics, Params, TopicList),
+    Route("GET", "/topic", Endpoints.topic, TopicParams, TopicDetail),
+    Route("GET", "/group", Endpoints.group, GroupParams, GroupDetail),
+    Route("GET", "/delayed", Endpoints.delayed, DelayedParams, DelayedList),
+    Route("GET", "/schedules", Endpoints.schedules, ScheduleParams, ScheduleList),
     Route("GET", "/failures", Endpoints.failures, Filter, FailureGroups),
     Route("GET", "/messages", Endpoints.messages, PagedFilter, FailureList),
+    Route("GET", "/search", Endpoints.search, SearchParams, History),
     Route("GET", "/message", Endpoints.message, MessageParams, Whereabouts),
     Route("GET", "/jobs", Endpoints.jobs, Params, JobList),
     Route("POST", "/jobs", Endpoints.order, Order, Count | Job),

@@ -21,6 +21,8 @@ def as_json(value: object) -> str:
 def _to_serializable(value: Any) -> object:
     if isinstance(value, datetime):
         return value.isoformat()
+    if isinstance(value, bytes):
+        return key_text(value)
     if isinstance(value, frozenset):
         return sorted(value)
     if is_dataclass(value) and not isinstance(value, type):

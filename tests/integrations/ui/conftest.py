@@ -19,6 +19,7 @@ from reliamq import Reliamq, Settings
 from reliamq.settings import UiSettings
 from reliamq.spi import Confirmation, DeadLetterRecord
 from reliamq.ui import Page
+from tests.support import databases
 from tests.support.servers.installing import program
 
 PASSWORD, READER = "an operator's password", "a reader's password"
@@ -69,6 +70,20 @@ async def shop(tmp_path: Path) -> Shop:
     await shop.app.create_tables()
     await shop.app.declare()
     return shop
+
+
+@pytest.fixture(params=databases.DRIVERS)
+def database_url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
+    return databases.database_url(request, request.param, tmp_path)
+
+
+@asynccontextmanager
+async def relaying(app: Reliamq) -> AsyncIterator[None]:
+    stop = anyio.Event()
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(app.run_relay, stop)
+        yield
+        stop.set()
 
 
 def client_of(asgi: object, *, address: str = "127.0.0.1", **options: object) -> httpx.AsyncClient:
@@ -122,11 +137,20 @@ async def browser() -> AsyncIterator[async_api.Browser]:
         await browser.close()
 
 
+async def log_in(tab: async_api.Page, url: str, login: tuple[str, str]) -> None:
+    """Fill in the login form of the dashboard at `url`, and wait for the overview."""
+    await tab.goto(f"{url}login")
+    await tab.get_by_label("Name").fill(login[0])
+    await tab.get_by_label("Password").fill(login[1])
+    await tab.keyboard.press("Enter")
+    await tab.wait_for_url(url)
+
+
 @asynccontextmanager
-async def tab_of(browser: async_api.Browser, login: tuple[str, str] | None, **options: object) -> AsyncIterator:
+async def tab_of(browser: async_api.Browser, **options: object) -> AsyncIterator:
     """A tab in which no script fails, nothing is refused by the policy, and nothing is asked of another host."""
-    credentials = login and {"username": login[0], "password": login[1]}
-    context, faults = await browser.new_context(http_credentials=credentials, **options), []
+    context = await browser.new_context(**options)
+    faults = []
     tab = await context.new_page()
     tab.on("pageerror", faults.append)
     tab.on("dialog", faults.append)

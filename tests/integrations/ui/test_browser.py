@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import re
+import shutil
 import uuid
 from dataclasses import replace
+from datetime import timedelta
 from pathlib import Path
 
 import anyio
 import pytest
 from playwright.async_api import Browser, Page, expect
 
-from tests.integrations.ui.conftest import Order, Shop, tab_of
+from reliamq import outbox
+from tests import ROOT
+from tests.integrations.ui.conftest import Order, Shop, log_in, tab_of
 from tests.integrations.ui.served import served, write_shop
 from tests.support.broker_app import eventually
 from tests.support.brokers import ON
-from tests.support.docs import running
+from tests.support.docs import python, running
 
 pytestmark = [pytest.mark.anyio, pytest.mark.server]
 expect.set_options(timeout=60_000)
@@ -56,9 +60,8 @@ async def test_an_operator_finds_why_500_died_and_replays_them_and_another_drops
         await eventually(lambda: log.read_text().count("next: dead letter") == 504 and billed(tmp_path) == [504])
 
     with served(tmp_path) as page:
-        async with tab_of(browser, page.login) as tab:
-            await tab.goto(page.url)
-            await tab.get_by_role("link", name="Log in").click()
+        async with tab_of(browser) as tab:
+            await log_in(tab, page.url, page.login)
             await tab.get_by_role("link", name="504").click()
             await expect(tab.get_by_role("row", name=re.compile("KeyError.*shop.bill.*500"))).to_be_visible()
             await tab.get_by_role("link", name="KeyError").click()
@@ -77,8 +80,8 @@ async def test_an_operator_finds_why_500_died_and_replays_them_and_another_drops
                 await tab.get_by_role("link", name="Overview").first.click()
                 await expect(tab.locator("[data-label='Dead letters']")).to_have_text("4")
 
-        async with tab_of(browser, ("bo", page.login[1])) as tab:
-            await tab.goto(f"{page.url}login")
+        async with tab_of(browser) as tab:
+            await log_in(tab, page.url, ("bo", page.login[1]))
             await tab.get_by_role("link", name="Dead letters").click()
             await tab.get_by_role("link", name="DeadLetter").click()
             await expect(tab.locator("#count")).to_have_text("4")
@@ -119,15 +122,15 @@ async def test_whatever_a_message_holds_shows_as_text_on_every_page_and_in_the_l
         assert await tab.locator("main img, main textarea, main script, [onload], [onerror]").count() == 0
 
     with served(tmp_path) as page:
-        async with tab_of(browser, ("<b>ada\u202e", page.login[1])) as tab:
-            await tab.goto(f"{page.url}login")
+        async with tab_of(browser) as tab:
+            await log_in(tab, page.url, ("<b>ada\u202e", page.login[1]))
             await expect(tab.locator(".user")).to_have_text("<b>ada\\u202e")
             await shows(NASTY_TOPIC, 1)
             await tab.locator("[data-label='Dead letters'] a").click()
             await shows(SHOWN, 1)
             await tab.locator("tbody a").click()
             await shows(SHOWN, 4)
-            await tab.get_by_role("searchbox").fill("<img src=x onerror=alert(1)>\"'")
+            await tab.get_by_role("searchbox", name="Filter").fill("<img src=x onerror=alert(1)>\"'")
             await tab.keyboard.press("Enter")
             await expect(tab.get_by_text("Containing")).to_be_visible()
             await tab.locator("tbody a").click()
@@ -141,6 +144,101 @@ async def test_whatever_a_message_holds_shows_as_text_on_every_page_and_in_the_l
     assert '"\\u003cb\\u003eada\\u202e" has started job' in page.log.read_text()
 
 
+async def test_ids_keys_errors_and_correlation_ids_show_as_text_in_the_history(
+    browser: Browser, shop: Shop, tmp_path: Path
+) -> None:
+    write_shop(tmp_path, "orders", str(shop.app.settings.broker))
+    markup = NASTY.partition("\n")[0]  # an id must be printable
+    order = Order(number=1, account=NASTY)
+    await shop.bury([shop.letter(1, NASTY, message=shop.orders.message(order, id=f"1{markup}", correlation_id=markup))])
+    async with shop.app, shop.app.transaction() as session:
+        outbox.add(session, shop.orders, order, id=f"2{markup}", correlation_id=markup, delay=timedelta(days=1))
+
+    async def shows(*texts: str) -> None:
+        for text in texts:
+            await expect(tab.locator("main")).to_contain_text(text)
+        assert not {"\u202e", "\u200f"} & set(await tab.content())
+        assert await tab.locator("main img, textarea, main script, [onload], [onerror]").count() == 0
+
+    with served(tmp_path) as page:
+        async with tab_of(browser) as tab:
+            await tab.goto(f"{page.url}delayed")
+            await shows(f"2{markup}", SHOWN)
+            await tab.locator("tbody a").click()
+            await shows("Timeline", f"Correlation id{markup}", SHOWN)
+            await tab.get_by_role("link", name=markup, exact=True).click()
+            await shows(f"History of {markup}", f"1{markup}", f"2{markup}", SHOWN)
+            await expect(tab.get_by_role("searchbox")).to_have_value(markup)
+            await expect(tab.locator(".states").first).to_contain_text("<img src=x")
+            await tab.locator(".about a").first.click()
+            await expect(tab.locator(".timeline")).to_contain_text("<img src=x")
+            await shows(f"1{markup}")
+
+
+@pytest.mark.timeout(300)
+async def test_one_search_for_an_orders_key_shows_its_chain_across_both_services(
+    browser: Browser, tmp_path: Path
+) -> None:
+    shutil.copytree(
+        ROOT / "examples" / "tracking", tmp_path, dirs_exist_ok=True, ignore=shutil.ignore_patterns("*.db*")
+    )
+    python(tmp_path, "place.py")
+
+    async def search_until(query: str, *texts: str) -> None:
+        deadline = anyio.current_time() + 120
+        while True:
+            await tab.get_by_role("searchbox").fill(query)
+            async with tab.expect_navigation():
+                await tab.keyboard.press("Enter")
+
+            shown = " ".join((await tab.locator("main").inner_text()).split())
+            if all(text in shown for text in texts):
+                return
+            assert anyio.current_time() < deadline, shown
+            await anyio.sleep(1)
+
+    with (
+        running(tmp_path, "run", "shop:app", "--relay"),
+        running(tmp_path, "run", "fulfillment:app", "--relay"),
+        served(tmp_path) as page,
+    ):
+        async with tab_of(browser) as tab:
+            await tab.goto(page.url)
+            await search_until("4711", "handled billing", "handled warehouse in fulfillment", "handled care", "delayed")
+            chain = ["OrderPlaced", "PaymentTaken", "ParcelShipped", "ReviewRequested"]
+            await expect(tab.locator(".about a")).to_have_text(chain)
+            await expect(tab.locator(".caused .caused .caused .about a")).to_have_text("ReviewRequested")
+
+            await search_until("4712", "dead warehouse in fulfillment", "teapot is sold out")
+            await tab.get_by_role("link", name="PaymentTaken").click()
+            await expect(tab.locator(".timeline strong")).to_contain_text(["Created", "Sent", "Dead"])
+
+
+@pytest.mark.slow
+async def test_a_session_starts_at_the_requested_page_and_ends_with_a_logout(
+    browser: Browser, shop: Shop, tmp_path: Path
+) -> None:
+    write_shop(tmp_path, "orders", str(shop.app.settings.broker))
+    with served(tmp_path) as page:
+        async with tab_of(browser) as tab:
+            await tab.goto(f"{page.url}group?topic=orders&group=billing")
+            await tab.get_by_role("link", name="Log in").click()
+            await tab.get_by_label("Name").fill("ada")
+            await tab.get_by_label("Password").fill("a/wrong/password")
+            await press(tab, "Log in")
+            await expect(tab.get_by_role("alert")).to_have_text("Wrong password.")
+            await tab.get_by_label("Password").fill(page.login[1])
+            await press(tab, "Log in")
+
+            await press(tab, "Pause group billing")
+            await expect(tab.get_by_role("heading", level=1)).to_contain_text("Group billing paused by ada")
+            assert await tab.evaluate("document.cookie") == ""
+
+            await press(tab, "Log out")
+            await expect(tab.get_by_role("link", name="Log in")).to_be_visible()
+            assert await tab.context.cookies() == []
+
+
 async def test_the_page_is_read_and_used_on_a_phone_without_a_script_and_with_the_keyboard(
     browser: Browser, shop: Shop, tmp_path: Path
 ) -> None:
@@ -149,7 +247,7 @@ async def test_the_page_is_read_and_used_on_a_phone_without_a_script_and_with_th
     phone = {"viewport": {"width": 360, "height": 700}, "color_scheme": "dark"}
 
     async def go_to(name: str) -> None:
-        for _ in range(20):
+        for _ in range(30):
             await tab.keyboard.press("Tab")
             if await tab.locator(":focus").count() and name in await tab.locator(":focus").inner_text():
                 async with tab.expect_navigation():
@@ -158,8 +256,8 @@ async def test_the_page_is_read_and_used_on_a_phone_without_a_script_and_with_th
         pytest.fail(f"the keyboard does not reach {name}")
 
     with served(tmp_path) as page:
-        async with tab_of(browser, page.login, java_script_enabled=False, **phone) as tab:
-            await tab.goto(f"{page.url}login")
+        async with tab_of(browser, java_script_enabled=False, **phone) as tab:
+            await log_in(tab, page.url, page.login)
             for name in ("Pause", "Resume", "Dead letters", "KeyError", "order-59", "Drop", "Drop 1"):
                 assert await tab.evaluate("document.documentElement.scrollWidth") <= 360
                 await go_to(name)
@@ -173,8 +271,8 @@ async def test_a_form_on_another_site_changes_nothing_although_the_browser_is_si
 ) -> None:
     write_shop(tmp_path, "orders", str(shop.app.settings.broker))
     with served(tmp_path) as page:
-        async with tab_of(browser, page.login) as tab:
-            await tab.goto(f"{page.url}login")
+        async with tab_of(browser) as tab:
+            await log_in(tab, page.url, page.login)
             form = f'<form method=post action="{page.url}pause?group=billing"><button>Win</button></form>'
             await tab.route("http://127.0.0.1:9999/", lambda route: route.fulfill(body=form, content_type="text/html"))
             await tab.goto("http://127.0.0.1:9999/")

@@ -74,7 +74,7 @@ async def test_a_broker_that_is_away_is_named_and_is_never_taken_for_an_empty_on
     assert (counting.status_code, "nothing was done" in counting.text) == (503, True)
     assert "There are none" not in failures.text
     assert "dead-letter queue cannot be read" in message.text
-    assert "neither in the dead-letter queue" not in message.text
+    assert "No message with this id" not in message.text
     assert not any("hunter2" in one.text for one in (overview, counting, failures, message))
 
 
@@ -280,6 +280,7 @@ async def test_every_answer_is_as_the_valid_openapi_document_describes_it(shop: 
     job = await ended(ada, await start(ada, action="drop", scope="all", q="order-2"))
     group, its_id = {"group": "billing"}, {"id": job["id"]}
     asked = {"message": {"id": "order-1"}, "job": its_id, "cancel": its_id, "pause": group, "resume": group}
+    asked |= {"topic": {"topic": "orders"}, "group": {"topic": "orders", **group}, "search": {"q": "order-1"}}
     asked["order"] = {"action": "drop", "scope": "all"}
 
     for route in ROUTES:

@@ -15,7 +15,7 @@ from playwright.async_api import Browser, expect
 
 from tests.core.dead_letters.conftest import own_broker as own_broker
 from tests.core.dead_letters.test_very_many import receive
-from tests.integrations.ui.conftest import Order, Shop, ended, read, start, tab_of
+from tests.integrations.ui.conftest import Order, Shop, ended, log_in, read, start, tab_of
 from tests.integrations.ui.served import Served, served, write_shop
 from tests.integrations.ui.test_browser import press
 
@@ -43,8 +43,8 @@ async def test_a_hundred_thousand_are_grouped_while_read_and_their_replay_surviv
     await shop.bury([shop.letter(n, f"Error{n % 4}: no", message=message) for n, message in enumerate(messages)])
 
     with served(tmp_path) as page:
-        async with tab_of(browser, page.login) as tab, client_for(page) as client:
-            await tab.goto(f"{page.url}login")
+        async with tab_of(browser) as tab, client_for(page) as client:
+            await log_in(tab, page.url, page.login)
             memory, began = psutil.Process(page.process.pid).memory_info().rss, time.monotonic()
             await tab.goto(f"{page.url}failures")
             first = int((await tab.locator("#count").inner_text()).replace(",", ""))

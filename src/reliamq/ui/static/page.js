@@ -22,7 +22,8 @@ async function fetchLive() {
     const url = new URL(location.href);
     url.username = ""; // fetch rejects a URL with credentials
     url.password = "";
-    const response = await fetch(url, {signal: AbortSignal.timeout(20000)});
+    const response = await fetch(url, {headers: {accept: "text/html"}, signal: AbortSignal.timeout(20000)});
+    if (response.redirected) location.reload(); // the session has ended, so show the login form
     return new DOMParser().parseFromString(await response.text(), "text/html").getElementById("live");
   } catch {
     return null; // the caller marks the page as stale
@@ -66,7 +67,7 @@ document.addEventListener("change", ({target}) => {
 
 document.addEventListener("keydown", (event) => {
   const search = document.querySelector("input[type=search]");
-  if (event.key !== "/" || !search || event.target === search) return;
+  if (event.key !== "/" || !search || event.target.matches("input:not([type=checkbox])")) return;
   event.preventDefault();
   search.focus();
 });

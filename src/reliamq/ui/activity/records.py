@@ -1,0 +1,179 @@
+"""Finds the tables that have a row for each sent or handled message, in this application and in other services."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import AsyncIterator, Hashable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from typing import Any
+
+import anyio
+from sqlalchemy import ColumnElement, Connection, Row, Subquery, Table, case, literal_column, select, true
+
+from reliamq.database import has_table
+from reliamq.history.sources import Source, Sources
+from reliamq.history.tables import WHOLE_GROUP, Event, Evidence, history_tables
+from reliamq.idempotency.tables import lease, placed, processed
+from reliamq.outbox.table import outbox_tables
+from reliamq.ui.background import describe_cause
+
+__all__ = ["GroupKey", "RecordTable", "Records", "find_records"]
+
+GroupKey = tuple[str, str]
+"""A topic and a group. For sent messages, the group is empty."""
+
+SOURCE_TIMEOUT_SECONDS = 10.0
+KINDS_OF_EVIDENCE = (Evidence.INBOX, Evidence.LEASE, Evidence.NONE)
+
+
+@dataclass(frozen=True, slots=True)
+class RecordTable:
+    """A table with a row for each sent or handled message.
+
+    Attributes:
+        time: An indexed column, which less `offset` is the time at which the message was sent or handled.
+        retention: How long rows are kept, in seconds.
+        groups: The groups whose handled messages it has, or None if it has sent messages.
+        is_counted: Excludes rows that mean something else, such as leases that are still held.
+    """
+
+    source: Source
+    table: Table
+    time: ColumnElement[float]
+    offset: float
+    retention: float
+    groups: frozenset[GroupKey] | None
+    is_counted: ColumnElement[bool]
+
+    @property
+    def identity(self) -> Hashable:
+        """Stays the same when the databases are opened again."""
+        return self.source.service, self.source.tenant, self.table.name, self.offset
+
+    def newest(self, since: float, until: float, limit: int, *columns: ColumnElement[Any]) -> Subquery:
+        """Select the newest rows of a time range, with the columns `topic`, `group_name`, `at` and `is_counted`."""
+        # The time is the only condition, so that the index bounds the cost, however rare a topic is
+        group = literal_column("''") if self.groups is None else self.table.c.group_name
+        selection = select(
+            self.table.c.topic,
+            group.label("group_name"),
+            (self.time - self.offset).label("at"),
+            case((self.is_counted, 1), else_=0).label("is_counted"),
+            *columns,
+        )
+        in_range = selection.where(self.time >= since + self.offset, self.time < until + self.offset)
+        return in_range.order_by(self.time.desc()).limit(limit).subquery()
+
+
+@dataclass(slots=True)
+class Records:
+    """The tables of all services and tenants.
+
+    Attributes:
+        unrecorded: The groups with a handler that leaves no row.
+        failed: The sources that cannot be read.
+        troubles: An error message for each of them.
+    """
+
+    tables: list[RecordTable] = field(default_factory=list)
+    unrecorded: set[GroupKey] = field(default_factory=set)
+    failed: set[Source] = field(default_factory=set)
+    troubles: list[str] = field(default_factory=list)
+
+    def sent(self) -> list[RecordTable]:
+        return [table for table in self.tables if table.groups is None]
+
+    def handled_by(self, group: GroupKey) -> list[RecordTable]:
+        return [table for table in self.tables if group in (table.groups or ())]
+
+    @asynccontextmanager
+    async def reading(self, source: Source) -> AsyncIterator[None]:
+        """Limit the time of the block. If it fails, report that and forget the source's tables, instead of raising."""
+        try:
+            with anyio.fail_after(SOURCE_TIMEOUT_SECONDS):
+                yield
+        except Exception as error:  # shown on the page
+            self.failed.add(source)
+            self.tables = [table for table in self.tables if table.source is not source]
+            self.troubles.append(
+                f"{_label(source)} cannot be read, so throughput and latency omit its rows: {describe_cause(error)}"
+            )
+
+
+async def find_records(sources: Sources, keep_seconds: float) -> Records:
+    """Return the existing tables. `keep_seconds` is the application's own `outbox.keep`."""
+    all_sources: dict[tuple[str | None, str | None], Source] = {}
+    for tenant in await sources.tenants():
+        for source in (await sources.own(tenant), *await sources.others(tenant)):
+            all_sources.setdefault((source.service, source.tenant), source)
+
+    by_location: dict[Hashable, Source] = {}
+    for source in all_sources.values():
+        by_location.setdefault(_location(source), source)
+
+    records = Records()
+    for source in by_location.values():
+        retention = keep_seconds if source.service is None else math.inf
+        async with records.reading(source), source.reading.connect() as connection:
+            await connection.run_sync(_add_tables, records, source, retention)
+    return records
+
+
+def _add_tables(connection: Connection, records: Records, source: Source, sent_retention: float) -> None:
+    sent = outbox_tables(source.tables).sent
+    if sent_retention and has_table(connection, sent):
+        records.tables.append(RecordTable(source, sent, sent.c.sent_at, 0, sent_retention, None, true()))
+
+    groups: dict[tuple[str, float], set[GroupKey]] = {}
+    for handler in _current_handlers(connection, source):
+        key = (handler.topic, handler.group_name)
+        kinds = list(KINDS_OF_EVIDENCE) if handler.evidence == Evidence.UPCAST else [handler.evidence]
+        for kind in kinds:
+            if seconds := handler.history_seconds if kind == Evidence.NONE else handler.evidence_seconds:
+                groups.setdefault((kind, seconds), set()).add(key)
+            elif handler.evidence == Evidence.NONE:
+                records.unrecorded.add(key)
+
+    for (kind, seconds), keys in groups.items():
+        table, is_counted = _table_of(kind, source)
+        records.tables.append(
+            RecordTable(source, table, table.c.expires_at, seconds, seconds, frozenset(keys), is_counted)
+        )
+
+
+def _current_handlers(connection: Connection, source: Source) -> list[Row[Any]]:
+    """Return the rows of `reliamq_history_group` that describe a handler which has not been removed."""
+    table = history_tables(source.tables).group
+    rows = connection.execute(select(table)).all() if has_table(connection, table) else []
+
+    running = [row for row in rows if row.message_type == WHOLE_GROUP and row.evidence != Evidence.ELSEWHERE]
+    last_seen = {(row.topic, row.group_name): row.last_seen_at for row in running}
+    return [
+        row
+        for row in rows
+        if row.message_type != WHOLE_GROUP and row.last_seen_at >= last_seen.get((row.topic, row.group_name), math.inf)
+    ]
+
+
+def _table_of(evidence: str, source: Source) -> tuple[Table, ColumnElement[bool]]:
+    """Return the table that has this kind of evidence, and the condition for its rows of handled messages."""
+    if evidence == Evidence.INBOX:
+        return placed(processed, source.tables), true()
+    if evidence == Evidence.LEASE:
+        leases = placed(lease, source.tables)
+        return leases, leases.c.done
+
+    events = history_tables(source.tables).event
+    return events, events.c.event == Event.HANDLED.value
+
+
+def _location(source: Source) -> Hashable:
+    """Equal for services that share their tables."""
+    return source.engine.url, source.tables, source.tenant
+
+
+def _label(source: Source) -> str:
+    service = "" if source.service is None else f" of service '{source.service}'"
+    tenant = "" if source.tenant is None else f" for tenant '{source.tenant}'"
+    return f"The database{service}{tenant}"

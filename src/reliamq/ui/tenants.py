@@ -1,0 +1,58 @@
+"""Runs a query in the outbox of each tenant."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from typing import TypeVar
+
+import anyio
+from sqlalchemy.ext.asyncio import AsyncConnection
+from starlette.exceptions import HTTPException
+
+from reliamq.app import Reliamq, databases_of
+from reliamq.database import READING
+from reliamq.ui.background import describe_cause, with_timeout
+from reliamq.ui.failed_messages import tenant_names
+
+__all__ = ["read_outboxes", "select_tenants"]
+
+T = TypeVar("T")
+
+MAX_CONCURRENT_QUERIES = 8
+
+
+async def select_tenants(app: Reliamq, name: str) -> Sequence[str | None]:
+    """Return the named tenant, or for an empty name those of all outboxes. Raise HTTPException for an unknown one."""
+    tenants = await with_timeout(tenant_names(app))
+    if name and name not in tenants:
+        raise HTTPException(404, f"The application has no tenant '{name}'.")
+    return [name] if name else tenants
+
+
+async def read_outboxes(
+    app: Reliamq, tenants: Collection[str | None], read: Callable[[AsyncConnection], Awaitable[T]]
+) -> tuple[dict[str | None, T], list[str]]:
+    """Return the result of `read` by tenant, and an error message for each outbox that could not be read."""
+    results: dict[str | None, T] = {}
+    troubles: list[str] = []
+    slots = anyio.Semaphore(MAX_CONCURRENT_QUERIES)
+
+    async def connect_and_read(tenant: str | None) -> T:
+        engine = await databases.engine(tenant)
+        async with engine.execution_options(**{READING: True}).connect() as connection:
+            return await read(connection)
+
+    async def read_one(tenant: str | None) -> None:
+        try:
+            async with slots:
+                results[tenant] = await with_timeout(connect_and_read(tenant))
+        except Exception as error:  # shown on the page
+            outbox = "The outbox" if tenant is None else f"The outbox of tenant '{tenant}'"
+            troubles.append(f"{outbox} cannot be read: {describe_cause(error)}")
+
+    async with databases_of(app) as databases:
+        await databases.start_refreshing()  # otherwise each query would list the tenants again
+        async with anyio.create_task_group() as tasks:
+            for tenant in tenants:
+                tasks.start_soon(read_one, tenant)
+    return results, sorted(troubles)

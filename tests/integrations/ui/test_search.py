@@ -1,0 +1,137 @@
+"""The search, the timeline of a message, and the reconciliation status."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import anyio
+import httpx
+import pytest
+
+from reliamq import Reliamq, Settings, Tenant, outbox
+from reliamq.history.results import (
+    FailedAttempt,
+    GroupOutcome,
+    GroupState,
+    MessageHistory,
+    MessageState,
+    ReconciliationStatus,
+)
+from reliamq.settings import OutboxSettings
+from reliamq.ui.timeline import TONES, timeline_of
+from tests.integrations.ui.conftest import Order, Shop, operating
+from tests.integrations.ui.test_page import HTML, park
+
+pytestmark = pytest.mark.anyio
+NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
+
+
+async def test_one_search_finds_a_message_by_id_key_or_correlation_id_and_shows_no_body(tmp_path: Path) -> None:
+    shop = Shop(tmp_path, sensitive=True)
+    order = Order(number=1, account="account-7", note="card 4111")
+    async with shop.app, shop.app.transaction() as session:
+        outbox.add(session, shop.orders, order, id="m1", correlation_id="checkout-9")
+        outbox.add(session, shop.orders, Order(number=2), id="m2")
+
+    async with operating(shop.app) as ada:
+        for query in ("m1", "account-7", "checkout-9", " account-7 "):
+            (found,) = (await ada.get("/search", params={"q": query})).json()["messages"]
+            assert (found["id"], found["key"], found["state"]) == ("m1", "account-7", "unsent")
+
+        paths = ("/search?q=account-7", "/message?id=m1")
+        responses = [await ada.get(path, headers=headers) for path in paths for headers in (HTML, {})]
+        by_body = await ada.get("/search?q=card 4111", headers=HTML)
+        key_as_id = (await ada.get("/message?id=account-7")).json()
+
+    assert all("m1" in response.text and "card 4111" not in response.text for response in responses)
+    assert "No message was found" in by_body.text
+    assert key_as_id["history"] == []
+
+
+@pytest.mark.parametrize("query", ["", "x" * 1001])
+async def test_an_empty_or_huge_query_is_refused(ada: httpx.AsyncClient, query: str) -> None:
+    assert (await ada.get("/search", params={"q": query})).status_code == 400
+
+
+@pytest.mark.parametrize("query", [" ", "\0", "%", "a\nb", "x" * 1000], ids=range(5))
+async def test_an_odd_query_is_no_server_error(ada: httpx.AsyncClient, query: str) -> None:
+    assert (await ada.get("/search", params={"q": query}, headers=HTML)).status_code in (200, 400)
+
+
+async def test_the_page_of_a_tenants_message_has_its_dead_letter_and_nothing_of_other_tenants(tmp_path: Path) -> None:
+    shop = Shop(tmp_path)
+    tenants = [Tenant(name, database=f"sqlite:///{tmp_path}/{name}.db") for name in ("north", "south")]
+    app = Reliamq(Settings(broker=shop.app.settings.broker), tenants=lambda: tenants)
+    orders = app.topic("orders", Order, groups=["billing"])
+    async with app:
+        await park(app, orders, 1, tenant="south")
+    await shop.bury([shop.letter(1, message=orders.message(Order(number=1), id="row-1", tenant="north"))])
+
+    async with operating(app) as ada:
+        found = (await ada.get("/search?q=row-1")).json()["messages"]
+        north, south = [(await ada.get(f"/message?id=row-1&tenant={name}")).json() for name in ("north", "south")]
+        by_broker_id = (await ada.get("/message?id=north/row-1")).json()
+        unknown = [await ada.get(f"{path}&tenant=east") for path in ("/search?q=1", "/message?id=1")]
+
+    assert sorted(message["tenant"] for message in found) == ["north", "south"]
+    for page, tenant, state in ((north, "north", "dead"), (by_broker_id, "north", "dead"), (south, "south", "parked")):
+        assert [message["tenant"] for message in page["history"]] == [tenant]
+        assert [sighting["state"] for sighting in page["sightings"]] == [state]
+    assert [response.status_code for response in unknown] == [404, 404]
+
+
+def test_a_timeline_has_the_publishers_steps_and_then_those_of_the_groups_by_time() -> None:
+    def after(seconds: float) -> datetime:
+        return NOON + timedelta(seconds=seconds)
+
+    failures = [FailedAttempt(1, after(62), "KeyError", after(64)), FailedAttempt(2, after(65), "KeyError")]
+    groups = [
+        GroupOutcome("mail", None, GroupState.MISSING),
+        GroupOutcome("billing", None, GroupState.DEAD, after(64.9), "KeyError", failures),
+        GroupOutcome("shipping", "warehouse", GroupState.HANDLED, after(60.5)),
+    ]
+    message = MessageHistory("m1", "orders", "Order", MessageState.SENT, created_at=NOON, groups=groups)
+
+    steps = timeline_of(replace(message, due_at=after(60), sent_at=after(61)))
+
+    assert [(step.label, step.elapsed_seconds) for step in steps] == [
+        ("Created", None),
+        ("Due", 60),
+        ("Sent", 61),
+        ("Handled", 60.5),
+        ("Attempt 1 failed", 62),
+        ("Attempt 2 failed", 65),
+        ("Dead", 65),
+        ("Missing", None),
+    ]
+    assert set(TONES) == {*MessageState, *GroupState}
+
+
+@pytest.mark.parametrize(
+    ("age_hours", "missing", "unknown", "verdict"),
+    [
+        (0, 0, 0, "nothing is missing"),
+        (0, 0, 2, "partly unknown"),
+        (1, 0, 0, "out of date"),
+        (1, 3, 0, "messages are missing"),
+    ],
+)
+async def test_the_overview_calls_delivery_verified_only_after_a_recent_and_complete_check(
+    shop: Shop, monkeypatch: pytest.MonkeyPatch, age_hours: int, missing: int, unknown: int, verdict: str
+) -> None:
+    async def read_status() -> ReconciliationStatus:
+        return ReconciliationStatus(datetime.now(UTC) - timedelta(hours=age_hours), NOON, missing, unknown)
+
+    shop.app.settings = shop.app.settings.model_copy(update={"outbox": OutboxSettings(keep=timedelta(days=1))})
+    monkeypatch.setattr(shop.app, "reconciliation_status", read_status)
+    async with operating(shop.app) as ada:
+        with anyio.fail_after(60):
+            while (status := (await ada.get("/")).json()["reconciliation"]) is None:
+                await anyio.sleep(0.05)
+        page = (await ada.get("/", headers=HTML)).text
+
+    assert (status["missing"], status["verified_until"]) == (missing, NOON.isoformat())
+    assert f">{verdict}</span>" in page
+    assert "2026-01-01 12:00:00 UTC" in page
