@@ -180,7 +180,7 @@ async def test_a_group_that_may_be_on_another_broker_is_not_taken_for_a_wiped_on
 @pytest.mark.slow
 @pytest.mark.xdist_group("rabbitmq")
 async def test_a_queue_without_a_quorum_is_not_taken_for_an_empty_one(whole_rabbitmq):
-    url = f"{whole_rabbitmq.url}?lanes=1&management_url={whole_rabbitmq.management_urls[-1]}"
+    url = f"{whole_rabbitmq.url}?partitions=1&management_url={whole_rabbitmq.management_urls[-1]}"
     stage = Stage(lambda: open_backend(url))
     message = stage.message()
     await stage.declare()
