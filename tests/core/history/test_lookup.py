@@ -221,8 +221,8 @@ async def test_a_chain_crosses_tenants_unless_the_lookup_names_one(tmp_path: Pat
         assert shape((await app.history(query)).messages) == {"first": {"second": {}}}
     assert shape((await app.history("first", tenant="acme")).messages) == {"first": {}}
     assert (await app.history("ada", tenant="zeta")).messages == ()
-    with pytest.raises(ConfigurationError, match="nobody"):
-        await app.history("ada", tenant="nobody")
+    with pytest.raises(ConfigurationError, match="unlisted"):
+        await app.history("ada", tenant="unlisted")
 
 
 async def test_tenants_in_schemas_are_searched(postgresql_url: str) -> None:
