@@ -22,6 +22,7 @@ if TYPE_CHECKING:
         RateLimit as RateLimit,
         RetryAfter as RetryAfter,
     )
+    from reliamq.parts.credentials import Credentials as Credentials
     from reliamq.schedules import ScheduledRun as ScheduledRun
     from reliamq.settings import Settings as Settings, Tenant as Tenant
     from reliamq.spi import (
@@ -64,6 +65,7 @@ _MODULE_BY_NAME = {
     "CloudEvents": "reliamq.topics",
     "ConfigurationError": "reliamq.spi",
     "Confirmation": "reliamq.spi",
+    "Credentials": "reliamq.parts.credentials",
     "DeadLetter": "reliamq.handlers",
     "DeadLetterRecord": "reliamq.spi",
     "Delivery": "reliamq.spi",
@@ -107,6 +109,7 @@ __all__ = [  # in the order of the table above, which a test compares
     "CloudEvents",
     "ConfigurationError",
     "Confirmation",
+    "Credentials",
     "DeadLetter",
     "DeadLetterRecord",
     "Delivery",

@@ -14,6 +14,7 @@ from typing import Any, Protocol
 from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
 
 from reliamq.parts._partitions import without_overridden_spelling
+from reliamq.parts.credentials import PASSWORD_SETTINGS
 from reliamq.spi.errors import ConfigurationError
 
 __all__ = [
@@ -52,23 +53,28 @@ class BrokerUrl:
     plain: str
 
 
-class Secured(Protocol):
-    """The settings of a connection that `tls_context` and `contradictions` read."""
+class _TlsFiles(Protocol):
+    """The settings of a connection that `tls_context` reads."""
 
     @property
     def url(self) -> str: ...  # without secrets
-    @property
-    def tls(self) -> bool: ...
-    @property
-    def username(self) -> str | None: ...
-    @property
-    def password(self) -> object | None: ...
     @property
     def ca_file(self) -> str | None: ...
     @property
     def cert_file(self) -> str | None: ...
     @property
     def key_file(self) -> str | None: ...
+
+
+class Secured(_TlsFiles, Protocol):
+    """The settings of a connection that `tls_context` and `contradictions` read."""
+
+    @property
+    def tls(self) -> bool: ...
+    @property
+    def username(self) -> str | None: ...
+    @property
+    def password(self) -> object | None: ...
 
 
 def read_url(url: str, *, default_port: int) -> BrokerUrl:
@@ -154,6 +160,9 @@ def _parse_server(url: str, host: str, default_port: int, has_user: bool) -> str
 def values_of(parts: BrokerUrl, section: Mapping[str, object], forbidden: Mapping[str, str]) -> dict[str, object]:
     """Merge the settings of a URL with those of the configuration. The URL takes precedence.
 
+    A URL that supplies a password in any way overrides every way in which the section does, so that brokers of one
+    kind can have different credentials.
+
     Args:
         parts: The parsed URL.
         section: The backend's section of the configuration.
@@ -162,6 +171,9 @@ def values_of(parts: BrokerUrl, section: Mapping[str, object], forbidden: Mappin
     Raises:
         ConfigurationError: A forbidden setting is set.
     """
+    if parts.password or not parts.query.keys().isdisjoint(PASSWORD_SETTINGS):
+        section = {name: value for name, value in section.items() if name not in PASSWORD_SETTINGS}
+
     values: dict[str, object] = {**without_overridden_spelling(section, parts.query), **parts.query}
     for name, why in forbidden.items():
         if name in values:
@@ -192,13 +204,14 @@ def contradictions(settings: Secured) -> Iterator[str]:
         yield f"'{files[0]}' is set and the connection is not encrypted; write {scheme}s://"
     if settings.key_file and not settings.cert_file:
         yield "'key_file' is set and 'cert_file' is not; a client key requires its certificate"
-    if settings.username and not settings.password:  # the name is not shown, because it may be a token
+    has_password = any(getattr(settings, name, None) for name in PASSWORD_SETTINGS)
+    if settings.username and not has_password:  # the name is not shown, because it may be a token
         yield "the user has no password; write user:password@ or set 'password'"
     if settings.password and not settings.username:
         yield "a password is set and no user; write user:password@ or set 'username'"
 
 
-def tls_context(settings: Secured) -> ssl.SSLContext:
+def tls_context(settings: _TlsFiles) -> ssl.SSLContext:
     """Create the TLS context.
 
     Raises:
@@ -218,7 +231,7 @@ def tls_context(settings: Secured) -> ssl.SSLContext:
     return context
 
 
-def _checked_path(settings: Secured, name: str) -> str | None:
+def _checked_path(settings: _TlsFiles, name: str) -> str | None:
     """Return the path in the setting `name`, or None. Raise ConfigurationError if the file cannot be used."""
     path: str | None = getattr(settings, name)
     if path is None:

@@ -2,16 +2,29 @@
 
 from __future__ import annotations
 
+import os
 import ssl
 from collections.abc import Iterator, Mapping
+from functools import cached_property
 from typing import Annotated, Literal, Self, get_args
 
-from pydantic import BaseModel, BeforeValidator, ConfigDict, SecretStr, ValidationError, ValidationInfo, field_validator
+from pydantic import (
+    BaseModel,
+    BeforeValidator,
+    ConfigDict,
+    Field,
+    SecretStr,
+    ValidationError,
+    ValidationInfo,
+    field_validator,
+)
 
-from reliamq.parts.connecting import contradictions, described, tls_context
+from reliamq.parts.connecting import contradictions, described
+from reliamq.parts.credentials import PASSWORD_SETTINGS, CredentialSource, Provider, check_provider
+from reliamq.parts.tls import reloading_ssl_context
 from reliamq.spi.errors import ConfigurationError
 
-__all__ = ["CheckedSettings", "NetworkSettings", "ShareCount", "refuse_boolean_as_number"]
+__all__ = ["CheckedSettings", "CredentialSettings", "NetworkSettings", "ShareCount", "refuse_boolean_as_number"]
 
 
 def _parse_digits(given: object) -> object:
@@ -66,6 +79,40 @@ class CheckedSettings(BaseModel):
         return settings
 
 
+class CredentialSettings(CheckedSettings):
+    """The settings of a backend that gets its password anew for each connection. List it first among the bases.
+
+    Attributes:
+        password_file: A file that holds the password. It is read for each new connection.
+        credentials: A function that returns the password or `Credentials` for each new connection, or its name as
+            `module:function`.
+    """
+
+    password_file: str | None = Field(default=None, min_length=1)
+    credentials: str | Provider | None = Field(default=None, repr=False)
+
+    @field_validator("password_file", mode="before")
+    @classmethod
+    def _accept_path(cls, value: object) -> object:
+        return os.fspath(value) if isinstance(value, os.PathLike) else value
+
+    @field_validator("credentials", mode="before")
+    @classmethod
+    def _check_provider(cls, value: object) -> object:
+        return check_provider(value)
+
+    @cached_property
+    def credential_source(self) -> CredentialSource | None:
+        """The source that all connections with these settings share, or None if the password is fixed."""
+        return CredentialSource.of(self.password_file, self.credentials)
+
+    def contradictions(self) -> Iterator[str]:
+        given = [name for name in PASSWORD_SETTINGS if getattr(self, name, None)]
+        if len(given) > 1:
+            yield f"'{given[0]}' and '{given[1]}' are both set; keep only one of them"
+        yield from super().contradictions()
+
+
 class NetworkSettings(CheckedSettings):
     """The addresses of a broker's servers, and how to connect to them.
 
@@ -98,12 +145,16 @@ class NetworkSettings(CheckedSettings):
         return 0
 
     def ssl_context(self) -> ssl.SSLContext | None:
-        """Return the TLS context, or None without TLS.
+        """Return the TLS context, or None without TLS. It reloads the files when they change.
 
         Raises:
             ConfigurationError: A certificate or a key cannot be used.
         """
-        return tls_context(self) if self.tls else None
+        return self._reloading_context if self.tls else None
+
+    @cached_property
+    def _reloading_context(self) -> ssl.SSLContext:
+        return reloading_ssl_context(self.url, ca_file=self.ca_file, cert_file=self.cert_file, key_file=self.key_file)
 
     def contradictions(self) -> Iterator[str]:
         yield from contradictions(self)
