@@ -21,4 +21,5 @@ from reliamq.settings.model import (
     WorkerSettings as WorkerSettings,
     load_settings as load_settings,
 )
+from reliamq.settings.registry import RegistrySettings as RegistrySettings
 from reliamq.settings.tenant import Tenant as Tenant

@@ -13,9 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, cast
 from urllib.parse import unquote
 
 from pydantic import (
-    BaseModel,
     BeforeValidator,
-    ConfigDict,
     Field,
     SecretStr,
     ValidationInfo,
@@ -31,12 +29,13 @@ from pydantic_settings import (
     SettingsConfigDict,
 )
 
-from reliamq.parts.settings import refuse_boolean_as_number
 from reliamq.runtime.masking import masked
 from reliamq.settings.app_path import is_app_path
 from reliamq.settings.brokers import DEFAULT_BROKER, BrokerUrl, check_broker_names
 from reliamq.settings.durations import Duration
 from reliamq.settings.errors import ENV_FILE, ENVIRONMENT, PYPROJECT, SETTINGS_FILE, translate_errors
+from reliamq.settings.registry import RegistrySettings
+from reliamq.settings.section import Section
 from reliamq.settings.sources import DELIMITER, PREFIX, PyprojectFile, SettingsFile, VariableSource
 from reliamq.settings.tables import DEFAULT_PREFIX, PREFIX_FORM, SCHEMA_FORM, is_prefix, is_schema
 from reliamq.spi import CLAIM_BYTES, ConfigurationError, Durability
@@ -71,18 +70,7 @@ TENANT_PLACEHOLDER = "{tenant}"
 _IN_MEMORY = re.compile(r"sqlite(\+\w+)?://(/(:memory:)?)?(\?.*)?")
 
 
-class _Section(BaseModel):
-    model_config = ConfigDict(extra="forbid", frozen=True, hide_input_in_errors=True)
-    _refuse_boolean_as_number = field_validator("*", mode="before")(classmethod(refuse_boolean_as_number))
-
-    if not TYPE_CHECKING:  # type checkers derive a better signature from the fields
-
-        def __init__(self, **values):
-            with translate_errors(type(self), lambda: [("code", values)]):
-                super().__init__(**values)
-
-
-class WorkerSettings(_Section):
+class WorkerSettings(Section):
     """Settings of workers.
 
     Attributes:
@@ -105,7 +93,7 @@ class WorkerSettings(_Section):
     unknown_patience: Duration = Field(default=timedelta(minutes=10), ge=timedelta(0), le=TEN_YEARS)
 
 
-class PublisherSettings(_Section):
+class PublisherSettings(Section):
     """Settings of publishers.
 
     Attributes:
@@ -121,7 +109,7 @@ class PublisherSettings(_Section):
     close_deadline: Duration = Field(default=timedelta(seconds=30), ge=timedelta(0), le=DAY)
 
 
-class RelaySettings(_Section):
+class RelaySettings(Section):
     """Settings of the outbox relay.
 
     Attributes:
@@ -143,7 +131,7 @@ class RelaySettings(_Section):
     deadline: Duration = Field(default=timedelta(seconds=30), gt=timedelta(0), le=DAY)
 
 
-class OutboxSettings(_Section):
+class OutboxSettings(Section):
     """Settings of the outbox table.
 
     Attributes:
@@ -154,7 +142,7 @@ class OutboxSettings(_Section):
     keep: Duration = Field(default=timedelta(0), ge=timedelta(0), le=TEN_YEARS)
 
 
-class HistorySettings(_Section):
+class HistorySettings(Section):
     """Settings of message history.
 
     Attributes:
@@ -165,7 +153,7 @@ class HistorySettings(_Section):
     keep: Duration = Field(default=timedelta(0), ge=timedelta(0), le=TEN_YEARS)
 
 
-class ReconcileSettings(_Section):
+class ReconcileSettings(Section):
     """Settings of continuous reconciliation, which needs `outbox.keep`.
 
     Attributes:
@@ -177,7 +165,7 @@ class ReconcileSettings(_Section):
     repair: bool = False
 
 
-class UiSettings(_Section):
+class UiSettings(Section):
     """Access control for the dashboard. Operators can replay, drop and pause; readers can only view.
 
     Each password and token must have at least 12 characters. An empty value disables that login.
@@ -236,7 +224,7 @@ class UiSettings(_Section):
 with warnings.catch_warnings():
     warnings.filterwarnings("ignore", 'Field name "schema"')  # it shadows a deprecated method of pydantic
 
-    class TableSettings(_Section):
+    class TableSettings(Section):
         """The location of reliamq's tables in the database.
 
         Attributes:
@@ -261,7 +249,7 @@ with warnings.catch_warnings():
                 raise ValueError(f"must be {SCHEMA_FORM}")
             return value or None  # TOML has no None
 
-    class ServiceSettings(_Section):
+    class ServiceSettings(Section):
         """The tables of another service, which history and reconciliation read and never write.
 
         If the service has tenants, write `{tenant}` for the tenant's name in `database` or `schema`.
@@ -365,10 +353,11 @@ class Settings(BaseSettings):
     ui: UiSettings = UiSettings()
     history: HistorySettings = HistorySettings()
     reconcile: ReconcileSettings = ReconcileSettings()
+    registry: RegistrySettings = RegistrySettings()
     services: dict[str, ServiceSettings] = Field(default_factory=dict)
     backends: dict[str, dict[str, Any]] = Field(default_factory=dict, repr=False)
 
-    if not TYPE_CHECKING:  # as above
+    if not TYPE_CHECKING:  # type checkers derive a better signature from the fields
 
         def __init__(self, **values):
             with translate_errors(type(self), lambda: self._origins(values)):

@@ -50,8 +50,8 @@ class Options(TypedDict, total=False):
 def run(app: Reliamq, **options: Unpack[Options]) -> AbstractAsyncContextManager[Stage]:
     """Open an application in the test harness: `async with run(app) as stage`.
 
-    The application's own broker and database are not touched, and each tenant gets a new database or schema. The errors
-    of `async with app` are raised here too.
+    The application's own broker, database and schema registry are not touched, and each tenant gets a new database or
+    schema. The errors of `async with app` are raised here too.
 
     Args:
         app: The application, which must be closed.
@@ -136,7 +136,7 @@ class Plan:
         broker.check_may_join(app)
 
         async with AsyncExitStack() as stack:
-            settings = await self._test_settings(stack, broker.url)
+            settings = await self._test_settings(stack, broker)
             backend = StagedBackend(open_backend(broker.url, settings.backends), ledger, broker.prefix)
 
             sandbox = TenantSandbox(app, str(settings.database), self._server, self.metadata)
@@ -160,14 +160,15 @@ class Plan:
             services.append(Service(environment, worker, outbox))
             yield Stage(app, environment, backend, clock, ledger, worker, outbox, services=services, add=add)
 
-    async def _test_settings(self, stack: AsyncExitStack, broker: str) -> Settings:
+    async def _test_settings(self, stack: AsyncExitStack, broker: SharedBroker) -> Settings:
         """Return the application's settings, with the test's broker and database in place of all configured ones."""
         own = self.app.settings
         database = await stack.enter_async_context(new_database(self._server))
         changes = {
-            "broker": broker,
+            "broker": broker.url,
             "database": database,
             "leases": None,
+            "registry": broker.schema_registry,
             "services": {},
             "reconcile": ReconcileSettings(),
             "durability": Durability.DEVELOPMENT,

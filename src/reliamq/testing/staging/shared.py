@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from reliamq.app import Reliamq
+from reliamq.schema_registry.memory import MemoryRegistrySettings
 from reliamq.spi import ConfigurationError, Retry
 from reliamq.testing.staging._tenants import TenantOutboxes
 from reliamq.testing.staging.broker import unique_prefix
@@ -35,12 +36,14 @@ class SharedBroker:
         clock: The test's clock.
         ledger: The messages of all applications.
         prefix: Precedes the name of each topic on the broker.
+        schema_registry: The settings of the in-memory schema registry.
     """
 
     url: str = field(repr=False)
     clock: StageClock
     ledger: Ledger
     prefix: str = field(default_factory=unique_prefix)
+    schema_registry: MemoryRegistrySettings = field(default_factory=MemoryRegistrySettings)
 
     def check_may_join(self, app: Reliamq) -> None:
         """Raise ConfigurationError unless the application's groups would receive every message of the test."""

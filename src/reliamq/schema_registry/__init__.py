@@ -1,0 +1,12 @@
+"""A client for schema registries with Confluent's API. Importing this package does not import the HTTP library."""
+
+from reliamq.schema_registry.contract import (
+    Reference as Reference,
+    Registry as Registry,
+    RegistryUnavailable as RegistryUnavailable,
+    Schema as Schema,
+    SchemaRejected as SchemaRejected,
+    UncheckableSchema as UncheckableSchema,
+    UnknownSchema as UnknownSchema,
+)
+from reliamq.schema_registry.opening import open_registry as open_registry

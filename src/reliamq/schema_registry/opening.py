@@ -1,0 +1,73 @@
+"""Opens the configured registry. The topics of an application share one client, with one cache."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from reliamq.schema_registry.contract import Registry
+from reliamq.schema_registry.memory import MemoryRegistrySettings
+from reliamq.settings import RegistrySettings, Settings
+from reliamq.settings.registry import EXAMPLE_URL
+from reliamq.spi import ConfigurationError, MissingExtra
+
+if TYPE_CHECKING:
+    from reliamq.schema_registry.client import RegistryClient
+
+__all__ = ["open_registry"]
+
+
+@dataclass
+class _SharedClient:
+    client: RegistryClient
+    users: int = 0
+
+
+_clients: dict[tuple[asyncio.AbstractEventLoop, int], _SharedClient] = {}
+"""The open clients, by event loop and by the identity of their settings."""
+
+
+@asynccontextmanager
+async def open_registry(settings: Settings) -> AsyncIterator[Registry]:
+    """Connect to the registry, and check its URL and the credentials.
+
+    Raises:
+        ConfigurationError: No registry is configured, the URL is not that of a registry, the credentials are rejected,
+            or TLS is misconfigured.
+        RegistryUnavailable: The registry stayed unavailable for `start_deadline`.
+    """
+    if isinstance(settings.registry, MemoryRegistrySettings):
+        yield settings.registry.registry
+        return
+
+    key = (asyncio.get_running_loop(), id(settings.registry))
+    if key not in _clients:
+        _clients[key] = _SharedClient(_create_client(settings.registry))
+
+    shared = _clients[key]
+    shared.users += 1
+    try:
+        await shared.client.connect(settings.start_deadline.total_seconds())
+        yield shared.client
+    finally:
+        shared.users -= 1
+        if not shared.users:
+            del _clients[key]
+            await shared.client.aclose()
+
+
+def _create_client(settings: RegistrySettings) -> RegistryClient:
+    if settings.url is None:
+        raise ConfigurationError(
+            f'no schema registry is configured; write url = "{EXAMPLE_URL}" under [registry] in reliamq.toml, '
+            "or set RELIAMQ_REGISTRY__URL"
+        )
+
+    try:
+        from reliamq.schema_registry.client import RegistryClient
+    except ModuleNotFoundError as error:
+        raise MissingExtra("registry", error.name or "", "pip install 'reliamq[registry]'") from error
+    return RegistryClient(settings)
