@@ -261,6 +261,9 @@ class Reliamq(Declarations):
             enable_loggers()
             otel.find_metrics()
 
+            for topic in list(self.topics.values()):
+                await stack.enter_async_context(topic._opened())
+
             self._sessions = await stack.enter_async_context(aclosing(Sessions(databases_of(self))))
             retry = partial(retry_until_available, self.backend, max_wait=self.settings.start_deadline.total_seconds())
             specs = self.specs()

@@ -25,6 +25,7 @@ from reliamq.schedules import Missed, Schedule, Times, effects_for, taking_the_r
 from reliamq.spi import ConfigurationError, DeadLetterRecord, Durability, GroupSpec
 from reliamq.spi.arguments import need
 from reliamq.topics import DEFAULT_MAX_MESSAGE_BYTES, DEFAULT_RETENTION, CloudEvents, Plain, Topic, Unknown
+from reliamq.topics.codecs import ClaimCheckOption, EncryptionOption, SerializerOption
 from reliamq.topics.typed import A, B, C, D, E, Key, TopicOptions
 
 __all__ = ["Declarations"]
@@ -102,6 +103,9 @@ class Declarations(ABC):
         unknown: Unknown = "wait",
         broker: str | None = None,
         sensitive: bool = False,
+        serializer: SerializerOption | None = None,
+        encryption: EncryptionOption | None = None,
+        claim_check: ClaimCheckOption | None = None,
         foreign: CloudEvents | Plain | None = None,
     ) -> Topic[Any]:
         """Create a topic and add it to this application. The parameters are those of `reliamq.topics.Topic`."""
@@ -118,6 +122,9 @@ class Declarations(ABC):
             unknown=unknown,
             broker=broker,
             sensitive=sensitive,
+            serializer=serializer,
+            encryption=encryption,
+            claim_check=claim_check,
             foreign=foreign,
         )
         self.include(topic)

@@ -88,6 +88,7 @@ class Worker:
             providers = await stack.enter_async_context(self._registry.open_providers())  # this may block for a while
             await stack.enter_async_context(health.running(list(components.values()), self._stop))
 
+            await self._open_topics(stack)
             await stack.enter_async_context(self._databases)
             await self._databases.start_refreshing()
 
@@ -124,6 +125,14 @@ class Worker:
             async with anyio.create_task_group() as tasks:
                 for consumer in consumers:
                     tasks.start_soon(consumer.run, self._stop)
+
+    async def _open_topics(self, stack: AsyncExitStack) -> None:
+        """Load the keys of the consumed topics, and open their resources unless the application already has."""
+        for name in dict.fromkeys(name for name, _ in self._registry.handlers):
+            topic = self._registry.topics[name]
+            if topic._decrypting is not None:
+                topic._decrypting.load_keys()
+            await stack.enter_async_context(topic._opened())
 
     def _sources_of(self, key: GroupKey) -> Sequence[GroupKey]:
         topic, group = key

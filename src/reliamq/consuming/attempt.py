@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import Sequence
 
+from reliamq.consuming.byte_budget import ByteBudget
 from reliamq.consuming.crash_isolation import CrashIsolation
 from reliamq.consuming.hung_threads import HungThreads
 from reliamq.consuming.in_flight import InFlight
@@ -23,7 +24,11 @@ logger = logging.getLogger("reliamq.consuming")
 
 
 class AttemptRunner:
-    """Runs the attempts of one consumer. `has_hooks` says whether the application has `on_dead_letter` hooks."""
+    """Runs the attempts of one consumer. `has_hooks` says whether the application has `on_dead_letter` hooks.
+
+    An attempt that downloads bodies first waits for room in `downloads`. No time limit runs meanwhile. It waits after
+    it has passed the barrier of `isolation`, because a message that runs alone may need that room.
+    """
 
     def __init__(
         self,
@@ -31,6 +36,7 @@ class AttemptRunner:
         pipeline: Pipeline,
         isolation: CrashIsolation,
         threads: HungThreads,
+        downloads: ByteBudget,
         *,
         has_hooks: bool,
     ) -> None:
@@ -40,6 +46,8 @@ class AttemptRunner:
         self._threads = threads
         self._has_hooks = has_hooks
         self._outage_log = OutageLog(logger)
+        self._start = self._start_with_download if pipeline.has_downloads else self._start_now
+        self.downloads = downloads
 
     async def run(self, entry: InFlight, limit: TimeLimit) -> Disposition:
         """Handle a message, if this consumer still owns it, and return its disposition."""
@@ -90,13 +98,21 @@ class AttemptRunner:
         while self._isolation.barrier is not None:
             await self._isolation.barrier.wait()
 
+        size = sum(item.download_size for item in items) if self._pipeline.has_downloads else 0
+        reserved = 0
+
         self._isolation.enter()
         try:
+            if size and not await self.downloads.reserve(size):
+                return False
+            reserved = size
+
             if any(entry.lost or not self._subscription.may_start(entry.delivery) for entry in entries):
                 return False
             limit.enter()
             return await self._pipeline.run_batch(items, limit)
         finally:
+            self.downloads.release(reserved)
             self._isolation.leave()
 
     async def _handle_isolated(self, entry: InFlight, limit: TimeLimit) -> Disposition:
@@ -122,7 +138,17 @@ class AttemptRunner:
         finally:
             self._isolation.leave()
 
-    async def _start(self, entry: InFlight, limit: TimeLimit) -> Disposition:
+    async def _start_with_download(self, entry: InFlight, limit: TimeLimit) -> Disposition:
+        size = self._pipeline.download_size(entry.delivery)
+        if size and not await self.downloads.reserve(size):
+            return Release(entry.delivery)
+
+        try:
+            return await self._start_now(entry, limit)
+        finally:
+            self.downloads.release(size)
+
+    async def _start_now(self, entry: InFlight, limit: TimeLimit) -> Disposition:
         delivery = entry.delivery
         if (delivery.redelivered or delivery.crashes) and not await self._record_start(delivery):
             return Release(delivery)
@@ -137,7 +163,7 @@ class AttemptRunner:
                 raise
             # The attempt was not cancelled: a client library raised this, for example after losing its connection
             failure = RuntimeError(f"the handler raised {describe(error)} by itself")
-            return self._pipeline.on_error(delivery, failure)
+            return self._pipeline.on_error(delivery, failure, limit)
 
     async def _record_start(self, delivery: Delivery) -> bool:
         """Record on the broker that the handler starts, and return whether this consumer still owns the message."""

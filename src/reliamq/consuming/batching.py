@@ -31,28 +31,30 @@ class _PendingBatch:
 
     Attributes:
         entries: Their deliveries.
-        items: The same messages, decoded.
+        items: The same messages, decoded unless they must be unwrapped first.
         keys: The keys that the batch withholds from other tasks.
         is_open: Whether the batch waits for more messages.
     """
 
-    def __init__(self, pipeline: Pipeline, first: InFlight, item: BatchItem) -> None:
+    def __init__(self, pipeline: Pipeline, first: InFlight, item: BatchItem, max_download: int) -> None:
         self._pipeline = pipeline
+        self._download_room = max(0, max_download - item.download_size)
         self._scope = pipeline.scope_of(first.delivery)
         self.entries = [first]
         self.items = [item]
         self.keys = {first.key} - {None}
-        self.is_open = item.batch.size > 1
+        self.is_open = item.batch.size > 1 and self._download_room > 0
 
     def admit(self, entry: InFlight) -> bool:
         """Add a message if it has the same handler and scope, and there is room. Otherwise stop waiting for more."""
         # The scope is compared first, so that a message is not decoded again for the batch of each other tenant
         fits = len(self.entries) < self.items[0].batch.size and self._pipeline.scope_of(entry.delivery) == self._scope
         item = _to_batch_item(self._pipeline, entry) if fits else None
-        if item is None or item.invoker is not self.items[0].invoker:
+        if item is None or item.invoker is not self.items[0].invoker or item.download_size > self._download_room:
             self.is_open = False  # waiting for more would delay this message
             return False
 
+        self._download_room -= item.download_size
         self.entries.append(entry)
         self.items.append(item)
         if entry.key is not None:
@@ -111,7 +113,8 @@ class BatchDispatcher(Dispatcher):
 
             batch = None
             if (item := _to_batch_item(self._pipeline, entry)) is not None:
-                batch = await self._collect(_PendingBatch(self._pipeline, entry, item), waker, task)
+                pending = _PendingBatch(self._pipeline, entry, item, self._attempts.downloads.limit)
+                batch = await self._collect(pending, waker, task)
 
             if batch is not None and (len(batch.entries) > 1 or self._halted):
                 attempt = self._handle_batch(batch, TimeLimit(task))

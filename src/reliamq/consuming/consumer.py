@@ -24,6 +24,7 @@ import anyio
 
 from reliamq.consuming.attempt import AttemptRunner
 from reliamq.consuming.batching import BatchDispatcher
+from reliamq.consuming.byte_budget import ByteBudget
 from reliamq.consuming.crash_isolation import CrashIsolation
 from reliamq.consuming.dead_letter_hooks import DeadLetterHook, HookRunner
 from reliamq.consuming.dispatcher import Dispatcher
@@ -114,8 +115,9 @@ class Consumer:
             in_flight = InFlightSet(subscription, self._settings, self._label)
             hooks = HookRunner(self._hooks, self._isolation, self._threads)
             settler = Settler(subscription, self._dead_letters, in_flight, self._observer, hooks)
+            downloads = ByteBudget(self._settings.prefetch_bytes)
             attempts = AttemptRunner(
-                subscription, self._pipeline, self._isolation, self._threads, has_hooks=bool(hooks)
+                subscription, self._pipeline, self._isolation, self._threads, downloads, has_hooks=bool(hooks)
             )
             dispatcher = self._create_dispatcher(attempts, settler, in_flight)
 

@@ -74,6 +74,7 @@ class Dispatcher:
         """Release all queued deliveries, and any that arrive before `prepare_for_fetch`."""
         self._halted = True
         self._release(self._queue.clear())
+        self._attempts.downloads.refuse_waiting()
 
     def close(self) -> None:
         """Release all queued deliveries, and let each handler task exit after its current message."""

@@ -26,12 +26,21 @@ __all__ = ["BatchItem", "HandlerInvoker"]
 
 @dataclass(slots=True)
 class BatchItem:
-    """A decoded message that can join a batch. `delivery` is the one that the handler sees."""
+    """A message that can join a batch.
+
+    Attributes:
+        invoker: Calls its handler.
+        batch: The handler's batch options.
+        delivery: The delivery that the handler sees.
+        model: The decoded message. It is None until the batch starts if the message must be unwrapped first.
+        download_size: How many bytes are downloaded to unwrap the message.
+    """
 
     invoker: HandlerInvoker
     batch: Batch
     delivery: Delivery
-    model: BaseModel
+    model: Any
+    download_size: int = 0
 
 
 class BatchGuard(Protocol):

@@ -26,24 +26,16 @@ from reliamq.consuming.retry import Disposition, after_crashes, after_failure, d
 from reliamq.consuming.scope import Scope
 from reliamq.consuming.time_limit import MIDDLEWARE, TimeLimit
 from reliamq.consuming.unknown import UnknownTypes
+from reliamq.consuming.unwrapping import Unwrapper
 from reliamq.handlers import Backoff, Batch, Handler
 from reliamq.handlers.handler import guard_name
 from reliamq.handlers.options import effective_batch
 from reliamq.runtime.clock import Clock
-from reliamq.spi import (
-    Ack,
-    ConfigurationError,
-    Delivery,
-    EffectBusy,
-    EffectGuard,
-    Message,
-    ReliamqError,
-    Retry,
-    Undecodable,
-)
+from reliamq.spi import Ack, Delivery, EffectBusy, EffectGuard, Message, ReliamqError, Retry, Undecodable
 from reliamq.telemetry.logs import handling
 from reliamq.telemetry.redaction import Redact
 from reliamq.topics import Topic
+from reliamq.topics.codecs import UnknownKey
 from reliamq.topics.correlation import Cause, current_cause
 from reliamq.topics.delay import DUE_HEADER, delay_left
 from reliamq.topics.tenant import TENANT_HEADER
@@ -73,7 +65,7 @@ class Pipeline:
         middleware: The user's middleware, outermost first.
         scope: Sets up context, such as the tenant, around each attempt.
         record_error: Called with the message and the error of each failed attempt.
-        record_postponement: Called whenever a circuit breaker or a rate limit postpones a message.
+        record_postponement: Called whenever a message is postponed. See `Postponed`.
         rate_limits: Where handlers with a rate limit reserve their calls.
         unknown_timeout: How long messages of an unknown type wait for a newer version of the application.
         is_external: Whether the topic is external, so that a replay must not publish to it.
@@ -114,7 +106,9 @@ class Pipeline:
         self._log = FailureLog()
         self._overflow = Overflow(self._clock)
         self._unknown = UnknownTypes(unknown_timeout, self._clock, keep_order=topic.unknown == "wait")
-        self._has_transforms = bool(topic._transforms)
+        self._unknown_keys = UnknownTypes(unknown_timeout, self._clock, keep_order=True, kind="encryption key")
+        self._unwrapper = Unwrapper(topic, group) if topic._needs_unwrap else None
+        self._last_upcast_types: dict[str, str] = {}  # by stored type; predicts the handler of a wrapped message
         self._decoders = {handler.message_type: topic._decoder_for(handler.model) for handler in handlers}
 
         self._invokers: dict[str, HandlerInvoker] = {}
@@ -130,13 +124,10 @@ class Pipeline:
         self.has_batches = bool(self._batches)
         self.largest_batch = max((batch.size for batch in self._batches.values()), default=1)
         self.is_sensitive = topic.sensitive
+        self.has_downloads = topic._offloading is not None
 
     def _batch_of(self, handler: Handler) -> Batch | None:
         """Return how a handler's messages are batched, or None if they run one at a time."""
-        if handler.batch is not None and self._topic._transforms:
-            raise ConfigurationError(
-                f"handler {handler.name} cannot use batches, because topic '{self._topic.name}' has a transform"
-            )
         if handler.batch is not None and self._middleware and not handler.takes_list:
             logger.warning(NO_BATCHES, handler.name)
             return None
@@ -149,8 +140,18 @@ class Pipeline:
 
     def is_transactional(self, delivery: Delivery) -> bool:
         """Return whether the handler of a message has `effects="transaction"`."""
-        handler = self._handler_of(self._as_dead_letter(delivery))
+        seen = self._as_dead_letter(delivery)
+        if self._is_handler_hidden(seen.message):
+            return all(invoker.handler.effects == "transaction" for invoker in self._invokers.values())
+
+        handler = self._handler_of(seen)
         return handler is not None and handler.effects == "transaction"
+
+    def download_size(self, delivery: Delivery) -> int:
+        """Return how many bytes `run` would download for a message."""
+        message = delivery.message
+        is_skipped = message.only_group not in (None, self._group) or self._delay_left(message)
+        return 0 if is_skipped or not self._may_have_handler(message) else self._topic._download_size(message)
 
     def check_crashes(self, delivery: Delivery) -> Disposition | None:
         """Dead-letter a message that has crashed its process too often, or return None if it may be retried (C4)."""
@@ -175,12 +176,19 @@ class Pipeline:
             if seen is not delivery:  # the id and the headers of a structured CloudEvent are in its body
                 cause.message = seen.message
                 handling.set(seen)
-            if self._has_transforms and seen.message.type in self._invokers:
-                seen = replace(seen, message=await self._topic._unwrap(seen.message))
+            if self._unwrapper is not None and self._may_have_handler(seen.message):
+                try:
+                    seen = await self._unwrapper.unwrap(seen)
+                except UnknownKey as error:
+                    if (retry := self._unknown_keys.wait(delivery, error.key_id)) is None:
+                        raise
+                    return retry
+                limit.enter()
 
             current = seen.message
             if current.type in self._reader.upcasts:
-                current = self._reader.update(current)
+                current = self._upcast(current)
+                limit.upcast_type = current.type
             if (invoker := self._invokers.get(current.type)) is None:
                 return self._on_no_handler(delivery, current.type, limit)
             model = self._decoders[current.type](current)
@@ -195,26 +203,45 @@ class Pipeline:
         except Postponed as postponed:
             return self._on_postponed(delivery, postponed)
         except Exception as error:
-            return self.on_error(delivery, error)
+            return self.on_error(delivery, error, limit)
         except (asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):
             raise
         except BaseException as error:  # sys.exit() in a handler must not end the process and its other attempts
-            return self.on_error(delivery, RuntimeError(f"the handler raised {describe(error)}"))
+            return self.on_error(delivery, RuntimeError(f"the handler raised {describe(error)}"), limit)
         finally:
             cause.message = None
         return Ack(delivery)
 
     def to_batch_item(self, delivery: Delivery) -> BatchItem | None:
-        """Decode a message if its handler takes batches. Otherwise return None."""
+        """Decode a message if its handler takes batches, or else return None. `run_batch` decodes a wrapped one."""
         if delivery.message.only_group not in (None, self._group) or self._delay_left(delivery.message):
             return None
 
         with suppress(Exception):  # the message then runs on its own, and that attempt fails with the same error
             seen = self._as_seen(delivery)
+            if self._unwrapper is not None:
+                return self._to_wrapped_item(seen)
+
             current = self._reader.update(seen.message)
             if (batch := self._batches.get(current.type)) is not None:
                 return BatchItem(self._invokers[current.type], batch, seen, self._decoders[current.type](current))
         return None
+
+    def _to_wrapped_item(self, seen: Delivery) -> BatchItem | None:
+        message_type = self._predict_type(seen.message)
+        if (batch := self._batches.get(message_type)) is None:
+            return None
+        return BatchItem(self._invokers[message_type], batch, seen, None, self._topic._download_size(seen.message))
+
+    async def _decode_batch(self, unwrapper: Unwrapper, batch: Sequence[BatchItem]) -> list[BatchItem] | None:
+        """Unwrap and decode the messages of a batch. Return None if an upcast gives one of them another handler."""
+        decoded = []
+        for item, seen in zip(batch, await unwrapper.unwrap_all([item.delivery for item in batch]), strict=True):
+            current = self._upcast(seen.message) if seen.message.type in self._reader.upcasts else seen.message
+            if self._invokers.get(current.type) is not item.invoker:
+                return None
+            decoded.append(BatchItem(item.invoker, item.batch, seen, self._decoders[current.type](current)))
+        return decoded
 
     def scope_of(self, delivery: Delivery) -> Hashable:
         """Return a key that all messages of a batch must share, such as their tenant."""
@@ -230,8 +257,14 @@ class Pipeline:
             is_applied = await invoker.run_batch(batch, limit)
 
         try:
+            if self._unwrapper is not None:
+                if (decoded := await self._decode_batch(self._unwrapper, batch)) is None:
+                    return False
+                batch = decoded
+                limit.enter()
+
             await self._run_wrapped(invoker, None, run, batch[0].delivery, limit)
-        except Postponed:  # admission then decides on a delay for each message separately
+        except (Postponed, UnknownKey):  # the delay is then decided for each message separately
             return False
         except (asyncio.CancelledError, KeyboardInterrupt, GeneratorExit):
             raise
@@ -243,16 +276,18 @@ class Pipeline:
     def on_timeout(self, delivery: Delivery, limit: TimeLimit) -> Disposition:
         """Return the disposition of a message whose attempt timed out (C7)."""
         if limit.phase:
-            return self.on_error(delivery, limit.as_error())
+            return self.on_error(delivery, limit.as_error(), limit)
 
         reason = "timed out waiting for the database, the lease store or a thread, before or after the handler"
+        if self._unwrapper is not None and not limit.handler_ran:
+            reason = "timed out before the handler, waiting for the body, its schema, the database, a lease or a thread"
         logger.warning("message %s, group %s: %s", delivery.message.id, self._group, reason)
         return Retry(delivery, OUTAGE_PAUSE, keep_order=True, counts=False, reason=reason)
 
-    def on_error(self, delivery: Delivery, error: Exception) -> Disposition:
+    def on_error(self, delivery: Delivery, error: Exception, limit: TimeLimit) -> Disposition:
         """Log the error that ended an attempt, and return the disposition of the message."""
         seen = self._as_dead_letter(delivery)
-        policy, name = self._policy_of(seen)
+        policy, name = self._policy_of(seen, limit.upcast_type)
 
         try:
             disposition = after_failure(seen, error, policy, handler=name, redact=self._redact)
@@ -268,7 +303,7 @@ class Pipeline:
         return replace(disposition, delivery=delivery)  # the backend must get its own delivery back
 
     def _on_postponed(self, delivery: Delivery, postponed: Postponed) -> Retry:
-        """Send a message back to the broker to wait for a circuit breaker or a rate limit."""
+        """Send a message back to the broker to wait for a circuit breaker, a rate limit or the end of an outage."""
         self._record_postponement()
         reason = str(postponed)
         if isinstance(postponed.__cause__, Exception):
@@ -302,16 +337,40 @@ class Pipeline:
         headers = {**delivery.message.headers, EXTERNAL_HEADER: "yes"}
         return replace(delivery, message=replace(delivery.message, topic=self._topic.name, headers=headers))
 
-    def _policy_of(self, seen: Delivery) -> tuple[Backoff, str]:
+    def _policy_of(self, seen: Delivery, upcast_type: str = "") -> tuple[Backoff, str]:
         """Return the retry policy and the handler name for an identified message."""
-        handler = self._handler_of(seen)
-        return (handler.retry, handler.name) if handler else (DEFAULT_RETRY, "")
+        invoker = self._invokers.get(upcast_type)
+        handler = self._handler_of(seen) if invoker is None else invoker.handler
+        if handler is not None:
+            return handler.retry, handler.name
+        if self._is_handler_hidden(seen.message):  # no handler's messages may get fewer attempts than it allows
+            return max(self._invokers.values(), key=lambda invoker: invoker.retries).handler.retry, ""
+        return DEFAULT_RETRY, ""
 
     def _handler_of(self, seen: Delivery) -> Handler | None:
         invoker = None
-        with suppress(Undecodable):  # then no handler was chosen
-            invoker = self._invokers.get(self._reader.update(seen.message).type)
+        if self._unwrapper is not None:
+            invoker = self._invokers.get(self._predict_type(seen.message))
+        else:
+            with suppress(Undecodable):  # then no handler was chosen
+                invoker = self._invokers.get(self._reader.update(seen.message).type)
         return invoker.handler if invoker else None
+
+    def _may_have_handler(self, message: Message) -> bool:
+        return message.type in self._invokers or message.type in self._reader.upcasts
+
+    def _is_handler_hidden(self, message: Message) -> bool:
+        """Return whether an upcast chooses the handler, from a body that must be unwrapped first."""
+        return self._unwrapper is not None and message.type in self._reader.upcasts
+
+    def _predict_type(self, message: Message) -> str:
+        """Return the type that a wrapped message probably has after its upcasts."""
+        return self._last_upcast_types.get(message.type, message.type)
+
+    def _upcast(self, message: Message) -> Message:
+        current = self._reader.update(message)
+        self._last_upcast_types[message.type] = current.type
+        return current
 
     def _on_no_handler(self, delivery: Delivery, message_type: str, limit: TimeLimit) -> Disposition:
         """Skip a message that the group does not handle, or postpone one of an unknown type (C14).

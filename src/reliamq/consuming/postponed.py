@@ -1,4 +1,4 @@
-"""The exception with which a circuit breaker or a rate limiter sends a message back to the broker to wait."""
+"""The exception that sends a message back to the broker, to wait for a circuit breaker, a rate limit or its body."""
 
 from __future__ import annotations
 

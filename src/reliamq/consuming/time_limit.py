@@ -32,9 +32,20 @@ class TimeLimit:
         handler_ran: Stays False for a duplicate, and for a message that is addressed to another group.
         thread_effects: The handler's `effects` while it runs in a thread, and otherwise empty.
         has_no_handler: The message was skipped, because the group has no handler for its type.
+        upcast_type: The type of a message after it was unwrapped and upcast, and otherwise empty.
     """
 
-    __slots__ = ("_deadline", "expired", "handler_ran", "has_no_handler", "phase", "seconds", "task", "thread_effects")
+    __slots__ = (
+        "_deadline",
+        "expired",
+        "handler_ran",
+        "has_no_handler",
+        "phase",
+        "seconds",
+        "task",
+        "thread_effects",
+        "upcast_type",
+    )
 
     def __init__(self, task: asyncio.Task[Any]) -> None:
         self.task = task
@@ -45,6 +56,7 @@ class TimeLimit:
         self.handler_ran = False
         self.thread_effects = ""
         self.has_no_handler = False
+        self.upcast_type = ""
 
     def enter(self, phase: str = "", seconds: float | None = None) -> None:
         """Start a phase with a new time limit, which is `OVERHEAD_SECONDS` by default."""

@@ -1,4 +1,4 @@
-"""Postpones messages of a type that their topic does not know, until a newer worker can handle them (C14)."""
+"""Postpones messages with an unknown type or encryption key, until a newer worker can handle them (C14)."""
 
 from __future__ import annotations
 
@@ -39,9 +39,11 @@ class UnknownTypes:
         timeout: After how long the messages are dead-lettered.
         clock: The application's clock.
         keep_order: Whether later messages with the same keys wait too.
+        kind: What is unknown, for the log. Encryption keys are treated like types.
     """
 
-    def __init__(self, timeout: timedelta, clock: Clock, *, keep_order: bool) -> None:
+    def __init__(self, timeout: timedelta, clock: Clock, *, keep_order: bool, kind: str = "type") -> None:
+        self._kind = kind
         self.timeout = timeout
         self._clock = clock
         self._keep_order = keep_order
@@ -56,7 +58,7 @@ class UnknownTypes:
         if remaining <= 0:
             return None
 
-        reason = f"topic '{message.topic}' does not know type '{message_type}'"
+        reason = f"topic '{message.topic}' does not know {self._kind} '{message_type}'"
         if now >= timer.next_log_at:
             timer.next_log_at = now + LOG_INTERVAL_SECONDS
             logger.warning(WAITING, delivery.group, reason, remaining)

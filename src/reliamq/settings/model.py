@@ -76,7 +76,7 @@ class WorkerSettings(Section):
     Attributes:
         lease: How long after a worker crashes its messages are redelivered to other workers.
         prefetch: The maximum number of messages that a worker holds in memory per topic and group (C10).
-        prefetch_bytes: The same limit in bytes.
+        prefetch_bytes: The same limit in bytes. It applies again to the bodies that a claim check downloads.
         stop_deadline: The grace period for running handlers when the worker stops (C8).
         processed_window: How long the inbox retains processed ids (I5). Make it at least the sum of `replay_horizon`,
             `outbox.keep` and all retry delays.

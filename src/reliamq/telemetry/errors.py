@@ -12,7 +12,7 @@ from types import TracebackType
 from reliamq.runtime.text import visible
 from reliamq.spi import EffectBusy
 
-__all__ = ["describe", "earlier_exception", "format_traceback", "is_sensitive", "storable", "text_of"]
+__all__ = ["describe", "earlier_exception", "format_traceback", "is_sensitive", "mark_safe", "storable", "text_of"]
 
 is_sensitive: ContextVar[bool] = ContextVar("reliamq.is_sensitive", default=False)
 """True while a topic with `sensitive=True` is consumed. The text of exceptions is omitted then."""
@@ -22,6 +22,12 @@ SQL_PARAMETERS = re.compile(r"\[parameters: .*")
 CAUSE = "\nThe above exception was the direct cause of the following exception:\n\n"
 CONTEXT = "\nDuring handling of the above exception, another exception occurred:\n\n"
 MAX_GROUP_DEPTH = 10
+SAFE_MARK = "_reliamq_quotes_no_body"
+
+
+def mark_safe(error: Exception) -> None:
+    """Declare that the text of an exception does not quote a body, so that it is kept on a sensitive topic."""
+    setattr(error, SAFE_MARK, True)
 
 
 def describe(error: BaseException) -> str:
@@ -93,7 +99,7 @@ def _format_exception(
 def text_of(error: BaseException) -> str:
     """Return the text of an exception without SQL parameters, or nothing if the topic is sensitive."""
     # EffectBusy says why the database or the lease store is unavailable, and does not quote the message
-    if is_sensitive.get() and not isinstance(error, EffectBusy):
+    if is_sensitive.get() and not isinstance(error, EffectBusy) and SAFE_MARK not in vars(error):
         return ""
 
     try:

@@ -1,28 +1,65 @@
 """Extension point for the wire format of a topic: serializers and transforms.
 
 Publishing serializes the model, applies each transform's `wrap` in the order in which the transforms were added, and
-then checks the size. Consuming applies each `unwrap` in reverse order and then deserializes the body. The outbox, the
-broker and the dead-letter queue only ever hold the wrapped form.
+then checks the size. Consuming applies each `unwrap` in reverse order, awaits the serializer's `prepare`, applies the
+upcasts, and deserializes the body. The outbox, the broker and the dead-letter queue only ever hold the wrapped form.
 
-The extension point is private. Attach implementations with `Topic._set_serializer` and `Topic._add_transform` when the
-topic is declared, in every process that publishes or consumes it. These combinations raise `ConfigurationError`:
+The arguments `serializer=`, `encryption=` and `claim_check=` of a topic attach themselves, in this order, so that this
+package imports none of them. They call `Topic._set_serializer`, `Topic._add_transform` and `Topic._add_resource`.
 
-- A serializer or a transform on an external topic, because another application defines its format.
-- A serializer or a transform together with upcasts, which need the stored JSON to select the handler and retry policy.
-- A transform together with `batch=`, because batches are collected synchronously and `unwrap` may wait.
+An unavailable dependency is an outage: raise `EffectBusy`. Only bytes that can never be read are `Undecodable`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Protocol, TypeAlias
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, runtime_checkable
 
 from pydantic import BaseModel
 
-from reliamq.spi import Message
+from reliamq.spi import Message, Undecodable
 
-__all__ = ["Serializer", "SerializerFactory", "Transform", "with_payload"]
+if TYPE_CHECKING:
+    from reliamq.topics.topic import Topic
+
+__all__ = [
+    "ClaimCheckOption",
+    "Decrypting",
+    "EncryptionOption",
+    "Offloading",
+    "Preparing",
+    "Serializer",
+    "SerializerFactory",
+    "SerializerOption",
+    "Transform",
+    "UnknownKey",
+    "with_payload",
+]
+
+
+@runtime_checkable
+class SerializerOption(Protocol):
+    """The value of `serializer=`."""
+
+    def _attach_serializer(self, topic: Topic[Any], /) -> None:
+        """Set the format of a new topic, without I/O. One value may be attached to several topics."""
+
+
+@runtime_checkable
+class EncryptionOption(Protocol):
+    """The value of `encryption=`."""
+
+    def _attach_encryption(self, topic: Topic[Any], /) -> None:
+        """Add the transform to a new topic, without I/O. One value may be attached to several topics."""
+
+
+@runtime_checkable
+class ClaimCheckOption(Protocol):
+    """The value of `claim_check=`."""
+
+    def _attach_claim_check(self, topic: Topic[Any], /) -> None:
+        """Add the transform to a new topic, without I/O. One value may be attached to several topics."""
 
 
 class Serializer(Protocol):
@@ -44,6 +81,17 @@ class Serializer(Protocol):
 
         Raises:
             ValueError: The body is invalid. The message is dead-lettered without a retry (C11).
+        """
+
+
+@runtime_checkable
+class Preparing(Protocol):
+    """A `Serializer` that must fetch something, such as the writer's schema, before it can deserialize a body."""
+
+    async def prepare(self, message: Message, /) -> None:
+        """Fetch and cache what `deserialize` needs for an unwrapped message. The errors are those of `unwrap`.
+
+        If the message's type has an upcast but no model, the serializer of the topic's first model is called.
         """
 
 
@@ -71,13 +119,49 @@ class Transform(Protocol):
     async def unwrap(self, message: Message, /) -> Message:
         """Reverse `wrap`. The handler and the middleware see the result.
 
-        It is called once per attempt, and only if the group has a handler for the message's type. Any exception other
-        than the following fails the attempt, and the handler's retry policy applies.
+        It is called before each attempt, and only if the message's type has a handler in the group, or an upcast. The
+        handler's timeout has not started. Any exception other than the following fails the attempt, and the handler's
+        retry policy applies. The text of these two is shown even on a sensitive topic, so it must not quote the body.
 
         Raises:
             Undecodable: The message is invalid. It is dead-lettered without a retry (C11).
-            EffectBusy: A dependency is unavailable. The message is retried, and the attempt does not count.
+            EffectBusy: A dependency is unavailable. The message waits in order, and the attempt does not count.
         """
+
+
+@runtime_checkable
+class Offloading(Protocol):
+    """A `Transform` that keeps bodies outside the broker."""
+
+    async def offload(self, message: Message, /) -> Message:
+        """Store the body of a wrapped message if necessary, and return the message to send to the broker."""
+
+    def download_size(self, message: Message, /) -> int:
+        """Return the most bytes that `unwrap` downloads for a message: 0 if its body is inline, or if it is invalid.
+
+        A consumer holds at most `worker.prefetch_bytes` of downloaded bodies, or one larger body. This must not raise.
+        """
+
+
+@runtime_checkable
+class Decrypting(Protocol):
+    """A `Transform` that needs a key, but no network."""
+
+    def load_keys(self) -> None:
+        """Read the keys, when a worker starts. Relays never call this.
+
+        Raises:
+            ConfigurationError: The keys are missing or invalid.
+        """
+
+    def decrypt(self, message: Message, /) -> Message:
+        """Return an encrypted message as `unwrap` does, and any other message unchanged."""
+
+
+class UnknownKey(Undecodable):
+    """A message is encrypted with a key that this process lacks. It waits as long as one of an unknown type (C14)."""
+
+    key_id = ""
 
 
 def with_payload(message: Message, transformed: Message) -> Message:

@@ -6,6 +6,7 @@ import builtins
 import inspect
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -26,16 +27,29 @@ from reliamq.spi import (
     NotSupported,
     TooLarge,
     TopicSpec,
+    Undecodable,
 )
 from reliamq.spi.arguments import check_name, check_time, check_whole_number, need, shown
 from reliamq.spi.messages import JSON, MAX_ID_CHARACTERS, NO_HEADERS, is_structured
+from reliamq.telemetry.errors import mark_safe
 from reliamq.topics.binding import TopicBinding, configured_limits
-from reliamq.topics.codecs import SerializerFactory, Transform, with_payload
+from reliamq.topics.codecs import (
+    ClaimCheckOption,
+    Decrypting,
+    EncryptionOption,
+    Offloading,
+    Preparing,
+    SerializerFactory,
+    SerializerOption,
+    Transform,
+    with_payload,
+)
 from reliamq.topics.correlation import current_cause, inherit_ids, with_correlation_id
 from reliamq.topics.delay import due_header
 from reliamq.topics.external import CloudEvents, Plain, encode_key
 from reliamq.topics.json import check_type, type_name
 from reliamq.topics.reading import Reader
+from reliamq.topics.resources import Resource, Resources
 from reliamq.topics.tenant import TENANT_BYTES, TENANT_HEADER, of_tenant
 from reliamq.topics.typed import A, B, C, D, E, Key, Unknown as Unknown, WithSource
 from reliamq.topics.versions import Upcast
@@ -52,7 +66,7 @@ SMALL_MESSAGE_BYTES = 2048
 """No broker's own limits reject a message of this size."""
 RESERVED_HEADER = {"reliamq-reserved": " " * 1024}
 """Stands for what is added to a message later: a trace context, a sequence number and a tenant's name."""
-NO_UPCASTS = "upcasts cannot be combined with a custom serializer or a transform, because they read the stored JSON"
+NO_UPCASTS = "upcasts cannot be combined with a custom serializer, because they read the stored JSON"
 
 
 class _UnsetSource(str):
@@ -100,6 +114,9 @@ class Topic(Generic[M]):
         broker: The name of the topic's broker in the `brokers` setting. Defaults to the `broker` setting.
         sensitive: If true, the dashboard and the CLI hide message bodies until an operator requests one, and logs and
             dead letters omit the text of handler errors.
+        serializer: The format of bodies, from `reliamq.serializers`. Defaults to JSON.
+        encryption: A `reliamq.encryption.Keyring`, with which bodies are encrypted. It implies `sensitive`.
+        claim_check: A `reliamq.claim_check.ClaimCheck`, which keeps large bodies in an object store.
         foreign: An alias of `external`.
 
     Raises:
@@ -139,6 +156,9 @@ class Topic(Generic[M]):
         unknown: Unknown = "wait",
         broker: str | None = None,
         sensitive: bool = False,
+        serializer: SerializerOption | None = None,
+        encryption: EncryptionOption | None = None,
+        claim_check: ClaimCheckOption | None = None,
         foreign: CloudEvents | Plain | None = None,
     ) -> None:
         check_name("topic name", name)
@@ -170,11 +190,17 @@ class Topic(Generic[M]):
         self._by_name = self.reader.by_type
         self._plain = self.foreign if isinstance(self.foreign, Plain) else None
         self._transforms: tuple[Transform, ...] = ()
-        self._has_codec = False
+        self._has_serializer = False
+        self._preparing: dict[str, Preparing] = {}  # by message type
+        self._offloading: Offloading | None = None
+        self._decrypting: Decrypting | None = None
+        self._resources = Resources()
 
         self._publish: PublishCall | None = None
         self.home: TopicBinding | None = None
         self.has_tenants = False
+
+        self._attach_options(serializer, encryption, claim_check)
 
     def __repr__(self) -> str:
         return f"<Topic '{self.name}' of {', '.join(self._by_name)}>"
@@ -227,13 +253,35 @@ class Topic(Generic[M]):
 
     # --- wire format (see reliamq.topics.codecs) -------------------------------------------------------------------
 
+    def _attach_options(self, serializer: object, encryption: object, claim_check: object) -> None:
+        if serializer is not None:
+            if not isinstance(serializer, SerializerOption):
+                raise self._wrong_option("serializer", "a serializer from reliamq.serializers", serializer)
+            serializer._attach_serializer(self)
+
+        if encryption is not None:
+            if not isinstance(encryption, EncryptionOption):
+                raise self._wrong_option("encryption", "a reliamq.encryption.Keyring", encryption)
+            encryption._attach_encryption(self)
+
+        if claim_check is not None:
+            if not isinstance(claim_check, ClaimCheckOption):
+                raise self._wrong_option("claim_check", "a reliamq.claim_check.ClaimCheck", claim_check)
+            claim_check._attach_claim_check(self)
+
+    def _wrong_option(self, name: str, expected: str, value: object) -> ConfigurationError:
+        # Only the class is named, because the value may be a key
+        return ConfigurationError(f"topic '{self.name}': {name} must be {expected}, not {type(value).__name__}")
+
     def _set_serializer(self, factory: SerializerFactory) -> None:
         """Replace JSON with another format for all models of the topic.
 
         Raises:
             ConfigurationError: The topic is external or has upcasts, or the content type is invalid.
         """
-        self._check_codec_allowed()
+        self._check_not_external("a custom serializer")
+        if self.reader.upcasts:
+            raise ConfigurationError(f"topic '{self.name}': {NO_UPCASTS}")
 
         serializers = {model: factory(model) for model in self._by_model}
         what = f"topic '{self.name}': the serializer's content_type"
@@ -244,26 +292,42 @@ class Topic(Generic[M]):
 
         for model, serializer in serializers.items():
             self._by_model[model].serializer = serializer
-        self._has_codec = True
+        self._has_serializer = True
+        self._preparing = {
+            name: declared.serializer
+            for name, declared in self._by_name.items()
+            if isinstance(declared.serializer, Preparing)
+        }
 
     def _add_transform(self, transform: Transform) -> None:
         """Apply a transform to every message, after the transforms that were added earlier.
 
         Raises:
-            ConfigurationError: The topic is external or has upcasts.
+            ConfigurationError: The topic is external.
         """
-        self._check_codec_allowed()
-        self._transforms += (transform,)
-        self._has_codec = True
+        self._check_not_external("encryption or a claim check")
 
-    def _check_codec_allowed(self) -> None:
+        self._transforms += (transform,)
+        if isinstance(transform, Offloading):
+            self._offloading = transform
+        if isinstance(transform, Decrypting):
+            self._decrypting = transform
+
+    def _add_resource(self, resource: Resource) -> None:
+        """Enter a context manager whenever the topic is in use. See `reliamq.topics.resources`."""
+        self._resources.add(resource)
+
+    def _opened(self) -> AbstractAsyncContextManager[None]:
+        """Keep the topic's resources open during the block. `_unwrap` needs them. Blocks may nest and overlap."""
+        if not self._resources or self.home is None:
+            return nullcontext()
+        return self._resources.opened(self.home)
+
+    def _check_not_external(self, feature: str) -> None:
         if self.foreign is not None:
             raise ConfigurationError(
-                f"topic '{self.name}' is external, so it cannot have a custom serializer or a transform: "
-                "another application defines its format"
+                f"topic '{self.name}' is external, so it cannot have {feature}: another application defines its format"
             )
-        if self.reader.upcasts:
-            raise ConfigurationError(f"topic '{self.name}': {NO_UPCASTS}")
 
     def _wrap(self, message: Message) -> Message:
         for transform in self._transforms:
@@ -273,9 +337,32 @@ class Topic(Generic[M]):
                 raise InvalidMessage(self.name, message.id, f"{type(transform).__name__} failed: {error}") from error
         return message
 
+    @property
+    def _needs_unwrap(self) -> bool:
+        """Whether a stored message must go through `_unwrap` before it is decoded."""
+        return bool(self._transforms or self._preparing)
+
+    def _download_size(self, message: Message) -> int:
+        """Return how many bytes `_unwrap` downloads for a message."""
+        return 0 if self._offloading is None else self._offloading.download_size(message)
+
     async def _unwrap(self, message: Message) -> Message:
-        for transform in reversed(self._transforms):
-            message = with_payload(message, await transform.unwrap(message))
+        """Return an identified message with its original body, ready for the upcasts and the serializer.
+
+        Raises:
+            Undecodable: The message is invalid.
+            EffectBusy: An object store, a schema registry or the keys are unavailable.
+        """
+        try:
+            for transform in reversed(self._transforms):
+                message = with_payload(message, await transform.unwrap(message))
+        except Undecodable as error:
+            mark_safe(error)
+            raise
+
+        if self._preparing:
+            serializer = self._preparing.get(message.type) or next(iter(self._preparing.values()))
+            await serializer.prepare(message)
         return message
 
     # --- encoding --------------------------------------------------------------------------------------------------
@@ -435,12 +522,14 @@ class Topic(Generic[M]):
         return message_type in self._by_name
 
     def decode(self, message: Message) -> M:
-        """Return the model in a message, after applying its upcasts.
+        """Return the model in a message, after decrypting it and applying its upcasts.
 
         Raises:
             Undecodable: The type is unknown, or the body is invalid (C11).
         """
         if not message.type or message.content_type != JSON or message.type in self.reader.upcasts:
+            if self._decrypting is not None:
+                message = self._decrypting.decrypt(message)
             message = self.reader.update(self.reader.identify(message))
         return self.reader.read(message)  # type: ignore[no-any-return]  # every model of the topic is an M
 
@@ -468,7 +557,7 @@ class Topic(Generic[M]):
         check_type(f"topic '{self.name}': the type of an upcast", name)
 
         def register(function: U) -> U:
-            if self._has_codec:
+            if self._has_serializer:
                 raise ConfigurationError(f"topic '{self.name}': {NO_UPCASTS}")
             self.reader.upcasts.add(self.name, str(name), function)
             return function

@@ -15,6 +15,7 @@ from uuid import UUID
 from pydantic import BaseModel
 
 from reliamq.spi import Durability, GroupSpec
+from reliamq.topics.codecs import ClaimCheckOption, EncryptionOption, SerializerOption
 from reliamq.topics.external import CloudEvents, Plain
 
 __all__ = ["A", "B", "C", "D", "E", "Key", "TopicOptions", "Unknown", "WithSource"]
@@ -39,6 +40,9 @@ class TopicOptions(TypedDict, total=False):
     unknown: Unknown
     broker: str | None
     sensitive: bool
+    serializer: SerializerOption | None
+    encryption: EncryptionOption | None
+    claim_check: ClaimCheckOption | None
     foreign: CloudEvents | Plain | None
 
 

@@ -159,18 +159,6 @@ async def test_a_serializer_works_with_batches(app: Reliamq) -> None:
     assert batches == [[1, 2]]
 
 
-async def test_a_worker_refuses_to_start_with_a_transform_and_batches(app: Reliamq) -> None:
-    orders = app.topic("orders", Order)
-    orders._add_transform(Scramble())
-
-    @app.handler(orders, group="billing", effects="repeatable", batch=Batch(size=2))
-    async def bill(batch: list[Order]) -> None: ...
-
-    async with app:
-        with anyio.fail_after(30), pytest.raises(ConfigurationError, match=r"cannot use batches.*has a transform"):
-            await app.run_worker(anyio.Event())
-
-
 async def test_a_worker_calls_the_decode_method_of_a_topic_subclass(app: Reliamq) -> None:
     class Doubling(Topic[Order]):
         def decode(self, message: Message) -> Order:
@@ -260,7 +248,7 @@ def test_external_topics_are_refused(attach: Callable[[Topic[Any]], None], exter
         attach(Topic("orders", Order, external=external))
 
 
-@pytest.mark.parametrize("attach", [add_serializer, add_transform])
+@pytest.mark.parametrize("attach", [add_serializer])
 def test_upcasts_are_refused_in_either_order(attach: Callable[[Topic[Any]], None]) -> None:
     with_upcast = Topic("orders", Order)
     with_upcast.upcast(Order)(lambda body: body)

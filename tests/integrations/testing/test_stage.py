@@ -246,7 +246,7 @@ async def test_a_database_error_of_the_relay_is_raised_instead_of_retried(stage:
         await stage.settled()
 
 
-async def test_a_topic_with_a_transform_is_handled_but_published_cannot_decode_it(shop: Shop) -> None:
+async def test_a_topic_with_a_transform_is_handled_and_published_decodes_it(shop: Shop) -> None:
     shop.orders._add_transform(Scramble())
     async with run(shop.app, metadata=metadata) as stage:
         stage.replace(Mailer, Mailer())
@@ -254,8 +254,7 @@ async def test_a_topic_with_a_transform_is_handled_but_published_cannot_decode_i
         await stage.settled()
 
         assert await shop.booked() == [1]
-        with pytest.raises(NotSupported, match="has a transform"):
-            stage.published(shop.orders)
+        assert stage.published(shop.orders) == [Order(number=1)]
 
 
 async def test_a_handler_that_hangs_is_named_after_the_patience() -> None:

@@ -25,6 +25,7 @@ from reliamq.testing.staging.clock import StageClock, check_time_runs
 from reliamq.testing.staging.database import check_is_for_tests, create_all, new_database
 from reliamq.testing.staging.ledger import Ledger
 from reliamq.testing.staging.outbox import StagedOutbox
+from reliamq.testing.staging.published import Published
 from reliamq.testing.staging.shared import Service, SharedBroker, groups_by_topic
 from reliamq.testing.staging.stage import AddApplication, Stage
 from reliamq.testing.staging.surroundings import StagedSurroundings
@@ -157,7 +158,7 @@ class Plan:
                 outbox = await self._open_with_tenants(stack, clock, sandbox)
 
             worker = await stack.enter_async_context(aclosing(StagedWorker(app, ledger.changed)))
-            services.append(Service(environment, worker, outbox))
+            services.append(Service(environment, worker, outbox, Published(app, ledger)))
             yield Stage(app, environment, backend, clock, ledger, worker, outbox, services=services, add=add)
 
     async def _test_settings(self, stack: AsyncExitStack, broker: SharedBroker) -> Settings:

@@ -12,6 +12,7 @@ from reliamq.testing.staging.broker import unique_prefix
 from reliamq.testing.staging.clock import StageClock
 from reliamq.testing.staging.ledger import Ledger
 from reliamq.testing.staging.outbox import StagedOutbox
+from reliamq.testing.staging.published import Published
 from reliamq.testing.staging.surroundings import StagedSurroundings
 from reliamq.testing.staging.worker import StagedWorker
 
@@ -25,6 +26,7 @@ class Service:
     environment: StagedSurroundings
     worker: StagedWorker
     outbox: StagedOutbox | TenantOutboxes | None
+    published: Published
 
 
 @dataclass

@@ -11,7 +11,7 @@ from pydantic import BaseModel
 from sqlalchemy import MetaData
 
 from reliamq.app import Reliamq
-from reliamq.spi import ConfigurationError, Confirmation, DeadLetterRecord, Message, NotSupported, Retry
+from reliamq.spi import ConfigurationError, Confirmation, DeadLetterRecord, Message, Retry
 from reliamq.spi.arguments import check_time, need
 from reliamq.spi.messages import NO_HEADERS
 from reliamq.testing.staging._tenants import TenantOutboxes
@@ -19,6 +19,7 @@ from reliamq.testing.staging.broker import StagedBackend
 from reliamq.testing.staging.clock import StageClock, check_time_runs
 from reliamq.testing.staging.ledger import Ledger
 from reliamq.testing.staging.outbox import StagedOutbox
+from reliamq.testing.staging.published import Published
 from reliamq.testing.staging.shared import Service, is_retry_of
 from reliamq.testing.staging.surroundings import StagedSurroundings
 from reliamq.testing.staging.worker import StagedWorker
@@ -70,8 +71,10 @@ class Stage:
         self._ledger = ledger
         self._worker = worker
         self._outbox = outbox
-        self._services = services or [Service(surroundings, worker, outbox)]  # grows when an application is added
+        # The list grows when an application is added
+        self._services = services or [Service(surroundings, worker, outbox, Published(app, ledger))]
         self._add = add
+        self._published = next(service.published for service in self._services if service.worker is worker)
 
     # --- setup -----------------------------------------------------------------------------------------------------
 
@@ -132,7 +135,9 @@ class Stage:
         """Publish a message as an external producer would. See `reliamq.Topic.publish`."""
         self._check(topic)
         check_time_runs()
-        return await topic.publish(model, id=id, headers=headers, tenant=tenant)
+        confirmation = await topic.publish(model, id=id, headers=headers, tenant=tenant)
+        await self._unwrap_published()
+        return confirmation
 
     async def settled(self) -> None:
         """Relay the outbox and run handlers until every message is acknowledged, dead-lettered or not yet due.
@@ -154,6 +159,12 @@ class Stage:
             if not limit.expired():
                 raise
             raise TimeoutError(self._describe_pending()) from None
+
+        await self._unwrap_published()
+
+    async def _unwrap_published(self) -> None:
+        for service in self._services:
+            await service.published.unwrap()
 
     async def _run_round(self) -> bool:
         """Wait for the handlers, and then relay the outbox. Return whether there may be more work."""
@@ -247,9 +258,7 @@ class Stage:
     def published(self, topic: Topic[M]) -> list[M]:
         """Return the models of all messages that the broker has accepted for a topic, including the test's own."""
         self._check(topic)
-        if topic._transforms:
-            raise NotSupported(f"topic '{topic.name}' has a transform, which only a worker can reverse; add a handler")
-        return [topic.decode(message) for message in self._ledger.published if message.topic == topic.name]
+        return self._published.models(topic)
 
     @property
     def retried(self) -> Sequence[Retry]:
