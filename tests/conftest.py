@@ -9,6 +9,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from tests.support.selection import needs_server
+from tests.support.servers.apicurio import Apicurio
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.kafka import KafkaCluster, kafka_cluster
 from tests.support.servers.mariadb import MariadbServer, run_mariadb
@@ -215,6 +216,12 @@ def postgresql(postgresql_broker: PostgresqlBroker, request: pytest.FixtureReque
     """PostgreSQL as the broker.  A test that breaks it mends it; its tests share the xdist group ``postgresql``."""
     _check_group("postgresql", request)
     return postgresql_broker
+
+
+@pytest.fixture(scope="session")
+def apicurio() -> Apicurio:
+    """The schema registry, which all test processes share."""
+    return Apicurio.shared()
 
 
 def _check_group(name: str, request: pytest.FixtureRequest) -> None:

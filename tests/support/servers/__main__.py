@@ -1,4 +1,4 @@
-"""The servers that the tests run on: the clusters ``kafka``, ``nats``, ``rabbitmq``, ``redis`` and ``valkey``.
+"""The servers that the tests run on: ``kafka``, ``nats``, ``rabbitmq``, ``redis``, ``valkey`` and ``apicurio``.
 
 python -m tests.support.servers start [CLUSTER …]    start those that do not run; they stay up until they are stopped
 python -m tests.support.servers stop [CLUSTER …]     stop them
@@ -18,6 +18,7 @@ import time
 from collections.abc import Collection
 from concurrent.futures import ThreadPoolExecutor
 
+from tests.support.servers.apicurio import Apicurio
 from tests.support.servers.cluster import Cluster
 from tests.support.servers.kafka import KafkaCluster
 from tests.support.servers.nats import NatsCluster
@@ -26,7 +27,7 @@ from tests.support.servers.redis import RedisServers, ValkeyServers
 
 Kind = type[Cluster]
 KINDS: dict[str, Kind] = {
-    kind.name: kind for kind in (KafkaCluster, NatsCluster, RabbitmqCluster, RedisServers, ValkeyServers)
+    kind.name: kind for kind in (KafkaCluster, NatsCluster, RabbitmqCluster, RedisServers, ValkeyServers, Apicurio)
 }
 
 

@@ -1,7 +1,7 @@
 """Gets the servers' programs onto the machine: what is there already is used, the rest is fetched once.
 
-Programs of the system come by apt (needs root, once); Kafka by Maven into ``build/servers``; what only a newer Debian
-has comes from there, into the user's cache.
+Programs of the system come by apt (needs root, once); Kafka and Apicurio by Maven into ``build/servers``; what only a
+newer Debian has comes from there, into the user's cache.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from filelock import FileLock
 from tests import ROOT
 from tests.support.selection import require_servers_allowed
 
-__all__ = ["HOME", "debian_13", "in_debian", "kafka_jars", "node_modules", "program"]
+__all__ = ["HOME", "debian_13", "in_debian", "kafka_jars", "node_modules", "program", "run_maven"]
 
 HOME = ROOT / "build" / "servers"
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "reliamq"
@@ -46,14 +46,19 @@ def kafka_jars() -> Path:
     HOME.mkdir(parents=True, exist_ok=True)
     with FileLock(f"{jars}.lock"):  # several clusters start at once
         if not jars.exists():
-            maven = program("mvn", "maven")
             partial = jars.with_suffix(".partial")
             shutil.rmtree(partial, ignore_errors=True)
             partial.mkdir(parents=True)
-            copy = ["dependency:copy-dependencies", f"-DoutputDirectory={partial}"]
-            subprocess.run([maven, "-q", "-B", "-f", str(POM), *copy], check=True, timeout=600)
+            run_maven("-f", str(POM), "dependency:copy-dependencies", f"-DoutputDirectory={partial}")
             partial.rename(jars)  # whole or not at all
     return jars
+
+
+def run_maven(*arguments: str) -> None:
+    """Run Maven, one process at a time, because concurrent downloads can corrupt its local repository."""
+    maven = program("mvn", "maven")
+    with FileLock(HOME / "maven.lock"):
+        subprocess.run([maven, "-q", "-B", *arguments], check=True, timeout=600)
 
 
 def debian_13(package: str) -> Path:
