@@ -74,6 +74,7 @@ nav:
           - guides/routers.md
           - guides/sharing-topics.md
           - guides/schema-evolution.md
+          - guides/encryption.md
       - Integrate:
           - guides/web-frameworks.md
           - guides/django.md

@@ -364,6 +364,11 @@ class Reliamq(Declarations):
 
     async def publish(self, message: Message, *, deadline: timedelta = DEFAULT_DEADLINE) -> Confirmation:
         """Publish a message from `Topic.message`. See `Topic.publish` for the deadline and the errors."""
+        topic = self._registry.topics.get(message.topic)
+        # A replay resends what was stored, which may be from before the topic was encrypted
+        if topic is not None and topic._decrypting is not None and message.only_group is None:
+            topic._decrypting.check_encrypted(message)
+
         # The trace goes into a copy, because the caller may publish the message again
         return await self._publish(message if otel.spans is None else replace(message), deadline=deadline)
 

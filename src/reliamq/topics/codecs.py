@@ -157,6 +157,9 @@ class Decrypting(Protocol):
     def decrypt(self, message: Message, /) -> Message:
         """Return an encrypted message as `unwrap` does, and any other message unchanged."""
 
+    def check_encrypted(self, message: Message, /) -> None:
+        """Raise InvalidMessage if publishing a message would store plaintext, as with one that a handler received."""
+
 
 class UnknownKey(Undecodable):
     """A message is encrypted with a key that this process lacks. It waits as long as one of an unknown type (C14)."""

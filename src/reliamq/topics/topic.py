@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import builtins
 import inspect
+import re
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Any, Generic, Protocol, TypeVar, Unpack, get_args, overload
+from typing import Any, Generic, NoReturn, Protocol, TypeVar, Unpack, get_args, overload
 from uuid import UUID
 
 import uuid_utils
@@ -407,7 +408,7 @@ class Topic(Generic[M]):
         try:
             body = serializer.serialize(model)
         except ValueError as error:  # includes pydantic's errors
-            raise InvalidMessage(self.name, message_id, f"it is not a valid {declared.name}: {error}") from error
+            self._reject_model(model, message_id, f"it is not a valid {declared.name}", error)
 
         key = self._extract_key(model, message_id)
         headers = self._checked_headers(headers, message_id) if headers else NO_HEADERS
@@ -442,6 +443,17 @@ class Topic(Generic[M]):
             for name, value in inherited.items():
                 self._add_header_if_room(message, name, value, limit)
         return message
+
+    def _reject_model(self, model: M, message_id: str, reason: str, error: Exception) -> NoReturn:
+        """Raise InvalidMessage. On an encrypted topic it has only field names from `error`, which may quote values."""
+        if self._decrypting is None:
+            raise InvalidMessage(self.name, message_id, f"{reason}: {error}") from error
+
+        text = str(error)
+        fields = [name for name in getattr(type(model), "model_fields", ()) if re.search(f"'{name}['.]", text)]
+        where = f", at field '{fields[0]}'" if fields else ""
+        omitted = "the details are omitted because the topic is encrypted"
+        raise InvalidMessage(self.name, message_id, f"{reason}{where}; {omitted}") from None
 
     def _add_header_if_room(self, message: Message, name: str, value: str, limit: int) -> None:
         """Add an optional header to a new message, unless `limit` or the broker might then reject the message."""
@@ -501,8 +513,7 @@ class Topic(Generic[M]):
         except UnicodeEncodeError as error:
             raise InvalidMessage(self.name, message_id, f"key cannot be encoded as UTF-8: {error}") from error
         except Exception as error:  # raised by the user's function
-            reason = f"the topic's key function failed: {type(error).__name__}: {error}"
-            raise InvalidMessage(self.name, message_id, reason) from error
+            self._reject_model(model, message_id, f"the topic's key function failed: {type(error).__name__}", error)
         raise InvalidMessage(self.name, message_id, f"key must be text, bytes, an integer or a UUID, not {shown(key)}")
 
     def _checked_headers(self, headers: Any, message_id: str) -> Mapping[str, str]:

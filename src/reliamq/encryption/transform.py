@@ -1,0 +1,110 @@
+"""The transform that encrypts the bodies of one topic. See `reliamq.topics.codecs`."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Literal
+
+import anyio.to_thread
+
+from reliamq.encryption.envelope import Content, open_envelope, seal_envelope
+from reliamq.encryption.keys import KEY_ID, KeyCache
+from reliamq.spi import InvalidMessage, Message, Undecodable
+from reliamq.topics.codecs import UnknownKey
+from reliamq.topics.tenant import TENANT_HEADER, id_of_tenant
+
+__all__ = ["Encryption", "Plaintext"]
+
+Plaintext = Literal["reject", "accept", "publish"]
+MEDIA_TYPE = "application/vnd.reliamq.encrypted"
+BEFORE_KEY_ID = f"{MEDIA_TYPE}; key="
+"""The key id is in the content type and not in a header, because handlers may copy headers to new messages."""
+
+
+class Encryption:
+    """Encrypts and decrypts the messages of one topic.
+
+    Args:
+        topic: The topic's name.
+        keys: The keys.
+        plaintext: See `Keyring`.
+    """
+
+    def __init__(self, topic: str, keys: KeyCache, plaintext: Plaintext) -> None:
+        self._topic = topic
+        self._keys = keys
+        self._plaintext = plaintext
+
+    def load_keys(self) -> None:
+        """See `Decrypting.load_keys`."""
+        self._keys.load()
+
+    def wrap(self, message: Message) -> Message:
+        """Encrypt a message with the first key. Raises ConfigurationError if the keys cannot be loaded."""
+        if self._plaintext == "publish":
+            return message
+
+        key = next(iter(self._keys.load().values()))
+        body = seal_envelope(key, self._topic, message.type, Content(message.id, message.content_type, message.body))
+        return replace(message, body=body, content_type=BEFORE_KEY_ID + key.id)
+
+    def check_encrypted(self, message: Message) -> None:
+        """See `Decrypting.check_encrypted`."""
+        if self._plaintext != "publish" and not message.content_type.startswith(MEDIA_TYPE):
+            reason = "the topic is encrypted, but this message is not; create it with the topic's message() method"
+            raise InvalidMessage(self._topic, message.id, reason)
+
+    async def unwrap(self, message: Message) -> Message:
+        """Decrypt a message. If its key is unknown, check whether the source of the keys has gained it."""
+        if self._plaintext == "reject" and not message.content_type.startswith(MEDIA_TYPE):
+            reason = 'its body is not encrypted; while a topic changes over, give its Keyring plaintext="accept"'
+            raise Undecodable("", message.id, reason)
+
+        try:
+            return self.decrypt(message)
+        except UnknownKey:
+            if not self._keys.claim_reload():
+                raise
+
+        await anyio.to_thread.run_sync(self._keys.reload, abandon_on_cancel=True)
+        return self.decrypt(message)
+
+    def decrypt(self, message: Message) -> Message:
+        """See `Decrypting.decrypt`."""
+        if not message.content_type.startswith(MEDIA_TYPE):
+            return message
+
+        key_id = message.content_type.removeprefix(BEFORE_KEY_ID)
+        key = self._keys.load().get(key_id)
+        if key is None:
+            raise self._missing_key_error(message, key_id)
+
+        content = open_envelope(key, self._topic, message.type, message.body)
+        if content is None:
+            reason = (
+                f"its body cannot be decrypted with key '{key_id}': it was modified, it belongs to another topic or "
+                "type, or the publisher has a different key with this id"
+            )
+            raise Undecodable("", message.id, reason)
+        if not _has_id(message, content.message_id):
+            raise Undecodable("", message.id, "its body was encrypted for another message")
+
+        return replace(message, body=content.body, content_type=content.content_type)
+
+    def _missing_key_error(self, message: Message, key_id: str) -> Undecodable:
+        if not KEY_ID.fullmatch(key_id):
+            return Undecodable("", message.id, "its body is encrypted, but its content type has no valid key id")
+
+        reason = f"it is encrypted with key '{key_id}', which is not in {self._keys.source}; add it, then replay"
+        error = UnknownKey("", message.id, reason)
+        error.key_id = key_id
+        return error
+
+
+def _has_id(message: Message, original_id: str) -> bool:
+    """Return whether a message has the id with which it was created, apart from the prefix of its tenant."""
+    if message.id == original_id:
+        return True
+
+    tenant = message.headers.get(TENANT_HEADER)
+    return tenant is not None and message.id == id_of_tenant(tenant, original_id)

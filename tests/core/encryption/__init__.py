@@ -1,0 +1,1 @@
+"""Encryption of message bodies."""
