@@ -36,7 +36,13 @@ M = TypeVar("M", bound=BaseModel)
 # A wrong path is HTTP 404 as well, so only these codes mean that a subject, a version or a schema does not exist
 NOT_FOUND_CODES = (40401, 40402, 40403)
 OPERATION_DENIED_CODE = 40301  # the user is authenticated, but lacks a permission
+MAX_ID = (1 << 31) - 1  # for a larger id, registries answer as they do for a wrong path
 REJECTED_STATUSES = (HTTPStatus.CONFLICT, HTTPStatus.REQUEST_ENTITY_TOO_LARGE, HTTPStatus.UNPROCESSABLE_ENTITY)
+NO_REASON = "it breaks the subject's compatibility rule; the registry gives no details"
+
+
+class _OutdatedReferences(SchemaRejected):
+    """The registry has the text of a schema with other references, and treats the two as the same schema."""
 
 
 class _StoredReference(BaseModel):
@@ -52,11 +58,12 @@ class _StoredSchema(BaseModel):
 
 
 class _Id(BaseModel):
-    id: int = Field(ge=0, lt=1 << 32)  # the wire format has four bytes for it
+    id: int = Field(ge=0, le=MAX_ID)
 
 
 class _Version(_Id):
     version: int
+    references: list[_StoredReference] | None = None
 
 
 class _Verdict(BaseModel):
@@ -117,6 +124,8 @@ class RegistryClient:
     # --- reading ---------------------------------------------------------------------------------------------------
 
     async def schema(self, schema_id: int) -> Schema:
+        if schema_id > MAX_ID:
+            raise UnknownSchema(f"schema {schema_id} does not exist, because ids end at {MAX_ID}")
         return await self._cache.get(schema_id)
 
     async def _fetch(self, schema_id: int) -> Schema:
@@ -152,7 +161,10 @@ class RegistryClient:
 
     async def find_id(self, subject: str, schema: Schema) -> int | None:
         check_limits(subject, schema)
-        found = await self._find(subject, schema)
+        try:
+            found = await self._find(subject, schema)
+        except _OutdatedReferences:  # `register` reports it
+            return None
         return None if found is None else found.id
 
     async def _find(self, subject: str, schema: Schema) -> _Version | None:
@@ -171,8 +183,25 @@ class RegistryClient:
             return None
         _raise_if_rejected(subject, response)
 
-        self._versions[subject, schema] = self._parse(response, _Version)
-        return self._versions[subject, schema]
+        found = self._parse(response, _Version)
+        if schema.kind == "AVRO":
+            await self._verify_references(subject, schema, versions, found)
+
+        self._versions[subject, schema] = found
+        return found
+
+    async def _verify_references(self, subject: str, schema: Schema, versions: Sequence[int], found: _Version) -> None:
+        """Apicurio 2 identifies a schema by its text alone. With a wrong id, Avro is silently read as other values."""
+        wanted = {(reference.subject, version) for reference, version in zip(schema.references, versions, strict=True)}
+        stored = {(reference.subject, reference.version) for reference in found.references or ()}
+        if not stored or stored == wanted:
+            return
+
+        if _referenced_texts(await self.schema(found.id)) != _referenced_texts(schema):
+            raise _OutdatedReferences(
+                f"the registry has the schema for subject '{subject}' with other versions of its references, and does "
+                'not tell the two apart; change the text of the schema too, for example its "doc"'
+            )
 
     # --- registering -----------------------------------------------------------------------------------------------
 
@@ -196,7 +225,11 @@ class RegistryClient:
         path = f"{_subject_path(subject)}/versions"
         response = await self._transport.request("POST", path, _request_body(schema, versions))
         _raise_if_rejected(subject, response)
-        return self._parse(response, _Id).id
+        schema_id = self._parse(response, _Id).id
+
+        if schema.references:
+            await self._find(subject, schema)  # raises if the registry has ignored the new references
+        return schema_id
 
     # --- checking compatibility ------------------------------------------------------------------------------------
 
@@ -248,7 +281,7 @@ class RegistryClient:
         verdict = self._parse(response, _Verdict)
         if verdict.is_compatible:
             return ()
-        return [quoted(message) for message in verdict.messages or ["the registry reports no reason"]]
+        return [quoted(message) for message in verdict.messages or [NO_REASON]]
 
     async def _latest(self, subject: str) -> _Version | None:
         response = await self._transport.request("GET", f"{_subject_path(subject)}/versions/latest")
@@ -291,6 +324,10 @@ def _with_references(subject: str, schema: Schema) -> list[tuple[str, Schema]]:
     for reference in schema.references:
         found += _with_references(reference.subject, reference.schema)
     return list(dict.fromkeys([*found, (subject, schema)]))
+
+
+def _referenced_texts(schema: Schema) -> set[str]:
+    return {referenced.text for _, referenced in _with_references("", schema)} - {schema.text}
 
 
 def _is_not_found(response: Response) -> bool:

@@ -40,7 +40,8 @@ class Misconfigured(RegistryUnavailable):
 
 
 def quoted(text: str) -> str:
-    """Return a text from the registry in a form that is safe for logs and terminals."""
+    """Return a text from the registry as one line that is safe for logs and terminals."""
+    text = " ".join(text.split())
     if len(text) > MAX_QUOTED_CHARACTERS:
         text = f"{text[:MAX_QUOTED_CHARACTERS]}…"
     return visible(text)
@@ -184,7 +185,10 @@ class Transport:
                 kind = Misconfigured if isinstance(cause, ssl.SSLError) else RegistryUnavailable
                 return kind(self.url, f"{prefix}: {reason}")
 
-        return RegistryUnavailable(self.url, f"{prefix}: {quoted(str(error)) or type(error).__name__}")
+        reason = quoted(str(error)) or type(error).__name__
+        if self._settings.tls and self._settings.cert_file is None:  # such a server may just close the connection
+            reason += "; if it requires a client certificate, set registry.cert_file"
+        return RegistryUnavailable(self.url, f"{prefix}: {reason}")
 
 
 def _is_tls_rejection(error: ssl.SSLError) -> bool:
