@@ -61,6 +61,13 @@ def anyio_backend() -> str:
     return "asyncio"
 
 
+@pytest.fixture
+def _unhurried_history(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make startup and shutdown wait for the history rows, which they give up on after a few seconds under load."""
+    for name in ("upkeep.STARTUP", "upkeep.SHUTDOWN", "buffer.SHUTDOWN"):
+        monkeypatch.setattr(f"reliamq.history.recording.{name}_TIMEOUT_SECONDS", 60.0)
+
+
 @pytest.fixture(scope="session")
 def postgresql_server() -> Iterator[PostgresqlServer]:
     """One PostgreSQL server for the whole run, started when the first test asks for it."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import time
 from collections import defaultdict
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -44,6 +44,8 @@ PAGE = 2000
 """The largest number of messages in one query."""
 ROUNDS = 2
 OTHER_GROUP = skipped("the message is addressed to another group")
+BY_ABSENCE = (GroupState.MISSING, GroupState.SKIPPED, GroupState.UNKNOWN)
+"""The states that rest on the absence of a record."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -223,8 +225,12 @@ class Tracker:
                 verdicts[index] = verdict
             doubtful = [index for index in doubtful if verdicts[index] is MISSING]
 
-        decided = [verdict for verdict in verdicts if verdict is not None]  # every one is, with an observation
-        return _doubt_if_unreadable(group, decided)
+        # With an observation, every message has a verdict
+        decided: Sequence[Verdict] = [verdict for verdict in verdicts if verdict is not None]
+        decided = _doubt_if_unreadable(group.readers, BY_ABSENCE, decided)
+
+        # Any service may share the group or have dropped a dead letter, and only its own database would say so
+        return _doubt_if_unreadable(await self.readers(kind.tenant), (GroupState.MISSING,), decided)
 
     async def _expectation_of(self, group: Group, kind: Kind) -> Expectation:
         if (group, kind) not in self._expectations:
@@ -298,15 +304,16 @@ def _as_handled(expiry_by_id: Mapping[str, float], retention: float | None) -> M
     return {id_: Verdict(GroupState.HANDLED, expires_at - retention) for id_, expires_at in expiry_by_id.items()}
 
 
-def _doubt_if_unreadable(group: Group, verdicts: Sequence[Verdict]) -> Sequence[Verdict]:
-    """Replace the verdicts that rest on the absence of a record, if one of the group's databases could not be read."""
-    problem = next((reader.problem for reader in group.readers if reader.problem is not None), None)
+def _doubt_if_unreadable(
+    readers: Sequence[EvidenceReader], states: Collection[GroupState], verdicts: Sequence[Verdict]
+) -> Sequence[Verdict]:
+    """Make the verdicts with one of these states unknown, if one of these databases could not be read."""
+    problem = next((reader.problem for reader in readers if reader.problem is not None), None)
     if problem is None:
         return verdicts
 
     doubt = unknown(problem, is_temporary=True)
-    by_absence = (GroupState.MISSING, GroupState.SKIPPED, GroupState.UNKNOWN)
-    return [doubt if verdict.state in by_absence else verdict for verdict in verdicts]
+    return [doubt if verdict.state in states else verdict for verdict in verdicts]
 
 
 def _describe_missing_tables(reader: EvidenceReader) -> str:

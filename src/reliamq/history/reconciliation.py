@@ -146,9 +146,8 @@ class Reconciler:
         async for rows in _sent_rows(source, start, end, with_creation_time=was_replayed):
             await self._check_page(readers[0], rows)
 
-        if any(
-            reader.problem is not None for reader in readers
-        ):  # the service may have groups that are not declared here
+        # An unreadable service may have groups that are not declared here
+        if any(reader.problem is not None for reader in readers):
             self.open_since[tenant] = start
 
     async def _check_page(self, outbox: EvidenceReader, rows: Sequence[_SentRow]) -> None:

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
+from typing import NoReturn
+from urllib.parse import unquote, urlsplit
 
-from sqlalchemy.ext.asyncio import AsyncEngine
+from sqlalchemy import URL, NullPool
+from sqlalchemy.ext.asyncio import AsyncEngine, create_async_engine
 
 from reliamq.database import READING, open_engine
+from reliamq.database.urls import shown
 from reliamq.settings import TableSettings
 from reliamq.settings.model import TENANT_PLACEHOLDER, ServiceSettings
+from reliamq.spi import ConfigurationError
 from reliamq.stores import Databases
 
 __all__ = ["Source", "Sources", "open_sources", "prepared_source"]
@@ -47,19 +53,23 @@ class Sources:
         self._engines: dict[str, AsyncEngine] = {}
 
     async def tenants(self) -> Sequence[str | None]:
-        """Return the application's tenants, or `[None]` if it has a single database."""
-        return await self._databases.tenant_names()
+        """Return the application's tenants, or `[None]` if it has a single database.
 
-    async def cache_tenants(self) -> None:
-        """List the tenants in the background from now on, instead of once for each call."""
+        After the first success, they are listed in the background. Otherwise `own` would list all for each tenant.
+        """
+        tenants = await self._databases.tenant_names()
         await self._databases.start_refreshing()
+        return tenants
 
     async def own(self, tenant: str | None) -> Source:
         """Return the application's own tables for one of `tenants`."""
         return Source(None, tenant, await self._databases.engine(tenant), self._databases.settings.tables)
 
     async def others(self, tenant: str | None) -> Sequence[Source]:
-        """Return the tables in which the other services handle the messages of one of `tenants`."""
+        """Return the tables in which the other services handle the messages of one of `tenants`.
+
+        An unusable URL raises ConfigurationError only when its engine connects, so it affects only its own service.
+        """
         services = self._databases.settings.services
         return [
             await self._open(name, service, tenant)
@@ -71,10 +81,41 @@ class Sources:
         url = service.database.replace(TENANT_PLACEHOLDER, tenant or "")
         schema = service.schema and service.schema.replace(TENANT_PLACEHOLDER, tenant or "")
         if url not in self._engines:
-            self._engines[url] = await self._stack.enter_async_context(open_engine(url))
+            self._engines[url] = await self._open_engine(name, url)
 
         tables = TableSettings(prefix=service.prefix, schema=schema)
         return Source(name, tenant if service.has_tenants else None, self._engines[url], tables)
+
+    async def _open_engine(self, name: str, url: str) -> AsyncEngine:
+        try:
+            engine = await self._stack.enter_async_context(open_engine(url))
+            _require_file(engine.url)
+        except ConfigurationError as error:
+            return _failing_engine(name, error)
+        return engine
+
+
+def _require_file(url: URL) -> None:
+    """Raise ConfigurationError if a URL names a SQLite file that does not exist, because connecting would create it."""
+    if url.get_backend_name() != "sqlite":
+        return
+
+    path = url.database or ""
+    if path.startswith("file:") and "uri" in url.query:
+        path = unquote(urlsplit(path).path)
+    if not os.path.isfile(path):
+        raise ConfigurationError(f"{shown(url)}: there is no such file; start the service once, or correct the path")
+
+
+def _failing_engine(service: str, error: ConfigurationError) -> AsyncEngine:
+    """Return an engine that reports `error` instead of connecting. It holds no resources."""
+
+    async def refuse() -> NoReturn:
+        raise ConfigurationError(str(error)) from error
+
+    return create_async_engine(
+        URL.create("sqlite+aiosqlite", database=service), async_creator=refuse, poolclass=NullPool
+    )
 
 
 @asynccontextmanager

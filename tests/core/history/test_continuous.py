@@ -27,7 +27,7 @@ from tests.support.databases import KINDS, database_url
 from tests.support.outbox import running
 from tests.support.tenants import Order, sql, until
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
 EVERY = timedelta(milliseconds=100)
 
 

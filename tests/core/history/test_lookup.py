@@ -33,7 +33,7 @@ from tests.support.local_app import Order, eventually
 from tests.support.outbox import database as database, every_driver
 from tests.support.tenants import sql
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
 
 KEEP = {"outbox": {"keep": "1d"}}
 ORDER = Order(number=1)

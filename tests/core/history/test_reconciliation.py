@@ -7,6 +7,7 @@ from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from sqlalchemy import Engine, event
@@ -24,7 +25,7 @@ from tests.support.databases import MARIADB, database_url
 from tests.support.effort import slow
 from tests.support.tenants import sql
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
 HOUR = 3600.0
 
 
@@ -384,6 +385,58 @@ async def test_a_group_of_an_unlisted_or_unreachable_service_is_unknown(billing:
     assert "the setting 'services'" in reasons_of(unlisted)
     assert "services.b.database" in reasons_of(unreachable)
     assert (unlisted.is_complete, unreachable.is_complete) == (True, False)
+
+
+@pytest.mark.parametrize(
+    ("url", "cause"),
+    [
+        ("sqlite:///{folder}/typo.db", "there is no such file"),
+        ("sqlite:///file:{folder}/typo.db?uri=true", "there is no such file"),
+        ("sqlite:///{folder}/typo/billing.db", "there is no folder"),
+        ("typo://reader:secret@host/billing", "unknown database type"),
+    ],
+)
+async def test_a_service_url_that_cannot_be_opened_is_named_and_creates_no_file(
+    url: str, cause: str, tmp_path: Path
+) -> None:
+    services = {"accounts": {"database": url.format(folder=tmp_path)}}
+    shop = Service(tmp_path, groups=["billing"], services=services).handle("mail")
+    await shop.send(["a"])
+    await shop.work()
+    await Service(tmp_path, "billing").handle("billing").work()
+
+    result = await shop.app.reconcile()
+    history = await shop.app.history("a")
+
+    assert (counts_of(result), counts_of(result, "mail"), result.is_complete) == ({"unknown": 1}, {"handled": 1}, False)
+    assert cause in reasons_of(result)
+    assert [group.state for group in history.messages[0].groups] == ["unknown", "handled"]
+    assert "secret" not in repr((result, history))
+    assert list(tmp_path.glob("typo*")) == []
+
+
+async def test_what_an_unreadable_service_has_handled_in_a_shared_group_is_not_repaired(billing: Service) -> None:
+    shop = publisher_for(billing).handle("billing")
+    await shop.send(["a"])
+    await billing.work()
+    await sql(billing.database, "ALTER TABLE reliamq_history_group RENAME COLUMN evidence TO broken")
+
+    result = await shop.app.reconcile(repair=True)
+
+    assert (counts_of(result), result.repaired) == ({"unknown": 1}, 0)
+    assert "services.accounts.database" in reasons_of(result)
+
+
+async def test_the_tenants_are_not_listed_again_for_each_tenant(tmp_path: Path) -> None:
+    tenants = [Tenant(f"t{number}", database=f"sqlite:///{tmp_path}/t{number}.db") for number in range(6)]
+    list_tenants = Mock(return_value=tenants)
+    shop = Service(tmp_path, tenants=list_tenants)
+    await shop.app.create_tables()
+
+    for operation in (shop.app.reconcile, lambda: shop.app.history("a")):
+        list_tenants.reset_mock()
+        await operation()
+        assert list_tenants.call_count < len(tenants)
 
 
 async def test_nothing_is_missing_if_the_broker_cannot_be_read(shop: Service) -> None:

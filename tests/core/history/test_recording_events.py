@@ -27,7 +27,7 @@ from reliamq import (
     Tenant,
 )
 from reliamq.database import open_engine
-from reliamq.history.recording import buffer, upkeep
+from reliamq.history.recording import buffer, removals, upkeep
 from reliamq.history.tables import history_tables, stored_key
 from reliamq.settings import DEFAULT_TABLES, HistorySettings
 from reliamq.testing import run
@@ -35,7 +35,7 @@ from tests.support.databases import DRIVERS, database_url
 from tests.support.outbox import running
 from tests.support.tenants import Order, sql, until
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
 HOUR = timedelta(hours=1)
 KEEP = HistorySettings(keep=HOUR)
 QUICK = Backoff(attempts=2, first=timedelta(milliseconds=20))
@@ -153,6 +153,20 @@ async def test_only_an_application_that_uses_history_keeps_a_dead_letter_whose_d
 
     assert await Shop(broken, broker=broker).drop() == 1
     assert len([record for record in caplog.records if record.name in ("reliamq.history", "reliamq.database")]) == 1
+
+
+async def test_a_frozen_database_delays_a_drop_once_and_not_once_for_each_tenant(
+    url: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    tenants = [Tenant(name, database=f"sqlite:///{tmp_path}/{name}.db") for name in ("acme", "bolt")]
+    shop = Shop(url, tenants)
+    for tenant in tenants:
+        await shop.kill("one", tenant=tenant.name)
+    monkeypatch.setattr(removals, "TIMEOUT_SECONDS", 0.05)
+    monkeypatch.setattr(removals, "prepared_source", lambda *_: anyio.sleep_forever())
+
+    assert await shop.drop() == 2
+    assert caplog.text.count("reconciliation may report them as missing") == 1
 
 
 # --- attempts ---------------------------------------------------------------------------------------------------------

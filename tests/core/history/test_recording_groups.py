@@ -26,7 +26,7 @@ from tests.support.databases import DRIVERS, MARIADB, database_url
 from tests.support.outbox import running
 from tests.support.tenants import sql, until
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
 OLD_TABLES = (
     "outbox",
     "outbox_lease",

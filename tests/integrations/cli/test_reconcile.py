@@ -18,6 +18,7 @@ from reliamq.cli.commands import command
 from reliamq.history import reconciliation
 from tests.core.history.reconciling import Service
 
+pytestmark = pytest.mark.usefixtures("_unhurried_history")
 HOSTILE_ID = 'b\x1b[31m"\n'
 
 

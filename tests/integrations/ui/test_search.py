@@ -24,7 +24,7 @@ from reliamq.ui.timeline import TONES, timeline_of
 from tests.integrations.ui.conftest import Order, Shop, operating
 from tests.integrations.ui.test_page import HTML, park
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
 NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
 
 

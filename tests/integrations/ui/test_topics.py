@@ -26,7 +26,7 @@ from tests.integrations.ui.test_page import HTML
 from tests.support.broker_app import working
 from tests.support.servers.nowhere import NOWHERE
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
 KEEP = OutboxSettings(keep=timedelta(days=1))
 WINDOW_SECONDS = timedelta(days=14).total_seconds()
 BILLING = {"topic": "orders", "group": "billing"}

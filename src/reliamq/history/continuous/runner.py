@@ -47,10 +47,7 @@ class _Runner:
         """Run a round for each outbox that is due. The connections are closed afterwards."""
         with closing(Spool()) as spool:
             async with open_tracker(self._context, spool) as tracker:
-                tenants = await tracker.sources.tenants()
-                await tracker.sources.cache_tenants()
-
-                for tenant in tenants:
+                for tenant in await tracker.sources.tenants():
                     try:
                         await self._check(tenant, tracker, partial(Reconciler, self._context, tracker, spool))
                     except Exception as error:  # one tenant's failure must not affect the others

@@ -38,6 +38,7 @@ class RemovalRecorder:
         self._keep = operator_event_retention(settings)
         self._is_required = bool(settings.history.keep or settings.reconcile.every)
         self._failed: set[str | None] = set()
+        self._has_timed_out = False
 
     async def record(self, records: Sequence[DeadLetterRecord], *, is_replayed: bool) -> None:
         """Store an event for each dead letter, in the database of its tenant.
@@ -54,7 +55,7 @@ class RemovalRecorder:
             events.append(EventRecord.from_message(event, record.message, record.group, self._keep))
 
         for tenant, events in by_tenant.items():
-            if tenant not in self._failed:
+            if tenant not in self._failed and not self._has_timed_out:
                 try:
                     await self._store(tenant, events)
                 except Exception as error:
@@ -86,6 +87,7 @@ class RemovalRecorder:
             raise StoreUnavailable(database, detail) from error
 
         self._failed.add(tenant)
+        self._has_timed_out = isinstance(error, TimeoutError)  # every tenant of a frozen server would take as long
         logger.warning(
             "cannot record in %s that dead letters are %s, so reconciliation may report them as missing: %s",
             database,
