@@ -27,7 +27,7 @@ from reliamq_kafka.wire.client_log import limit_client_log
 __all__ = ["CAPABILITIES", "KafkaBackend"]
 
 T = TypeVar("T")
-CAPABILITIES = Capabilities(durability=Durability.REPLICATED, networked=True)
+CAPABILITIES = Capabilities(durability=Durability.REPLICATED, networked=True, prepares_foreign=True)
 
 
 class KafkaBackend(NetworkBackend[KafkaSettings]):

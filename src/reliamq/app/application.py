@@ -132,6 +132,7 @@ class Reliamq(Declarations):
         self._lifespan = lifespan
         self._health = HealthMonitor(self._poll_gauges)
         self._is_broker_optional = False
+        self._is_relay_only = False
 
         # Set while the application is open
         self._stack: AsyncExitStack | None = None
@@ -216,6 +217,7 @@ class Reliamq(Declarations):
             self._environment.clock,
             has_tenants=self.tenants is not None,
             get_backend=lambda: brokers_of(self.backend).backend_for(topic.name),
+            is_relay_only=lambda: self._is_relay_only,
         )
         topic.bind(self._publish, binding)
 
@@ -263,6 +265,8 @@ class Reliamq(Declarations):
 
             for topic in list(self.topics.values()):
                 await stack.enter_async_context(topic._opened())
+            if not self._is_relay_only:
+                await self._load_schema_ids()
 
             self._sessions = await stack.enter_async_context(aclosing(Sessions(databases_of(self))))
             retry = partial(retry_until_available, self.backend, max_wait=self.settings.start_deadline.total_seconds())
@@ -286,6 +290,12 @@ class Reliamq(Declarations):
                         await extension.opened(self._brokers, databases)
 
             return stack.pop_all()
+
+    async def _load_schema_ids(self) -> None:
+        """Look up the schema ids for publishing. A topic with handlers may lack one, as it may only be consumed."""
+        consumed = {name for name, _ in self._registry.handlers}
+        for topic in list(self.topics.values()):
+            await topic.reader.format.load_ids(self.settings, required=topic.name not in consumed)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

@@ -10,8 +10,6 @@ from datetime import timedelta
 from typing import Any, ParamSpec, TypeAlias, TypeVar, Unpack, overload
 from zoneinfo import ZoneInfo
 
-from pydantic import BaseModel
-
 from reliamq.app.options import DEFAULT_CONCURRENCY, DEFAULT_TIMEOUT, explaining_missing_effects
 from reliamq.app.registry import Registry
 from reliamq.app.router import Router
@@ -25,12 +23,12 @@ from reliamq.schedules import Missed, Schedule, Times, effects_for, taking_the_r
 from reliamq.spi import ConfigurationError, DeadLetterRecord, Durability, GroupSpec
 from reliamq.spi.arguments import need
 from reliamq.topics import DEFAULT_MAX_MESSAGE_BYTES, DEFAULT_RETENTION, CloudEvents, Plain, Topic, Unknown
-from reliamq.topics.codecs import ClaimCheckOption, EncryptionOption, SerializerOption
+from reliamq.topics.codecs import ClaimCheckOption, EncryptionOption, Serializer, SerializerOption
 from reliamq.topics.typed import A, B, C, D, E, Key, TopicOptions
 
 __all__ = ["Declarations"]
 
-M = TypeVar("M", bound=BaseModel)
+M = TypeVar("M")
 P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
@@ -103,7 +101,7 @@ class Declarations(ABC):
         unknown: Unknown = "wait",
         broker: str | None = None,
         sensitive: bool = False,
-        serializer: SerializerOption | None = None,
+        serializer: SerializerOption | Serializer | None = None,
         encryption: EncryptionOption | None = None,
         claim_check: ClaimCheckOption | None = None,
         foreign: CloudEvents | Plain | None = None,

@@ -7,6 +7,7 @@ from typing import Any
 
 from reliamq.asyncapi.compatibility import SchemaComparison, resolve
 from reliamq.asyncapi.document import UPCASTS
+from reliamq.spi.messages import JSON
 
 __all__ = ["breaking_changes"]
 
@@ -41,6 +42,7 @@ class _Channel:
 
     Attributes:
         payloads: The schema of each message type.
+        content_types: The media type of each message type.
         sent: The types in the channel's send operations.
         received: The types in the channel's receive operations.
     """
@@ -48,7 +50,9 @@ class _Channel:
     def __init__(self, document: Json, channel: Json) -> None:
         self.document = document
         self.upcasts = channel.get(UPCASTS, ())
-        self.payloads = {message["name"]: message["payload"] for message in channel["messages"].values()}
+        messages = channel["messages"].values()
+        self.payloads = {message["name"]: message["payload"] for message in messages}
+        self.content_types = {message["name"]: message.get("contentType", JSON) for message in messages}
 
         operations = [
             operation
@@ -68,6 +72,9 @@ class _Channel:
 
     def incompatibilities(self, name: str, reader: _Channel) -> list[str]:
         """Return the reasons why `reader` may reject this channel's messages of the type `name`."""
+        if "schemaFormat" in self.payloads[name] or "schemaFormat" in reader.payloads[name]:
+            return []  # Avro has its own rules, which the schema registry checks
+
         comparison = SchemaComparison(self.document, reader.document, writes_defaults=name in self.sent)
         return comparison.incompatibilities(self.payloads[name], reader.payloads[name])
 
@@ -78,6 +85,12 @@ def _read_channels(document: Json) -> dict[str, _Channel]:
 
 def _compare_channels(old: _Channel, new: _Channel) -> Iterator[str]:
     for name in sorted({*old.payloads, *new.payloads}):
+        before = old.content_types.get(name)
+        after = new.content_types.get(name)
+        if before and after and before != after:
+            yield f"type '{name}': its format changed from {before} to {after}"
+            continue
+
         for reason in (*_check_old_consumers(name, old, new), *_check_pending_messages(name, old, new)):
             yield f"type '{name}': {reason}"
 

@@ -12,6 +12,7 @@ from reliamq.app import Reliamq
 from reliamq.asyncapi.schemas import Model, generate_schemas
 from reliamq.spi.messages import JSON
 from reliamq.topics import Plain, Topic
+from reliamq.topics.formats import JSON_FORMAT
 from reliamq.topics.reading import MessageType
 
 __all__ = ["UPCASTS", "document_of"]
@@ -34,8 +35,13 @@ def document_of(app: Reliamq, *, title: str, version: str = "1") -> Json:
         version: The application's version, for the `info` section.
     """
     topics = [app.topics[name] for name in sorted(app.topics) if name not in app.schedules]
-    types = [declared for topic in topics for _, declared in sorted(topic.reader.by_type.items())]
-    references, schemas = generate_schemas({declared.model: declared.json.writes_aliases for declared in types})
+    json_models = {
+        declared.model: declared.json.writes_aliases
+        for topic in topics
+        for _, declared in sorted(topic.reader.by_type.items())
+        if declared.json is not None and topic.reader.format.payload_of(declared.model) is None
+    }
+    references, schemas = generate_schemas(json_models)
 
     return {
         "asyncapi": "3.0.0",
@@ -59,19 +65,21 @@ def _to_key(name: str) -> str:
 def _channel(topic: Topic[Any], references: Mapping[Model, Json]) -> Json:
     types = sorted(topic.reader.by_type.items())
     is_plain = isinstance(topic.foreign, Plain)
-    message_format = "plain JSON" if is_plain else "CloudEvents, whose attribute `type` is their name"
+    plain_format = "plain JSON" if topic.reader.format is JSON_FORMAT else "plain, without an envelope"
+    message_format = plain_format if is_plain else "CloudEvents, whose attribute `type` is their name"
 
     channel: Json = {
         "address": quote(topic.name, safe="".join(set(topic.name) - set("{}?#"))),  # reserved in an address
         "description": f"Messages are {message_format}.",
-        "messages": {_to_key(name): _message(declared, references[declared.model]) for name, declared in types},
+        "messages": {_to_key(name): _message(topic, declared, references) for name, declared in types},
     }
     if topic.reader.upcasts:
         channel[UPCASTS] = sorted(topic.reader.upcasts)
     return channel
 
 
-def _message(message_type: MessageType, payload: Json) -> Json:
+def _message(topic: Topic[Any], message_type: MessageType, references: Mapping[Model, Json]) -> Json:
+    payload = topic.reader.format.payload_of(message_type.model) or references.get(message_type.model, {})
     message: Json = {"name": message_type.name, "payload": payload}
     if message_type.serializer.content_type != JSON:
         message["contentType"] = message_type.serializer.content_type

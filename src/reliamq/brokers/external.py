@@ -28,6 +28,14 @@ def is_external(backend: Backend, topic: Topic[Any]) -> bool:
         raise NotSupported(
             f"topic '{topic.name}' is external, and backend '{backend.name}' does not support external topics"
         )
+
+    layout = topic.reader.for_backend()
+    if layout is not None and layout.prepare is not None and not backend.capabilities.prepares_foreign:
+        raise NotSupported(
+            f"topic '{topic.name}' is external, and backend '{backend.name}' cannot wait for a schema to read the "
+            f"type, id or key from a body in {topic.reader.format.name}; take them from headers, with "
+            "Plain(type=InHeader(…), id=InHeader(…), key=InHeader(…)), or use CloudEvents() without a key function"
+        )
     return True
 
 

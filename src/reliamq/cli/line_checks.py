@@ -18,7 +18,7 @@ from reliamq.topics.exact_json import dump_exact, parse_float
 
 __all__ = ["parse_line"]
 
-Parse = Callable[[bytes], BaseModel]
+Parse = Callable[[bytes], Any]
 Path = tuple[str | int, ...]
 
 NUMBER = re.compile(r"[-+]?(?P<digits>\d+)(\.\d*)?")
@@ -37,7 +37,7 @@ class _UnknownField:
     error: str
 
 
-def parse_line(line: bytes, parse: Parse, *, allow_unknown_fields: bool) -> BaseModel:
+def parse_line(line: bytes, parse: Parse, *, allow_unknown_fields: bool) -> Any:
     """Parse a line, and check that the model contains what the line says.
 
     Args:
@@ -49,6 +49,9 @@ def parse_line(line: bytes, parse: Parse, *, allow_unknown_fields: bool) -> Base
         ValueError: The line is invalid, repeats a field, or has an unknown field or an ambiguous date.
     """
     model = parse(line)
+    if not isinstance(model, BaseModel):  # Protobuf's parser makes these checks itself
+        return model
+
     document = json.loads(line, object_pairs_hook=_without_duplicates, parse_float=parse_float)
     unknown = {(field.owner, field.name): field for field in _compare(document, model, ())}
 

@@ -24,7 +24,7 @@ from uuid import NAMESPACE_URL, uuid5
 import anyio
 import anyio.to_thread
 import typer
-from pydantic import RootModel
+from pydantic import BaseModel, RootModel
 
 from reliamq.app import Reliamq, databases_of
 from reliamq.brokers import brokers_of
@@ -91,7 +91,7 @@ def publish(
     application = load_shared_app(app)
     check_topic(application, topic)
     declared = application.topics[topic]
-    _check_type_options(declared, message_type, id_field)
+    _check_type_options(declared, message_type, id_field, allow_unknown_fields)
     if tenant is not None:
         run_async(lambda: _check_tenant(application, tenant))
 
@@ -117,14 +117,24 @@ async def _check_tenant(app: Reliamq, name: str) -> None:
         raise ConfigurationError(f"--tenant {name}: the application has no such tenant")
 
 
-def _check_type_options(topic: Topic[Any], message_type: str | None, id_field: str | None) -> None:
+def _check_type_options(
+    topic: Topic[Any], message_type: str | None, id_field: str | None, allow_unknown_fields: bool
+) -> None:
     models = {type_name(model): model for model in topic.models}
     if message_type is None and len(models) > 1:
         fail(f"topic '{topic.name}' has several types, name one with --type: {', '.join(models)}")
     if message_type is not None and message_type not in models:
         fail(f"--type {message_type}: topic '{topic.name}' has {', '.join(models)}")
 
-    fields = models[message_type or next(iter(models))].model_fields
+    model = models[message_type or next(iter(models))]
+    body_format = topic.reader.format
+    is_pydantic = issubclass(model, BaseModel)
+    fields = list(model.model_fields) if is_pydantic else body_format.json_fields(model)
+    if fields is None:
+        fail(f"topic '{topic.name}': {model.__name__} cannot be read from JSON lines; publish it from Python instead")
+    if allow_unknown_fields and not is_pydantic:
+        fail(f"--allow-unknown-fields: topic '{topic.name}' uses {body_format.name}, which cannot drop fields")
+
     if id_field is not None and id_field not in fields:
         fail(f"--id-field {id_field}: messages of topic '{topic.name}' have {', '.join(fields)}")
 
@@ -260,7 +270,8 @@ class _Run:
             return str(uuid5(NAMESPACE_URL, f"{self.id} {Path(self.file).name} {number} {line!r}"))
 
         value = getattr(model, self.id_field)
-        if value is None:  # otherwise all such messages would share one id
+        is_unset = not value and not isinstance(model, BaseModel)  # Protobuf has a default value instead of None
+        if value is None or is_unset:  # otherwise all such messages would share one id
             raise ValueError(f"field '{self.id_field}': the id is missing")
         return str(value)
 

@@ -40,6 +40,7 @@ def relay(
     If the broker or the database is unreachable, the relay retries with exponential backoff.
     """
     app = load_shared_app(target)
+    app._is_relay_only = True
     log_to_stderr(target, log_level, log_format)
     if app.settings.brokers and not app.topics:
         fail(f"there are several brokers, but {target} declares no topics to route the rows by; include its topics")

@@ -8,7 +8,6 @@ from datetime import datetime, timedelta
 from typing import Any, TypeVar
 
 from django.db import Error, connections
-from pydantic import BaseModel
 
 from reliamq.django.project import app
 from reliamq.outbox import cancel_inserted, insert
@@ -18,7 +17,7 @@ from reliamq.topics import Topic
 
 __all__ = ["add", "cancel"]
 
-M = TypeVar("M", bound=BaseModel)
+M = TypeVar("M")
 
 
 def add(

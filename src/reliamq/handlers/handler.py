@@ -10,8 +10,6 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Any
 
-from pydantic import BaseModel
-
 from reliamq.handlers.backoff import Backoff
 from reliamq.handlers.functions import check_runs, label_of
 from reliamq.handlers.options import Batch, CircuitBreaker, RateLimit
@@ -74,7 +72,7 @@ class Handler:
     name: str
     topic: Topic[Any]
     group: str
-    model: type[BaseModel]
+    model: type[Any]
     effects: Effects
     concurrency: int
     timeout: timedelta

@@ -8,8 +8,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from pydantic import BaseModel
-
 from reliamq.handlers.connections import connection_name
 from reliamq.handlers.parameters import (
     Effects,
@@ -40,7 +38,7 @@ class Signature:
         connection_class: The name of the native connection that it takes instead of a session, or None.
     """
 
-    model: type[BaseModel]
+    model: type[Any]
     resolvers: Mapping[str, Resolver]
     provided: Mapping[str, type]
     per_message: Mapping[str, bool]
@@ -79,7 +77,7 @@ class SignatureReader:
         self._provided_types = provided
         self._extra_parameters = parameters
 
-        self._model: type[BaseModel] | None = None
+        self._model: type[Any] | None = None
         self._resolvers: dict[str, Resolver] = {}
         self._provided: dict[str, type] = {}
         self._per_message: dict[str, bool] = {}

@@ -11,7 +11,6 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Any, ClassVar, TypeVar, overload
 
-from pydantic import BaseModel
 from sqlalchemy import (
     BigInteger,
     BindParameter,
@@ -43,7 +42,7 @@ from reliamq.topics import Topic
 
 __all__ = ["add", "add_all", "cancel", "insert_last_message"]
 
-M = TypeVar("M", bound=BaseModel)
+M = TypeVar("M")
 ADDED_TARGETS = "reliamq_has_added"
 """The `Session.info` key for the outboxes that a session has written to since its last commit."""
 KNOWN_TABLES = "reliamq_has_found"

@@ -13,7 +13,6 @@ from datetime import datetime, timedelta
 from functools import cache, partial
 from typing import Any, TypeVar
 
-from pydantic import BaseModel
 from sqlalchemy import BigInteger, ClauseElement, Dialect, Double, Insert, Table, bindparam, insert as insert_into
 from sqlalchemy.engine import Compiled
 from sqlalchemy.sql.compiler import SQLCompiler
@@ -33,7 +32,7 @@ from reliamq.topics import Topic
 
 __all__ = ["cancel_inserted", "cancel_inserted_async", "insert", "insert_async"]
 
-M = TypeVar("M", bound=BaseModel)
+M = TypeVar("M")
 KEY_LOCK = "key_lock"
 """The name of the INSERT parameter for the key's lock number."""
 Statement = tuple[str, Any, bool]

@@ -6,8 +6,6 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, TypeVar
 
-from pydantic import BaseModel
-
 from reliamq.outbox.due import WAS_DUE_HEADER, Due
 from reliamq.parts.limits import KnowsLimits
 from reliamq.spi import Message, Rejection
@@ -20,7 +18,7 @@ from reliamq.topics.tenant import of_tenant
 
 __all__ = ["create_message"]
 
-M = TypeVar("M", bound=BaseModel)
+M = TypeVar("M")
 
 LONGEST_TENANT_NAME = "x" * 63
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from reliamq.spi.messages import Message
@@ -26,6 +26,10 @@ class Foreign:
             object.
         routes: The routing keys or subjects to receive, in the broker's pattern syntax. If empty, all are received.
         queue: The name of an externally declared queue from which the topic's only group consumes.
+        is_prepared: Returns whether `read` can identify a stored message now. Otherwise it might get a wrong key.
+        prepare: Fetches what `read` needs for a message that is not prepared, such as its schema, and waits for as long
+            as that takes. Until then, the message and all later ones must not be delivered. It is only set for a
+            backend with `Capabilities.prepares_foreign`.
     """
 
     read: Callable[[Message], Message]
@@ -34,3 +38,5 @@ class Foreign:
     body_field: str | None = None
     routes: tuple[str, ...] = ()
     queue: str | None = None
+    is_prepared: Callable[[Message], bool] = lambda message: True
+    prepare: Callable[[Message], Awaitable[None]] | None = None

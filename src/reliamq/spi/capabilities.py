@@ -32,6 +32,7 @@ class Capabilities:
             messages again (C9).
         only_own_topics: No external system creates topics on this broker, so an external topic is treated like any
             other (C13).
+        prepares_foreign: Subscriptions to external topics wait for `reliamq.spi.Foreign.prepare`.
     """
 
     durability: Durability
@@ -44,3 +45,4 @@ class Capabilities:
     default_durability: Durability | None = None
     drains_when_full: bool = False
     only_own_topics: bool = False
+    prepares_foreign: bool = False

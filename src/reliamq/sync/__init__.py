@@ -3,6 +3,6 @@
 If the application is already open, they use it. Otherwise, an event loop in a background thread opens what they need.
 """
 
-from reliamq.sync.calls import close, publish, transaction
+from reliamq.sync.calls import close, load_schemas, publish, transaction
 
-__all__ = ["close", "publish", "transaction"]
+__all__ = ["close", "load_schemas", "publish", "transaction"]

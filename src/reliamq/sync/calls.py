@@ -7,11 +7,10 @@ import atexit
 import concurrent.futures.thread  # noqa: F401  # its fork hook blocks threads, so it must be registered before ours
 import os
 from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, TypeVar, overload
-
-from pydantic import BaseModel
 
 from reliamq.app import Reliamq, native_sync_transaction, sync_transaction
 from reliamq.handlers.connections import require_connection_name
@@ -26,10 +25,10 @@ from reliamq.topics.correlation import with_correlation_id
 if TYPE_CHECKING:  # an application without a database starts faster without SQLAlchemy
     from sqlalchemy.orm import Session
 
-__all__ = ["close", "publish", "transaction"]
+__all__ = ["close", "load_schemas", "publish", "transaction"]
 
 C = TypeVar("C")
-M = TypeVar("M", bound=BaseModel)
+M = TypeVar("M")
 MIN_DEADLINE = timedelta(milliseconds=1)
 
 _background = BackgroundLoop()
@@ -90,7 +89,7 @@ def transaction(app: Reliamq, connection: type | None = None, *, tenant: str | N
     """Open a transaction with a synchronous session, for `outbox.add(session, …)`.
 
     It behaves like `reliamq.Reliamq.transaction`, and raises the same errors. The broker is not contacted (O1). If
-    `app` is closed, the first call creates any missing tables.
+    `app` is closed, the first call creates any missing tables, and does what `load_schemas` does.
 
     With `connection=psycopg.Connection`, it yields such a connection instead, for `outbox.insert(connection, …)`.
 
@@ -108,6 +107,23 @@ def transaction(app: Reliamq, connection: type | None = None, *, tenant: str | N
     engine = _background.call(lambda resources: resources.sync_engine(app, tenant))
     with sync_transaction(engine) as session:
         yield session
+
+
+def load_schemas(app: Reliamq) -> None:
+    """Look up the schema ids of the application's topics, so that `outbox.add` works while `app` is closed.
+
+    Call it once when such a process starts, for example in Django's `wsgi.py`. It contacts only the schema registry,
+    and leaves no connection or thread behind, so the process may fork afterwards.
+
+    Raises:
+        ConfigurationError: The registry is misconfigured, or a topic without handlers has an unregistered schema.
+        StoreUnavailable: The registry stayed unavailable for `start_deadline`.
+    """
+    need(isinstance(app, Reliamq), "load_schemas: app", "a Reliamq", app)
+
+    # In a thread, because an ASGI server may import the application while its event loop runs
+    with ThreadPoolExecutor(max_workers=1) as executor:
+        executor.submit(lambda: asyncio.run(app._load_schema_ids())).result()
 
 
 def close() -> None:

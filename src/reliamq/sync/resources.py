@@ -92,6 +92,7 @@ class Resources:
         """Return sessions that work without an open application, and therefore without a broker."""
         async with self._sessions_lock:
             if app not in self._sessions:
+                await app._load_schema_ids()
                 if app.tenants is None:  # a tenant's tables are created with its first transaction
                     await app.create_tables()
                 sessions = aclosing(Sessions(databases_of(app)))

@@ -24,12 +24,14 @@ class TopicBinding:
         clock: The application's clock.
         has_tenants: Whether the application has an outbox per tenant.
         get_backend: Returns the backend of the topic's broker, without connecting.
+        is_relay_only: Returns whether the process only relays, and so neither creates nor decodes messages.
     """
 
     read_settings: Callable[[], Settings]
     clock: Clock
     has_tenants: bool = False
     get_backend: Callable[[], object] | None = None
+    is_relay_only: Callable[[], bool] = bool
 
     @cached_property
     def settings(self) -> Settings:

@@ -16,8 +16,6 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, runtime_checkable
 
-from pydantic import BaseModel
-
 from reliamq.spi import Message, Undecodable
 
 if TYPE_CHECKING:
@@ -27,6 +25,7 @@ __all__ = [
     "ClaimCheckOption",
     "Decrypting",
     "EncryptionOption",
+    "ModelSerializer",
     "Offloading",
     "Preparing",
     "Serializer",
@@ -40,7 +39,7 @@ __all__ = [
 
 @runtime_checkable
 class SerializerOption(Protocol):
-    """The value of `serializer=`."""
+    """A built-in value of `serializer=`."""
 
     def _attach_serializer(self, topic: Topic[Any], /) -> None:
         """Set the format of a new topic, without I/O. One value may be attached to several topics."""
@@ -62,21 +61,48 @@ class ClaimCheckOption(Protocol):
         """Add the transform to a new topic, without I/O. One value may be attached to several topics."""
 
 
+@runtime_checkable
 class Serializer(Protocol):
+    """A custom format for the bodies of a topic. The topic's models may then be any classes.
+
+    Both methods must be thread-safe, and must not do I/O: they run in transactions and in the event loop.
+    """
+
+    @property
+    def content_type(self) -> str:
+        """The media type of the bodies, such as `application/msgpack`."""
+
+    def serialize(self, model: Any, /) -> bytes:
+        """Return the body for an instance of one of the topic's models.
+
+        Raises:
+            ValueError: It would not arrive unchanged. The publisher gets `InvalidMessage`.
+        """
+
+    def deserialize(self, body: bytes, model_class: type[Any], /) -> Any:
+        """Return the instance of `model_class` that a body contains.
+
+        Raises:
+            ValueError: The body is invalid. The message is dead-lettered without a retry. Any other exception fails
+                the attempt, and the handler's retry policy applies.
+        """
+
+
+class ModelSerializer(Protocol):
     """Converts instances of one model class to bytes and back. The default is `JsonSerializer`."""
 
     @property
     def content_type(self) -> str:
         """The media type of the serialized body, such as `application/json`."""
 
-    def serialize(self, model: BaseModel, /) -> bytes:
+    def serialize(self, model: Any, /) -> bytes:
         """Return the message body for a model.
 
         Raises:
             ValueError: The model cannot be serialized. The publisher gets `InvalidMessage`.
         """
 
-    def deserialize(self, body: bytes, /) -> BaseModel:
+    def deserialize(self, body: bytes, /) -> Any:
         """Return the model in a message body.
 
         Raises:
@@ -86,7 +112,7 @@ class Serializer(Protocol):
 
 @runtime_checkable
 class Preparing(Protocol):
-    """A `Serializer` that must fetch something, such as the writer's schema, before it can deserialize a body."""
+    """A `ModelSerializer` that must fetch something, such as the writer's schema, before it can deserialize a body."""
 
     async def prepare(self, message: Message, /) -> None:
         """Fetch and cache what `deserialize` needs for an unwrapped message. The errors are those of `unwrap`.
@@ -95,7 +121,7 @@ class Preparing(Protocol):
         """
 
 
-SerializerFactory: TypeAlias = Callable[[type[BaseModel]], Serializer]
+SerializerFactory: TypeAlias = Callable[[type[Any]], ModelSerializer]
 """Creates the serializer for one model class. It is called once for each model of the topic."""
 
 

@@ -10,12 +10,10 @@ from hashlib import blake2b
 from typing import Any
 from uuid import UUID
 
-from pydantic import BaseModel
-
 from reliamq.spi import Message
 from reliamq.spi.arguments import need, shown
 from reliamq.spi.messages import MAX_ID_CHARACTERS
-from reliamq.topics.bodies import parse_body
+from reliamq.topics.formats import JSON_FORMAT, Format
 from reliamq.topics.json import TYPE_CHARACTERS, type_name
 
 __all__ = ["CloudEvents", "InBody", "InHeader", "Plain", "encode_key"]
@@ -40,7 +38,7 @@ class InHeader:
 
 @dataclass(frozen=True, slots=True)
 class InBody:
-    """Locates a value in the JSON body of a message.
+    """Locates a value in the body of a message, which is JSON, Avro or Protobuf.
 
     Attributes:
         path: The field's name. Use dots for nested fields, such as `"meta.id"`.
@@ -100,11 +98,11 @@ class CloudEvents(_Place):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plain(_Place):
-    """Declares an external topic whose messages are plain JSON. Publishing writes the same format.
+    """Declares an external topic whose messages have no envelope. Publishing writes the same format.
 
     Attributes:
         type: The location of the message type. A function may also return the model class. Optional if the topic has
-            only one type.
+            only one type, or if its Avro or Protobuf serializer finds the type.
         id: The location of the message id. Ids must be unique within the topic, because a second message with the same
             id is discarded as a duplicate. If `type` is set and the id is not in a header, the id is prefixed with the
             type, so different types may share ids. By default the position in the broker is the id, so a message that
@@ -135,30 +133,50 @@ class Plain(_Place):
         if self.body_field is not None:
             _check_text("Plain: body_field", self.body_field)
 
-    def identify(self, message: Message, only_type: str) -> Message:
+    def identify(self, message: Message, only_type: str, body_format: Format = JSON_FORMAT) -> Message:
         """Return a plain message with its type, id and key.
 
         Args:
             message: The message as it was received.
-            only_type: The type to use if `type` is not set.
+            only_type: The type to use if `type` is not set, and the format does not find it.
+            body_format: The topic's format.
 
         Raises:
             ValueError: The type or the id is missing. The error names the expected location.
         """
-        find = partial(_find, message, cache(partial(parse_body, message.body)))
-        name = only_type if self.type is None else _to_type_name(find(self.type, "type"))
+        name = ""
+        find = partial(_find, message, cache(lambda: body_format.fields_of(message.body, name)))
 
         # An id in the body is often an entity's id, such as an order number, which several message types share.
-        qualifier = f"{name} " if self.type is not None and not isinstance(self.id, InHeader) else ""
+        if self.type is not None:
+            name = _to_type_name(find(self.type, "type"))
+            qualifier = f"{name} "
+        elif body_format.finds_types:
+            found = body_format.find_type(message.body)
+            name = _to_type_name(found.name)
+            qualifier = f"{found.record} "
+        else:
+            name = only_type
+            qualifier = ""
+
+        if isinstance(self.id, InHeader):
+            qualifier = ""
+
+        id_source = self.id
+        key_source = self.key
+        if not body_format.can_read(name):  # `unknown=` then applies, so it must not fail for lack of an id
+            id_source = None if isinstance(id_source, InBody) else id_source
+            key_source = None if isinstance(key_source, InBody) else key_source
+
         return replace(
             message,
             type=name,
-            id=message.id if self.id is None else _to_id(qualifier + _to_text(find(self.id, "id"), "id")),
-            key=message.key if self.key is None else encode_key(find(self.key, "key", optional=True)),
-            content_type="application/json",
+            id=message.id if id_source is None else _to_id(qualifier + _to_text(find(id_source, "id"), "id")),
+            key=message.key if key_source is None else encode_key(find(key_source, "key", optional=True)),
+            content_type=body_format.content_type,
         )
 
-    def prepare(self, message: Message) -> Message:
+    def prepare(self, message: Message, body_format: Format = JSON_FORMAT) -> Message:
         """Return a message for publishing, with the headers that consumers expect and the id that they will derive.
 
         Raises:
@@ -171,7 +189,7 @@ class Plain(_Place):
             if isinstance(source, InHeader) and value is not None
         }
 
-        identified = self.identify(replace(message, headers={**added, **message.headers}), message.type)
+        identified = self.identify(replace(message, headers={**added, **message.headers}), message.type, body_format)
         if identified.type != message.type:
             raise ValueError(f"consumers would read it as type '{identified.type}', but its model is '{message.type}'")
         return identified
@@ -182,7 +200,7 @@ def _check_text(what: str, text: object) -> None:
 
 
 def _find(message: Message, body: Callable[[], Any], source: Source, what: str, *, optional: bool = False) -> object:
-    """Extract a value from a message. `body` returns the parsed JSON, and `what` names the value in errors."""
+    """Extract a value from a message. `body` returns the parsed body, and `what` names the value in errors."""
     value: object
     if isinstance(source, InHeader):
         value = message.headers.get(source.name)
@@ -213,7 +231,7 @@ def _to_text(value: object, what: str) -> str:
 
 
 def _to_type_name(value: object) -> str:
-    name = type_name(value) if isinstance(value, type) and issubclass(value, BaseModel) else _to_text(value, "type")
+    name = type_name(value) if isinstance(value, type) else _to_text(value, "type")
     if not name.isprintable() or len(name) > TYPE_CHARACTERS:
         raise ValueError(f"its type must be 1 to {TYPE_CHARACTERS} printable characters, not {shown(name)}")
     return name

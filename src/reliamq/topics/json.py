@@ -18,7 +18,7 @@ from reliamq.spi.messages import JSON
 from reliamq.topics.decimals import Validate, with_exact_decimals
 from reliamq.topics.round_trip import Traits, first_loss
 
-__all__ = ["JsonSerializer", "check_type", "type_name"]
+__all__ = ["JsonSerializer", "check_type", "summarize_errors", "type_name"]
 
 TYPE_CHARACTERS = 255  # the width of the outbox column
 # A value of one of these types is valid if its field declares that type. Other types may contain invalid values.
@@ -35,9 +35,13 @@ CAUSES_OF_LOSS = (
 )
 
 
-def type_name(model: type[BaseModel]) -> str:
-    """Return the message type of a model: the name from `@message` or `__message_type__`, or else the class name."""
-    return getattr(model, "__message_type__", model.__name__)
+def type_name(model: type[Any]) -> str:
+    """Return the message type of a model: the name from `@message` or `__message_type__`, or else the class name.
+
+    A Protobuf class has its full name, such as `shop.Order`.
+    """
+    descriptor = None if issubclass(model, BaseModel) else getattr(model, "DESCRIPTOR", None)
+    return getattr(model, "__message_type__", getattr(descriptor, "full_name", model.__name__))
 
 
 def check_type(what: str, name: object) -> None:
@@ -163,7 +167,7 @@ class JsonSerializer:
         try:
             return self._validate(body)
         except ValidationError as error:
-            raise ValueError(_summarize_errors(error)) from error
+            raise ValueError(summarize_errors(error)) from error
 
     def _validate_first(self, body: bytes) -> BaseModel:
         """Build the validation function on first use, when the model's forward references can be resolved."""
@@ -194,7 +198,8 @@ def _check_parsable(body: bytes) -> None:
         raise ValueError(f"consumers could not parse its JSON: {cause}") from error
 
 
-def _summarize_errors(error: ValidationError) -> str:
+def summarize_errors(error: ValidationError) -> str:
+    """Describe the first invalid field, without its value."""
     errors = error.errors(include_url=False, include_input=False)
     first = errors[0]
     field = ".".join(str(part) for part in first["loc"]) or "(whole body)"

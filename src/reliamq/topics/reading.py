@@ -5,17 +5,21 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
+import anyio
 from pydantic import BaseModel
 
-from reliamq.spi import ConfigurationError, Foreign, Message, Undecodable
+from reliamq.runtime.outage_log import OutageLog
+from reliamq.spi import ConfigurationError, EffectBusy, Foreign, Message, Undecodable
 from reliamq.spi.arguments import need, shown
 from reliamq.spi.messages import JSON, is_structured, with_source
 from reliamq.topics.bodies import as_utf8, parse_structured_event
-from reliamq.topics.codecs import Serializer
-from reliamq.topics.external import CloudEvents, Plain, encode_key
+from reliamq.topics.codecs import ModelSerializer
+from reliamq.topics.external import CloudEvents, InBody, Plain, encode_key
+from reliamq.topics.formats import JSON_FORMAT, Format
 from reliamq.topics.json import JsonSerializer, check_type, type_name
 from reliamq.topics.versions import Upcasts
 
@@ -24,6 +28,7 @@ __all__ = ["MessageType", "Reader"]
 logger = logging.getLogger("reliamq")
 LOG_INTERVAL_SECONDS = 60.0
 KEY_FUNCTION_FAILED = "topic '%s': its key function failed, so messages such as %s may be handled out of order: %r"
+UNAVAILABLE = "topic '%s': message %s and later ones in its partition wait, because their keys cannot be read: %s"
 
 
 @dataclass(slots=True)
@@ -33,14 +38,14 @@ class MessageType:
     Attributes:
         name: The `type` attribute of its messages.
         model: The model class.
-        json: Converts the model to and from JSON, for command-line input and schemas.
+        json: Converts the model to and from JSON, for command-line input and schemas. None unless it is pydantic's.
         serializer: Converts the model to and from message bodies. It is `json` unless the topic has its own serializer.
     """
 
     name: str
-    model: type[BaseModel]
-    json: JsonSerializer
-    serializer: Serializer
+    model: type[Any]
+    json: JsonSerializer | None
+    serializer: ModelSerializer
 
 
 class Reader:
@@ -51,11 +56,13 @@ class Reader:
         models: The topic's model classes.
         external: The message format if the topic is external.
         key: The topic's key function.
+        has_serializer: Whether the topic has a serializer, which will replace the format and check the models.
 
     Attributes:
         by_model: The message type of each model class.
         by_type: The message types by name. If several models share a name, this has the first.
         upcasts: The upcasts by message type.
+        format: The format of the bodies.
 
     Raises:
         ConfigurationError: A model or `external` is invalid.
@@ -67,32 +74,58 @@ class Reader:
         models: Sequence[Any],
         external: CloudEvents | Plain | None,
         key: Callable[[Any], object] | None,
+        *,
+        has_serializer: bool = False,
     ) -> None:
         self._topic = topic
         self._external = external
         self._key = key
         self._next_log_at = 0.0
+        self._outage_log = OutageLog(logger)
         self.upcasts = Upcasts()
-        self.by_model: dict[type[BaseModel], MessageType] = {}
+        self.format: Format = JSON_FORMAT
+        self.by_model: dict[type[Any], MessageType] = {}
         self.by_type: dict[str, MessageType] = {}
 
         for model in models:
-            self._register(model)
+            self._register(model, has_serializer)
         if not models:
             raise ConfigurationError(f"topic '{topic}' needs at least one pydantic model")
 
         what = f"topic '{topic}': external"
         need(isinstance(external, CloudEvents | Plain | None), what, "CloudEvents() or Plain(…)", external)
-        if isinstance(external, Plain) and external.type is None and len(self.by_type) > 1:
+        if not has_serializer:
+            self.use_format(JSON_FORMAT)
+
+    def use_format(self, body_format: Format) -> None:
+        """Set the format of the bodies.
+
+        Raises:
+            ConfigurationError: The topic is external, and its messages cannot be identified in this format.
+        """
+        self.format = body_format
+        plain = self._external
+        if not isinstance(plain, Plain):
+            return
+
+        what = f"topic '{self._topic}': external"
+        if plain.type is None and len(self.by_type) > 1 and not body_format.finds_types:
             raise ConfigurationError(f"{what} must say which of {list(self.by_type)} a message is: Plain(type=…)")
 
-    def _register(self, model: Any) -> None:
-        if not (isinstance(model, type) and issubclass(model, BaseModel)):
-            raise ConfigurationError(f"topic '{self._topic}': {shown(model)} is not a pydantic model class")
+        advice = "use InHeader(…) or a function of the message"
+        if _reads_fields(plain) and not body_format.has_fields:
+            raise ConfigurationError(f"{what} has InBody, which cannot read the bodies of {body_format.name}; {advice}")
+        if isinstance(plain.type, InBody) and len(self.by_type) > 1 and body_format.fields_need_type:
+            raise ConfigurationError(f"{what}: {body_format.name} cannot read a field before it has the type; {advice}")
+
+    def _register(self, model: Any, has_serializer: bool) -> None:
+        if not isinstance(model, type) or not (has_serializer or issubclass(model, BaseModel)):
+            hint = "; other classes need serializer=" if isinstance(model, type) else ""
+            raise ConfigurationError(f"topic '{self._topic}': {shown(model)} is not a pydantic model class{hint}")
 
         name = type_name(model)
         check_type(f"{model.__name__}: __message_type__", name)
-        serializer = JsonSerializer(model)
+        serializer: Any = JsonSerializer(model) if issubclass(model, BaseModel) else None
 
         # Models may share a type only if each declares it. A class name or an inherited type collides by accident.
         others = [other for other, declared in self.by_model.items() if declared.name == name]
@@ -118,7 +151,7 @@ class Reader:
 
         try:
             if isinstance(self._external, Plain):
-                return self._external.identify(message, next(iter(self.by_type)))
+                return self._external.identify(message, next(iter(self.by_type)), self.format)
             return parse_structured_event(message)
         except ValueError as error:
             raise Undecodable("", message.id, str(error)) from error
@@ -129,12 +162,15 @@ class Reader:
         Raises:
             Undecodable: The body is not a JSON object, or an upcast failed.
         """
+        if message.type not in self.upcasts:
+            return message
+
         try:
-            return self.upcasts.apply(self._with_data(message) if message.type in self.upcasts else message)
+            return self.upcasts.apply(self._with_data(message), self.format)
         except ValueError as error:
             raise Undecodable("", message.id, str(error)) from error
 
-    def read(self, message: Message, model: type[BaseModel] | None = None) -> Any:
+    def read(self, message: Message, model: type[Any] | None = None) -> Any:
         """Deserialize a message whose upcasts have been applied.
 
         Args:
@@ -169,9 +205,35 @@ class Reader:
             return None
 
         description = Foreign(self._read_for_backend, routes=tuple(external.routes), queue=external.queue)
+        if self.format.fetches_schemas and self._is_identified_by_body():
+            description = replace(description, is_prepared=self._is_prepared, prepare=self._prepare)
         if isinstance(external, Plain):
             return replace(description, plain=True, by_place=external.id is None, body_field=external.body_field)
         return description
+
+    def _is_identified_by_body(self) -> bool:
+        """Return whether the type, the id or the key of an external message depends on its decoded body."""
+        plain = self._external
+        if not isinstance(plain, Plain):
+            return self._key is not None
+        return plain.type is None or _reads_fields(plain) or (self._key is not None and plain.key is None)
+
+    def _is_prepared(self, message: Message) -> bool:
+        try:
+            return self.format.is_prepared(message if isinstance(self._external, Plain) else self.identify(message))
+        except Undecodable:  # no schema would help; the worker hits the same error and dead-letters the message
+            return True
+
+    async def _prepare(self, message: Message) -> None:
+        """Fetch the schema of a message, however long the registry is unavailable. See `reliamq.spi.Foreign`."""
+        with suppress(Undecodable):  # as in `_is_prepared`
+            event = message if isinstance(self._external, Plain) else self.identify(message)
+            while True:
+                try:
+                    return await self.format.prepare(event)
+                except EffectBusy as error:
+                    self._outage_log.warning(UNAVAILABLE, self._topic, message.id, str(error))
+                    await anyio.sleep(error.retry_after.total_seconds())
 
     def _read_for_backend(self, message: Message) -> Message:
         """Fill in the type, id and key as far as they can be determined. See `reliamq.spi.Foreign`."""
@@ -191,7 +253,7 @@ class Reader:
         is_prefixed = message.id.startswith(f"{message.source} ")
         return message if is_prefixed else replace(message, id=with_source(message.source, message.id))
 
-    def _with_key(self, message: Message, model: BaseModel) -> Message:
+    def _with_key(self, message: Message, model: object) -> Message:
         try:
             return replace(message, key=encode_key(self._key and self._key(model)))
         except Exception as error:  # raised by the user's function
@@ -199,3 +261,7 @@ class Reader:
                 self._next_log_at = time.monotonic() + LOG_INTERVAL_SECONDS
                 logger.error(KEY_FUNCTION_FAILED, self._topic, message.id, error)
             return message
+
+
+def _reads_fields(plain: Plain) -> bool:
+    return any(isinstance(source, InBody) for source in (plain.type, plain.id, plain.key))

@@ -15,7 +15,6 @@ from typing import Any, Generic, NoReturn, Protocol, TypeVar, Unpack, get_args, 
 from uuid import UUID
 
 import uuid_utils
-from pydantic import BaseModel
 
 from reliamq.settings.tenant import check_tenant_name
 from reliamq.spi import (
@@ -40,14 +39,17 @@ from reliamq.topics.codecs import (
     EncryptionOption,
     Offloading,
     Preparing,
+    Serializer,
     SerializerFactory,
     SerializerOption,
     Transform,
     with_payload,
 )
 from reliamq.topics.correlation import current_cause, inherit_ids, with_correlation_id
+from reliamq.topics.custom import CustomSerializer
 from reliamq.topics.delay import due_header
 from reliamq.topics.external import CloudEvents, Plain, encode_key
+from reliamq.topics.formats import Format
 from reliamq.topics.json import check_type, type_name
 from reliamq.topics.reading import Reader
 from reliamq.topics.resources import Resource, Resources
@@ -57,7 +59,7 @@ from reliamq.topics.versions import Upcast
 
 __all__ = ["DEFAULT_DEADLINE", "DEFAULT_MAX_MESSAGE_BYTES", "DEFAULT_RETENTION", "Topic", "new_message_id"]
 
-M = TypeVar("M", bound=BaseModel)
+M = TypeVar("M")
 U = TypeVar("U", bound=Upcast)
 DEFAULT_DEADLINE = timedelta(seconds=30)
 DEFAULT_MAX_MESSAGE_BYTES = 1_048_576
@@ -67,7 +69,7 @@ SMALL_MESSAGE_BYTES = 2048
 """No broker's own limits reject a message of this size."""
 RESERVED_HEADER = {"reliamq-reserved": " " * 1024}
 """Stands for what is added to a message later: a trace context, a sequence number and a tenant's name."""
-NO_UPCASTS = "upcasts cannot be combined with a custom serializer, because they read the stored JSON"
+NO_UPCASTS = "topic '{}': upcasts cannot be combined with {}, because they need the body as a dict"
 
 
 class _UnsetSource(str):
@@ -94,8 +96,8 @@ class Topic(Generic[M]):
 
     Args:
         name: The name of the topic on the broker.
-        *models: The pydantic models of its messages. Messages with the same key are handled in order, even if their
-            models differ.
+        *models: The classes of its messages: pydantic models, unless `serializer` takes others. Messages with the same
+            key are handled in order, even if their models differ.
         key: Returns the ordering key of a model: a string, bytes, an integer or a UUID. Without it, messages are
             unordered.
         groups: Consumer groups that must exist before the first message is published. Groups with handlers in this
@@ -115,7 +117,7 @@ class Topic(Generic[M]):
         broker: The name of the topic's broker in the `brokers` setting. Defaults to the `broker` setting.
         sensitive: If true, the dashboard and the CLI hide message bodies until an operator requests one, and logs and
             dead letters omit the text of handler errors.
-        serializer: The format of bodies, from `reliamq.serializers`. Defaults to JSON.
+        serializer: The format of bodies: one from `reliamq.serializers`, or a custom `Serializer`. Defaults to JSON.
         encryption: A `reliamq.encryption.Keyring`, with which bodies are encrypted. It implies `sensitive`.
         claim_check: A `reliamq.claim_check.ClaimCheck`, which keeps large bodies in an object store.
         foreign: An alias of `external`.
@@ -157,7 +159,7 @@ class Topic(Generic[M]):
         unknown: Unknown = "wait",
         broker: str | None = None,
         sensitive: bool = False,
-        serializer: SerializerOption | None = None,
+        serializer: SerializerOption | Serializer | None = None,
         encryption: EncryptionOption | None = None,
         claim_check: ClaimCheckOption | None = None,
         foreign: CloudEvents | Plain | None = None,
@@ -186,12 +188,11 @@ class Topic(Generic[M]):
             raise ConfigurationError(f"topic '{name}': foreign= is an alias of external=; pass only external=")
 
         self.foreign = foreign if external is None else external
-        self.reader = Reader(name, models, self.foreign, key)
+        self.reader = Reader(name, models, self.foreign, key, has_serializer=serializer is not None)
         self._by_model = self.reader.by_model
         self._by_name = self.reader.by_type
         self._plain = self.foreign if isinstance(self.foreign, Plain) else None
         self._transforms: tuple[Transform, ...] = ()
-        self._has_serializer = False
         self._preparing: dict[str, Preparing] = {}  # by message type
         self._offloading: Offloading | None = None
         self._decrypting: Decrypting | None = None
@@ -256,9 +257,7 @@ class Topic(Generic[M]):
 
     def _attach_options(self, serializer: object, encryption: object, claim_check: object) -> None:
         if serializer is not None:
-            if not isinstance(serializer, SerializerOption):
-                raise self._wrong_option("serializer", "a serializer from reliamq.serializers", serializer)
-            serializer._attach_serializer(self)
+            self._attach_serializer(serializer)
 
         if encryption is not None:
             if not isinstance(encryption, EncryptionOption):
@@ -270,20 +269,28 @@ class Topic(Generic[M]):
                 raise self._wrong_option("claim_check", "a reliamq.claim_check.ClaimCheck", claim_check)
             claim_check._attach_claim_check(self)
 
+    def _attach_serializer(self, serializer: object) -> None:
+        if isinstance(serializer, type):
+            raise self._wrong_option("serializer", f"an instance, such as {serializer.__name__}()", serializer)
+
+        if isinstance(serializer, SerializerOption):
+            serializer._attach_serializer(self)
+        elif isinstance(serializer, Serializer):
+            self._set_serializer(partial(CustomSerializer, serializer))
+        else:
+            expected = "a serializer from reliamq.serializers, or have content_type, serialize and deserialize"
+            raise self._wrong_option("serializer", expected, serializer)
+
     def _wrong_option(self, name: str, expected: str, value: object) -> ConfigurationError:
         # Only the class is named, because the value may be a key
         return ConfigurationError(f"topic '{self.name}': {name} must be {expected}, not {type(value).__name__}")
 
-    def _set_serializer(self, factory: SerializerFactory) -> None:
-        """Replace JSON with another format for all models of the topic.
+    def _set_serializer(self, factory: SerializerFactory, body_format: Format | None = None) -> None:
+        """Replace JSON with another format for all models of the topic. Without `body_format`, bodies are opaque.
 
         Raises:
-            ConfigurationError: The topic is external or has upcasts, or the content type is invalid.
+            ConfigurationError: The format does not support the topic's options, or the content type is invalid.
         """
-        self._check_not_external("a custom serializer")
-        if self.reader.upcasts:
-            raise ConfigurationError(f"topic '{self.name}': {NO_UPCASTS}")
-
         serializers = {model: factory(model) for model in self._by_model}
         what = f"topic '{self.name}': the serializer's content_type"
         for serializer in serializers.values():
@@ -291,9 +298,13 @@ class Topic(Generic[M]):
             is_envelope = is_structured(serializer.content_type)
             need(not is_envelope, what, "the media type of the data, not of a CloudEvent", serializer.content_type)
 
+        body_format = body_format or Format("a custom serializer", serializers[self.models[0]].content_type)
+        if self.reader.upcasts and not body_format.has_upcasts:
+            raise ConfigurationError(NO_UPCASTS.format(self.name, body_format.name))
+
+        self.reader.use_format(body_format)
         for model, serializer in serializers.items():
             self._by_model[model].serializer = serializer
-        self._has_serializer = True
         self._preparing = {
             name: declared.serializer
             for name, declared in self._by_name.items()
@@ -398,6 +409,7 @@ class Topic(Generic[M]):
         Raises:
             TooLarge: The message exceeds `max_message_bytes`.
             InvalidMessage: The model, its key, an id, the tenant or a header is invalid.
+            ConfigurationError: The serializer needs a schema id that is not registered, or has not been looked up.
         """
         message_id = new_message_id() if id is None else self._checked_id(id)
         declared = self._by_model.get(type(model))
@@ -481,7 +493,7 @@ class Topic(Generic[M]):
 
     def _as_plain(self, plain: Plain, message: Message) -> Message:
         try:
-            return plain.prepare(message)
+            return plain.prepare(message, self.reader.format)
         except ValueError as error:
             raise InvalidMessage(self.name, message.id, str(error)) from error
 
@@ -544,7 +556,7 @@ class Topic(Generic[M]):
             message = self.reader.update(self.reader.identify(message))
         return self.reader.read(message)  # type: ignore[no-any-return]  # every model of the topic is an M
 
-    def _decoder_for(self, model: type[BaseModel]) -> Callable[[Message], Any]:
+    def _decoder_for(self, model: type[Any]) -> Callable[[Message], Any]:
         """Return the function that reads `model` from an identified message whose upcasts have been applied."""
         message_type = self._by_model[model]
         if self._by_name[message_type.name] is message_type and message_type.name not in self.reader.upcasts:
@@ -556,20 +568,20 @@ class Topic(Generic[M]):
 
         The function receives the JSON body of every message of that type, old or new, as a dict. It returns the dict
         for the model, or a new type and a dict: `return OrderPaid, body`. If it raises, the message is dead-lettered.
-        The decorator returns the function unchanged.
+        The decorator returns the function unchanged. With Avro, the dict is the record in its writer's schema.
 
         Args:
             type: The message type, as a name or a model. The name may be one that no model has any longer.
 
         Raises:
-            ConfigurationError: The type already has an upcast.
+            ConfigurationError: The type already has an upcast, or the topic's serializer does not support upcasts.
         """
         name = type_name(type) if inspect.isclass(type) else type
         check_type(f"topic '{self.name}': the type of an upcast", name)
 
         def register(function: U) -> U:
-            if self._has_serializer:
-                raise ConfigurationError(f"topic '{self.name}': {NO_UPCASTS}")
+            if not self.reader.format.has_upcasts:
+                raise ConfigurationError(NO_UPCASTS.format(self.name, self.reader.format.name))
             self.reader.upcasts.add(self.name, str(name), function)
             return function
 
@@ -591,6 +603,8 @@ class Topic(Generic[M]):
         declared = self._by_name.get(message_type or next(iter(self._by_name)))
         if declared is None:
             raise ValueError(f"type '{message_type}' is not one of {list(self._by_name)}")
+        if declared.json is None:
+            return self.reader.format.parse_json(body, declared.model)  # type: ignore[no-any-return]
         return declared.json.deserialize(body)  # type: ignore[return-value]  # every model of the topic is an M
 
     # --- declaring and publishing ----------------------------------------------------------------------------------

@@ -12,19 +12,17 @@ from datetime import timedelta
 from typing import Literal, TypeAlias, TypedDict, TypeVar
 from uuid import UUID
 
-from pydantic import BaseModel
-
 from reliamq.spi import Durability, GroupSpec
-from reliamq.topics.codecs import ClaimCheckOption, EncryptionOption, SerializerOption
+from reliamq.topics.codecs import ClaimCheckOption, EncryptionOption, Serializer, SerializerOption
 from reliamq.topics.external import CloudEvents, Plain
 
 __all__ = ["A", "B", "C", "D", "E", "Key", "TopicOptions", "Unknown", "WithSource"]
 
-A = TypeVar("A", bound=BaseModel)
-B = TypeVar("B", bound=BaseModel)
-C = TypeVar("C", bound=BaseModel)
-D = TypeVar("D", bound=BaseModel)
-E = TypeVar("E", bound=BaseModel)
+A = TypeVar("A")
+B = TypeVar("B")
+C = TypeVar("C")
+D = TypeVar("D")
+E = TypeVar("E")
 Key: TypeAlias = Callable[[A], str | bytes | int | UUID | None]
 Unknown = Literal["wait", "give way", "pass"]
 
@@ -40,7 +38,7 @@ class TopicOptions(TypedDict, total=False):
     unknown: Unknown
     broker: str | None
     sensitive: bool
-    serializer: SerializerOption | None
+    serializer: SerializerOption | Serializer | None
     encryption: EncryptionOption | None
     claim_check: ClaimCheckOption | None
     foreign: CloudEvents | Plain | None

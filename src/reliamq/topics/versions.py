@@ -12,8 +12,7 @@ from pydantic import BaseModel
 
 from reliamq.spi import ConfigurationError, Message
 from reliamq.spi.arguments import need, shown
-from reliamq.topics.bodies import parse_body
-from reliamq.topics.exact_json import dump_exact
+from reliamq.topics.formats import Format
 from reliamq.topics.json import check_type, type_name
 
 __all__ = ["Upcast", "Upcasts", "message"]
@@ -58,7 +57,7 @@ class Upcasts(dict[str, Upcast]):
             raise ConfigurationError(f"{what} is registered twice; make both changes in one function")
         self[message_type] = function
 
-    def apply(self, old: Message) -> Message:
+    def apply(self, old: Message, body_format: Format) -> Message:
         """Return the message with its current type and body.
 
         Raises:
@@ -68,7 +67,7 @@ class Upcasts(dict[str, Upcast]):
             return old
 
         name = old.type
-        body = parse_body(old.body)
+        body = body_format.fields_of(old.body, name)
         if not isinstance(body, dict):
             raise ValueError(f"its body is not a JSON object, but {shown(body)}")
 
@@ -77,7 +76,7 @@ class Upcasts(dict[str, Upcast]):
             while name in self and name not in applied:  # the new type may have an upcast of its own
                 applied.add(name)
                 name, body = _unpack_result(name, self[name](body))
-            return replace(old, type=name, body=dump_exact(body))
+            return replace(old, type=name, body=body_format.with_fields(body))
         except Exception as error:  # raised by the user's function
             raise ValueError(f"the upcast of type '{name}' failed: {type(error).__name__}: {error}") from error
 

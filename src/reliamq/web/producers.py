@@ -7,7 +7,6 @@ from datetime import timedelta
 from functools import wraps
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
-from pydantic import BaseModel
 from sqlalchemy.ext.asyncio import AsyncSession
 from sqlalchemy.orm import Session
 
@@ -19,7 +18,7 @@ from reliamq.topics import DEFAULT_DEADLINE, Topic
 
 __all__ = ["Outbox", "Publisher", "SyncOutbox"]
 
-M = TypeVar("M", bound=BaseModel)
+M = TypeVar("M")
 P = ParamSpec("P")
 R = TypeVar("R")
 

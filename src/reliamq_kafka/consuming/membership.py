@@ -117,6 +117,7 @@ class Membership(Presence):
         windows: The window of each assigned partition, by number.
         rebalancing: True from the revocation of the partitions until the new assignment is opened. No message may be
             delivered or started meanwhile.
+        assignments: How many assignments the consumer has received.
         settled: Set whenever a delivery ends.
     """
 
@@ -134,6 +135,7 @@ class Membership(Presence):
             admin, settings, topic, self._group, self.windows, anchor=self._guard.anchor, reopen=self._reopen
         )
         self.rebalancing = False
+        self.assignments = 0
         self.settled = asyncio.Event()
         self._heartbeat_at = -math.inf
         self._unopened: Collection[int] | None = None  # assigned partitions that have no window yet
@@ -204,8 +206,10 @@ class Membership(Presence):
             if self._unopened is not None and time.monotonic() >= self._restore_at:
                 await self._restore(consumer, self._unopened)
 
-            # Pause each partition whose window is full (C10).
+            # Pause each partition whose window is full (C10), or whose records are held.
+            held = self._poll_held()
             should_fetch = {number: window.wants_more() for number, window in self.windows.items()}
+            should_fetch |= dict.fromkeys(held, False)
             if pause_and_resume(consumer, self._topic, should_fetch):
                 fast_until = time.monotonic() + FAST_POLL_PERIOD_SECONDS
             wait = FAST_POLL_SECONDS if time.monotonic() < fast_until else WAIT_SECONDS
@@ -216,6 +220,10 @@ class Membership(Presence):
             for part, entries in fetched.items():
                 self._add_fetched(part.partition, entries)
             self._sync_positions(consumer)
+
+    def _poll_held(self) -> Collection[int]:
+        """Return the partitions that have fetched records which cannot be added to their windows yet."""
+        return ()
 
     async def _check_for_rollback(self) -> None:
         """Reopen the partitions whose log or committed offset is no longer what this consumer has seen."""
@@ -241,7 +249,10 @@ class Membership(Presence):
         if self.rebalancing:  # the consumer's positions do not correspond to the windows now
             return
 
-        windows = {TopicPartition(self._topic, number): window for number, window in self.windows.items()}
+        held = self._poll_held()
+        windows = {
+            TopicPartition(self._topic, number): window for number, window in self.windows.items() if number not in held
+        }
         for part, position in known_positions(consumer, windows).items():
             if position < windows[part].position:
                 self._restart_partition(part.partition, position)
@@ -328,6 +339,7 @@ class Membership(Presence):
         """Record the new assignment."""
         # The fetch task opens the windows later, because heartbeats are blocked while this callback runs.
         self.rebalancing = True
+        self.assignments += 1
         self._unopened = [part.partition for part in assigned]
         self._restore_at = 0.0
         self._record_heartbeat(time.monotonic())

@@ -241,7 +241,7 @@ def test_input_files_stay_json_and_asyncapi_names_the_content_type(app: Reliamq)
     assert document["channels"]["orders"]["messages"]["Order"]["contentType"] == "text/x-pipes"
 
 
-@pytest.mark.parametrize("attach", [add_serializer, add_transform])
+@pytest.mark.parametrize("attach", [add_transform])
 @pytest.mark.parametrize("external", [CloudEvents(), Plain()])
 def test_external_topics_are_refused(attach: Callable[[Topic[Any]], None], external: CloudEvents | Plain) -> None:
     with pytest.raises(ConfigurationError, match="'orders' is external"):

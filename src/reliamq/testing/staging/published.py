@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-from pydantic import BaseModel
-
 from reliamq.app import Reliamq
 from reliamq.spi import EffectBusy, Message, NotSupported, Undecodable
 from reliamq.testing.staging.ledger import Ledger
@@ -13,7 +11,7 @@ from reliamq.topics import Topic
 
 __all__ = ["Published"]
 
-M = TypeVar("M", bound=BaseModel)
+M = TypeVar("M")
 
 
 class Published:

@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, TypedDict, TypeVar, Unpack
 
-from pydantic import BaseModel
 from sqlalchemy import MetaData
 
 from reliamq.app import Reliamq
@@ -27,7 +26,7 @@ from reliamq.topics import Topic
 
 __all__ = ["Stage"]
 
-M = TypeVar("M", bound=BaseModel)
+M = TypeVar("M")
 AddApplication = Callable[[Reliamq, MetaData | None, bool], Awaitable["Stage"]]
 MAX_CLOCK_STEPS = 1000
 MAX_REPORTED_MESSAGES = 5

@@ -1,0 +1,10 @@
+"""Formats for message bodies other than JSON: `app.topic("orders", Order, serializer=Avro(schema))`.
+
+Importing this package imports neither fastavro nor protobuf.
+"""
+
+from reliamq.serializers.builtin import Avro, JsonSchema, Protobuf, Raw
+from reliamq.serializers.subjects import subjects_of as subjects_of
+from reliamq.topics.codecs import Serializer
+
+__all__ = ["Avro", "JsonSchema", "Protobuf", "Raw", "Serializer"]
