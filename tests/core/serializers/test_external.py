@@ -61,10 +61,8 @@ def test_avro_is_written_as_confluent_writes_it(client: Any) -> None:
 
     assert ours.body == theirs
     assert AvroDeserializer(client, conf=BY_TOPIC)(ours.body, CONTEXT) == {"number": 7, "account": "bob"}
-    assert (
-        (fetched.type, fetched.id, fetched.key) == ("Order", "shop.Order 7", b"bob")
+    assert (fetched.type, fetched.id, fetched.key) == ("Order", "shop.Order 7", b"bob")
     assert (ours.id, ours.key) == (fetched.id, fetched.key)
-    )
 
 
 def test_json_is_read_by_confluent_and_the_other_way_round(client: Any) -> None:
