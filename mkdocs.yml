@@ -63,6 +63,7 @@ nav:
           - guides/delayed-messages.md
           - guides/cron.md
           - guides/publishing-a-file.md
+          - guides/large-messages.md
       - Call other systems:
           - guides/http-api.md
           - guides/circuit-breaker.md

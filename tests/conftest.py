@@ -17,6 +17,7 @@ from tests.support.servers.nats import NatsCluster
 from tests.support.servers.postgresql import PORTS, PostgresqlBroker, PostgresqlServer, postgresql_15, run_postgresql
 from tests.support.servers.rabbitmq import RabbitmqCluster, rabbitmq_cluster
 from tests.support.servers.redis import RedisServers, ValkeyServers
+from tests.support.servers.seaweedfs import Seaweedfs, run_seaweedfs
 
 settings.register_profile("busy", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("busy")  # other processes may have most of the machine
@@ -229,6 +230,20 @@ def postgresql(postgresql_broker: PostgresqlBroker, request: pytest.FixtureReque
 def apicurio() -> Apicurio:
     """The schema registry, which all test processes share."""
     return Apicurio.shared()
+
+
+@pytest.fixture(scope="session")
+def seaweedfs_server() -> Iterator[Seaweedfs]:
+    """One S3 server for the whole run, started when the first test asks for it."""
+    with run_seaweedfs() as server:
+        yield server
+
+
+@pytest.fixture
+def seaweedfs(seaweedfs_server: Seaweedfs) -> Iterator[Seaweedfs]:
+    """The S3 server, which a test may pause or kill. Each test process has its own, so share an xdist group."""
+    yield seaweedfs_server
+    seaweedfs_server.start()
 
 
 def _check_group(name: str, request: pytest.FixtureRequest) -> None:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:  # the benchmarks start servers without pytest
     import pytest
 
-SERVER_NAME = re.compile(r"kafka|rabbitmq|redis|valkey|nats|postgres|psycopg|asyncpg|mariadb|mysql|apicurio")
+SERVER_NAME = re.compile(r"kafka|rabbitmq|redis|valkey|nats|postgres|psycopg|asyncpg|seaweedfs|mariadb|mysql|apicurio")
 
 
 def needs_server(item: pytest.Item) -> bool:

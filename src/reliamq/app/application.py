@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 import anyio
 
 from reliamq.app.builtin_extensions import PauseExtension, PublishMetricsExtension, ScheduleExtension, TenantExtension
+from reliamq.app.claim_checks import PacketLimitExtension, publisher_with_uploads
 from reliamq.app.declarations import Declarations
 from reliamq.app.environment import Environment, create_databases
 from reliamq.app.extensions import Extension, listeners_of
@@ -138,6 +139,7 @@ class Reliamq(Declarations):
         self._stack: AsyncExitStack | None = None
         self._brokers: Brokers | None = None
         self._publisher: TopicPublisher | None = None
+        self._deferred: DeferredPublisher | None = None  # behind `_publisher`, if the broker may connect later
         self._locks: DistributedLock | None = None
         self._sessions: Sessions | None = None
 
@@ -153,6 +155,7 @@ class Reliamq(Declarations):
         self._add_extension(ScheduleExtension(self._registry.schedules))
         self._add_extension(PauseExtension())
         self._add_extension(PublishMetricsExtension())
+        self._add_extension(PacketLimitExtension(self._registry.topics))
         self._add_extension(self._history)
         if tenants is not None:
             self._add_extension(TenantExtension())
@@ -284,7 +287,11 @@ class Reliamq(Declarations):
                     await databases.prepare(self.create_tables)
 
                     self._locks = await retry(lambda: stack.enter_async_context(self._open_locks()))
-                    self._publisher = await retry(lambda: stack.enter_async_context(open_publisher()))
+                    publisher = await retry(lambda: stack.enter_async_context(open_publisher()))
+                    self._deferred = publisher if isinstance(publisher, DeferredPublisher) else None
+                    self._publisher = await stack.enter_async_context(
+                        publisher_with_uploads(publisher, self.topics, self.settings)
+                    )
 
                     for extension in self._extensions:
                         await extension.opened(self._brokers, databases)
@@ -324,6 +331,7 @@ class Reliamq(Declarations):
         self._stack = None
         self._brokers = None
         self._publisher = None
+        self._deferred = None
         self._locks = None
         self._sessions = None
 
@@ -395,7 +403,8 @@ class Reliamq(Declarations):
         brokers = self._brokers or brokers_of(self.backend)
         system = brokers.backend_for(message.topic).name
 
-        span = spans.begin("send", message, system, 0 if topic is None else topic.max_message_bytes)
+        max_bytes = 0 if topic is None else topic.max_message_bytes + topic._offloaded_bytes(message)
+        span = spans.begin("send", message, system, max_bytes)
         sending = self._publisher.publish(message, deadline=deadline)
         return sending if span is None else spans.end_after(span, sending)
 
@@ -454,11 +463,11 @@ class Reliamq(Declarations):
         """
         need(store is None or self.tenants is None, "run_relay: store", "None if there are tenants", store)
 
-        if isinstance(self._publisher, DeferredPublisher) and not self._publisher.is_connected:
+        if self._deferred is not None and not self._deferred.is_connected:
             async with self._health.running(
                 [ComponentHealth("the relay", problem="it is waiting for the broker")], stop
             ):
-                if not await self._publisher.wait_until_connected(stop):
+                if not await self._deferred.wait_until_connected(stop):
                     return
 
         def open_outbox() -> AbstractAsyncContextManager[OutboxClaims]:
@@ -534,7 +543,7 @@ class Reliamq(Declarations):
             raise ConfigurationError("there is nothing to run: the application has no handlers")
 
         selection = self._registry.select(groups, topics)
-        if isinstance(self._publisher, DeferredPublisher) and not await self._publisher.wait_until_connected(stop):
+        if self._deferred is not None and not await self._deferred.wait_until_connected(stop):
             return
 
         registry = self._environment.registry_for_worker(selection)

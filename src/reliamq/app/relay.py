@@ -7,6 +7,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import anyio
 
+from reliamq.app.claim_checks import relay_publisher_with_uploads
 from reliamq.app.registry import Registry
 from reliamq.brokers import Brokers, Instrument
 from reliamq.monitoring import HealthMonitor
@@ -43,7 +44,8 @@ async def run_relays(
             if settings.relay.listen:
                 await stack.enter_async_context(listening(require_database(settings, "the outbox"), settings.tables))
 
-            yield await stack.enter_async_context(brokers.open_relay_publisher(instrument_and_trace, stop))
+            publisher = await stack.enter_async_context(brokers.open_relay_publisher(instrument_and_trace, stop))
+            yield await stack.enter_async_context(relay_publisher_with_uploads(publisher, registry.topics))
 
     sensitive_topics = {name for name, topic in registry.topics.items() if topic.sensitive}
     privacy = error_privacy(Redactor(registry.redactors), sensitive_topics)

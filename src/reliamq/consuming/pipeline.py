@@ -32,10 +32,11 @@ from reliamq.handlers.handler import guard_name
 from reliamq.handlers.options import effective_batch
 from reliamq.runtime.clock import Clock
 from reliamq.spi import Ack, Delivery, EffectBusy, EffectGuard, Message, ReliamqError, Retry, Undecodable
+from reliamq.telemetry.errors import mark_safe
 from reliamq.telemetry.logs import handling
 from reliamq.telemetry.redaction import Redact
 from reliamq.topics import Topic
-from reliamq.topics.codecs import UnknownKey
+from reliamq.topics.codecs import CLAIM_CHECK_TYPE, UnknownKey
 from reliamq.topics.correlation import Cause, current_cause
 from reliamq.topics.delay import DUE_HEADER, delay_left
 from reliamq.topics.tenant import TENANT_HEADER
@@ -107,6 +108,7 @@ class Pipeline:
         self._overflow = Overflow(self._clock)
         self._unknown = UnknownTypes(unknown_timeout, self._clock, keep_order=topic.unknown == "wait")
         self._unknown_keys = UnknownTypes(unknown_timeout, self._clock, keep_order=True, kind="encryption key")
+        self._unknown_formats = UnknownTypes(unknown_timeout, self._clock, keep_order=True, kind="the option")
         self._unwrapper = Unwrapper(topic, group) if topic._needs_unwrap else None
         self._last_upcast_types: dict[str, str] = {}  # by stored type; predicts the handler of a wrapped message
         self._decoders = {handler.message_type: topic._decoder_for(handler.model) for handler in handlers}
@@ -176,6 +178,8 @@ class Pipeline:
             if seen is not delivery:  # the id and the headers of a structured CloudEvent are in its body
                 cause.message = seen.message
                 handling.set(seen)
+            if message.content_type == CLAIM_CHECK_TYPE and not self.has_downloads and self._may_have_handler(message):
+                return self._on_no_claim_check(delivery)
             if self._unwrapper is not None and self._may_have_handler(seen.message):
                 try:
                     seen = await self._unwrapper.unwrap(seen)
@@ -371,6 +375,20 @@ class Pipeline:
         current = self._reader.update(message)
         self._last_upcast_types[message.type] = current.type
         return current
+
+    def _on_no_claim_check(self, delivery: Delivery) -> Retry:
+        """Postpone a reference until a worker whose topic has a claim check is deployed.
+
+        Raises:
+            Undecodable: No such worker came in time.
+        """
+        if (retry := self._unknown_formats.wait(delivery, "claim_check")) is not None:
+            return retry
+
+        reason = "its body is in an object store; add claim_check=ClaimCheck() to the topic, then replay the message"
+        error = Undecodable(self._group, delivery.message.id, reason)
+        mark_safe(error)
+        raise error
 
     def _on_no_handler(self, delivery: Delivery, message_type: str, limit: TimeLimit) -> Disposition:
         """Skip a message that the group does not handle, or postpone one of an unknown type (C14).

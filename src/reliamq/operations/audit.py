@@ -1,15 +1,18 @@
-"""Audits everything that an application relies on: its brokers, its database, and its tenants' databases."""
+"""Audits everything that an application relies on: its brokers, its databases and its object store."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
+from sqlalchemy.ext.asyncio import AsyncEngine
+
 from reliamq.app import Reliamq, databases_of
+from reliamq.app.claim_checks import with_claim_check
 from reliamq.audit import audit_database, audit_durability
 from reliamq.brokers import brokers_of
 from reliamq.database import open_engine
 from reliamq.parts.rules import Audit
-from reliamq.settings import TableSettings, masked
+from reliamq.settings import masked
 from reliamq.spi import Durability, Finding, ReliamqError
 
 __all__ = ["audit_all", "audit_databases"]
@@ -21,7 +24,7 @@ async def audit_all(app: Reliamq) -> Sequence[Finding]:
     for backend in brokers_of(app.backend).backends():
         findings += audit_durability(backend, app.settings.durability)
 
-    return [*findings, *await app.audit(), *await audit_databases(app)]
+    return [*findings, *await app.audit(), *await audit_databases(app), *await _audit_object_store(app)]
 
 
 async def audit_databases(app: Reliamq) -> Sequence[Finding]:
@@ -29,21 +32,42 @@ async def audit_databases(app: Reliamq) -> Sequence[Finding]:
     findings: list[Finding] = []
     if app.settings.database is not None:
         async with open_engine(app.settings.database) as engine:
-            findings += await audit_database(engine, tables=app.settings.tables)
+            findings += await _audit_engine(engine, app)
 
     async with databases_of(app) as databases:
         for url in await databases.tenant_urls():
-            findings += await _audit_tenant_database(url, app.settings.tables)
+            findings += await _audit_tenant_database(url, app)
 
     return findings
 
 
-async def _audit_tenant_database(url: str, tables: TableSettings) -> Sequence[Finding]:
+async def _audit_tenant_database(url: str, app: Reliamq) -> Sequence[Finding]:
     """Report a failure to open the database as a finding, so that the other tenants are still audited."""
     try:
         async with open_engine(url) as engine:
-            return await audit_database(engine, tables=tables)
+            return await _audit_engine(engine, app)
     except ReliamqError as error:
         unopened = Audit(Durability.REPLICATED)
         unopened.unseen(f"database {masked(url)}", "durability", str(error), "Audit it again when it can be opened.")
         return unopened.findings
+
+
+async def _audit_engine(engine: AsyncEngine, app: Reliamq) -> Sequence[Finding]:
+    findings = await audit_database(engine, tables=app.settings.tables)
+    if not with_claim_check(app.topics.values()):
+        return findings
+
+    from reliamq.claim_check.packet_limit import audit_packet_limit  # the package needs an optional library
+    from reliamq.claim_check.transform import transforms_of
+
+    return [*findings, *await audit_packet_limit(engine, transforms_of(app.topics.values()))]
+
+
+async def _audit_object_store(app: Reliamq) -> Sequence[Finding]:
+    topics = with_claim_check(app.topics.values())
+    if not topics:
+        return []
+
+    from reliamq.claim_check.lifecycle import audit_lifecycle  # the package needs an optional library
+
+    return await audit_lifecycle(app.settings, topics)

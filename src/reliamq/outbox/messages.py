@@ -42,16 +42,17 @@ def create_message(
         headers = with_correlation_id(topic.name, id, headers, correlation_id)
 
     message = topic.message(model, id=id, headers=headers)
+    room = topic.room + topic._offloaded_bytes(message)
     if due is not None and topic.foreign is None:
         due_at = due.seconds + message.time.timestamp() if due.is_delay else due.seconds
-        topic._add_header_if_room(message, WAS_DUE_HEADER, f"{due_at:.3f}", topic.room)
+        topic._add_header_if_room(message, WAS_DUE_HEADER, f"{due_at:.3f}", room)
 
     limits = configured_limits(topic.broker) if topic.home is None else topic.home.limits
     if limits is None:
-        return with_trace(message, topic.room)
+        return with_trace(message, room)
 
     untraced_headers = message.headers
-    message = with_trace(message, topic.room)
+    message = with_trace(message, room)
     rejection = _check(limits, topic, message)
 
     if rejection is not None and message.headers is not untraced_headers:
@@ -64,8 +65,8 @@ def create_message(
 
 
 def _check(limits: KnowsLimits, topic: Topic[Any], message: Message) -> Rejection | None:
-    """Check the message including what a relay adds to it: the sequence number and the tenant name."""
-    relayed = replace(message, sequence=0)
+    """Check the message as a relay sends it: with a sequence number, the tenant name and no large body."""
+    relayed = replace(topic._as_sent(message), sequence=0)
     if topic.has_tenants:
         relayed = replace(of_tenant(LONGEST_TENANT_NAME, relayed), id=message.id)
 

@@ -30,8 +30,9 @@ from reliamq.spi import (
     RejectionReason,
     Unconfirmed,
 )
+from reliamq.topics.topic import PublishCall
 
-__all__ = ["ConfirmingPublisher"]
+__all__ = ["ConfirmingPublisher", "publish_in_loop"]
 
 EXPIRY_CHECK_SECONDS = 0.05
 GRACE_SECONDS = 1.0  # gives the publisher's own event loop time to report an expired deadline
@@ -93,7 +94,7 @@ class ConfirmingPublisher:
 
         loop = asyncio.get_running_loop()
         if self._loop is not None and self._loop is not loop:
-            return self._publish_from_other_loop(message, deadline, self._loop)
+            return publish_in_loop(self.publish, message, deadline, self._loop)
 
         pending = InFlight(message, time.monotonic() + deadline.total_seconds(), loop.create_future())
         self._outstanding[pending] = None
@@ -121,24 +122,6 @@ class ConfirmingPublisher:
         if self._tasks is not None:
             self._tasks.start_soon(self._send_route, route)
         return True
-
-    async def _publish_from_other_loop(
-        self, message: Message, deadline: timedelta, publisher_loop: asyncio.AbstractEventLoop
-    ) -> Confirmation:
-        """Publish in the publisher's event loop, while the caller waits in its own."""
-
-        async def publish() -> Confirmation:
-            return await self.publish(message, deadline=deadline)
-
-        outcome = asyncio.run_coroutine_threadsafe(publish(), publisher_loop)
-        with anyio.move_on_after(deadline.total_seconds() + GRACE_SECONDS):
-            return await asyncio.wrap_future(outcome)
-        raise Unconfirmed(
-            message.topic,
-            message.id,
-            "the event loop that opened the application is blocked or stopped; in an async test a synchronous client "
-            "such as TestClient blocks it, so use httpx.AsyncClient with httpx.ASGITransport",
-        )
 
     def _release(self, finished: Iterable[InFlight]) -> None:
         """Stop tracking messages that are finished or cancelled, and admit blocked messages in their place."""
@@ -257,3 +240,22 @@ class ConfirmingPublisher:
                 note = "" if pending.admitted else f"; it was not sent, because {self._messages} others are in flight"
                 pending.outcome.set_exception(pending.error(reason + note))
         self._release(messages)
+
+
+async def publish_in_loop(
+    publish: PublishCall, message: Message, deadline: timedelta, publisher_loop: asyncio.AbstractEventLoop
+) -> Confirmation:
+    """Call `publish` in the publisher's event loop, while the caller waits in its own."""
+
+    async def call() -> Confirmation:
+        return await publish(message, deadline=deadline)
+
+    outcome = asyncio.run_coroutine_threadsafe(call(), publisher_loop)
+    with anyio.move_on_after(deadline.total_seconds() + GRACE_SECONDS):
+        return await asyncio.wrap_future(outcome)
+    raise Unconfirmed(
+        message.topic,
+        message.id,
+        "the event loop that opened the application is blocked or stopped; in an async test a synchronous client "
+        "such as TestClient blocks it, so use httpx.AsyncClient with httpx.ASGITransport",
+    )

@@ -21,5 +21,6 @@ from reliamq.settings.model import (
     WorkerSettings as WorkerSettings,
     load_settings as load_settings,
 )
+from reliamq.settings.object_store import ObjectStoreSettings as ObjectStoreSettings
 from reliamq.settings.registry import RegistrySettings as RegistrySettings
 from reliamq.settings.tenant import Tenant as Tenant

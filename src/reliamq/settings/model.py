@@ -34,6 +34,7 @@ from reliamq.settings.app_path import is_app_path
 from reliamq.settings.brokers import DEFAULT_BROKER, BrokerUrl, check_broker_names
 from reliamq.settings.durations import Duration
 from reliamq.settings.errors import ENV_FILE, ENVIRONMENT, PYPROJECT, SETTINGS_FILE, translate_errors
+from reliamq.settings.object_store import ObjectStoreSettings
 from reliamq.settings.registry import RegistrySettings
 from reliamq.settings.section import Section
 from reliamq.settings.sources import DELIMITER, PREFIX, PyprojectFile, SettingsFile, VariableSource
@@ -354,6 +355,7 @@ class Settings(BaseSettings):
     history: HistorySettings = HistorySettings()
     reconcile: ReconcileSettings = ReconcileSettings()
     registry: RegistrySettings = RegistrySettings()
+    object_store: ObjectStoreSettings = ObjectStoreSettings()
     services: dict[str, ServiceSettings] = Field(default_factory=dict)
     backends: dict[str, dict[str, Any]] = Field(default_factory=dict, repr=False)
 

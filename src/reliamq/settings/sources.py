@@ -82,7 +82,11 @@ class VariableSource(PydanticBaseSettingsSource):
         sections = _sections(self.settings_cls)
         known = {variable_name(name) for name in self.settings_cls.model_fields}
         known.update(OTHER_VARIABLES, *sections.values())
-        free_form = (variable_name("backends", ""), variable_name("brokers", ""))
+        free_form = (
+            variable_name("backends", ""),
+            variable_name("brokers", ""),
+            variable_name("object_store", "options", ""),
+        )
 
         for name, value in variables.items():
             name = name.upper()

@@ -10,7 +10,7 @@ from reliamq.settings.tables import SCHEMA_FORM, is_schema
 from reliamq.spi import ConfigurationError
 from reliamq.spi.arguments import need
 
-__all__ = ["Tenant", "check_tenant_name"]
+__all__ = ["Tenant", "check_tenant_name", "is_tenant_name"]
 
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,63}")  # excludes '/', which follows the tenant name in message ids and keys
 
@@ -44,7 +44,11 @@ class Tenant:
         return f"Tenant({self.name!r}, schema={self.schema!r}, database={self.database and masked(self.database)!r})"
 
 
+def is_tenant_name(name: object) -> bool:
+    """Return whether `name` is a valid tenant name."""
+    return isinstance(name, str) and _NAME.fullmatch(name) is not None
+
+
 def check_tenant_name(name: object) -> None:
     """Raise `ConfigurationError` unless `name` is a valid tenant name."""
-    is_valid = isinstance(name, str) and _NAME.fullmatch(name) is not None
-    need(is_valid, "the name of a tenant", "1 to 63 letters, digits, '.', '_' and '-'", name)
+    need(is_tenant_name(name), "the name of a tenant", "1 to 63 letters, digits, '.', '_' and '-'", name)

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from reliamq.topics.topic import Topic
 
 __all__ = [
+    "CLAIM_CHECK_TYPE",
     "ClaimCheckOption",
     "Decrypting",
     "EncryptionOption",
@@ -35,6 +36,9 @@ __all__ = [
     "UnknownKey",
     "with_payload",
 ]
+
+CLAIM_CHECK_TYPE = "application/vnd.reliamq.claim-check"
+"""The content type of a message whose body is a reference to an object in the object store."""
 
 
 @runtime_checkable
@@ -160,7 +164,10 @@ class Offloading(Protocol):
     """A `Transform` that keeps bodies outside the broker."""
 
     async def offload(self, message: Message, /) -> Message:
-        """Store the body of a wrapped message if necessary, and return the message to send to the broker."""
+        """Store the large body of a wrapped message, and return the message to send to the broker."""
+
+    def preview(self, message: Message, /) -> Message:
+        """Return a message as large as the one that the broker will get, without I/O. Size limits apply to it."""
 
     def download_size(self, message: Message, /) -> int:
         """Return the most bytes that `unwrap` downloads for a message: 0 if its body is inline, or if it is invalid.

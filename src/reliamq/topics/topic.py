@@ -34,6 +34,7 @@ from reliamq.spi.messages import JSON, MAX_ID_CHARACTERS, NO_HEADERS, is_structu
 from reliamq.telemetry.errors import mark_safe
 from reliamq.topics.binding import TopicBinding, configured_limits
 from reliamq.topics.codecs import (
+    CLAIM_CHECK_TYPE,
     ClaimCheckOption,
     Decrypting,
     EncryptionOption,
@@ -354,6 +355,14 @@ class Topic(Generic[M]):
         """Whether a stored message must go through `_unwrap` before it is decoded."""
         return bool(self._transforms or self._preparing)
 
+    def _as_sent(self, message: Message) -> Message:
+        """Return a message as large as the one that the broker gets, which has a reference in place of a large body."""
+        return message if self._offloading is None else self._offloading.preview(message)
+
+    def _offloaded_bytes(self, message: Message) -> int:
+        """Return how many bytes of a message's size do not count toward `max_message_bytes`."""
+        return 0 if self._offloading is None else message.size - self._offloading.preview(message).size
+
     def _download_size(self, message: Message) -> int:
         """Return how many bytes `_unwrap` downloads for a message."""
         return 0 if self._offloading is None else self._offloading.download_size(message)
@@ -407,7 +416,7 @@ class Topic(Generic[M]):
                 number: 1 to 200 printable characters. In a handler, the default is that of the handled message.
 
         Raises:
-            TooLarge: The message exceeds `max_message_bytes`.
+            TooLarge: The message exceeds `max_message_bytes`, or its body the claim check's `max_body_bytes`.
             InvalidMessage: The model, its key, an id, the tenant or a header is invalid.
             ConfigurationError: The serializer needs a schema id that is not registered, or has not been looked up.
         """
@@ -447,11 +456,13 @@ class Topic(Generic[M]):
             message = self._with_tenant(tenant, message)
 
         limit = self.room if self.has_tenants and tenant is None else self.max_message_bytes
-        if message.size > limit:
-            what = f"{message.size} bytes are over the topic's limit of {limit}; send less, or raise max_message_bytes"
+        size = message.size if self._offloading is None else self._as_sent(message).size
+        if size > limit:
+            what = f"{size} bytes are over the topic's limit of {limit}; send less, or raise max_message_bytes"
             raise TooLarge(self.name, message_id, what)
 
         if inherited:
+            limit += message.size - size
             for name, value in inherited.items():
                 self._add_header_if_room(message, name, value, limit)
         return message
@@ -483,7 +494,7 @@ class Topic(Generic[M]):
         if limits is None:
             return True
 
-        largest = replace(message, headers={**headers, **RESERVED_HEADER})
+        largest = replace(self._as_sent(message), headers={**headers, **RESERVED_HEADER})
         return limits.check_limits(largest, max_message_bytes=self.max_message_bytes, foreign=None) is None
 
     @property
@@ -551,6 +562,8 @@ class Topic(Generic[M]):
             Undecodable: The type is unknown, or the body is invalid (C11).
         """
         if not message.type or message.content_type != JSON or message.type in self.reader.upcasts:
+            if message.content_type == CLAIM_CHECK_TYPE:
+                raise Undecodable("", message.id, "its body is in the object store, and only a worker downloads it")
             if self._decrypting is not None:
                 message = self._decrypting.decrypt(message)
             message = self.reader.update(self.reader.identify(message))

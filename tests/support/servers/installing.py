@@ -1,7 +1,7 @@
 """Gets the servers' programs onto the machine: what is there already is used, the rest is fetched once.
 
 Programs of the system come by apt (needs root, once); Kafka and Apicurio by Maven into ``build/servers``; what only a
-newer Debian has comes from there, into the user's cache.
+newer Debian has comes from there, into the user's cache, and so does SeaweedFS from conda-forge.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from filelock import FileLock
 from tests import ROOT
 from tests.support.selection import require_servers_allowed
 
-__all__ = ["HOME", "debian_13", "in_debian", "kafka_jars", "node_modules", "program", "run_maven"]
+__all__ = ["HOME", "conda_program", "debian_13", "in_debian", "kafka_jars", "node_modules", "program", "run_maven"]
 
 HOME = ROOT / "build" / "servers"
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "reliamq"
@@ -59,6 +59,36 @@ def run_maven(*arguments: str) -> None:
     maven = program("mvn", "maven")
     with FileLock(HOME / "maven.lock"):
         subprocess.run([maven, "-q", "-B", *arguments], check=True, timeout=600)
+
+
+def conda_program(name: str, package: str, version: str) -> str:
+    """Return the path of a self-contained program from conda-forge, which is fetched once for this user.
+
+    Raises:
+        RuntimeError: micromamba is missing, or it could not install the package.
+    """
+    require_servers_allowed()
+    folder = CACHE / f"conda-{package}-{version}"
+    CACHE.mkdir(parents=True, exist_ok=True)
+    with FileLock(f"{folder}.lock"):
+        if not folder.exists():
+            unfinished = folder.with_name(f"{folder.name}.partial")
+            shutil.rmtree(unfinished, ignore_errors=True)
+            _conda_install(f"{package}={version}", unfinished)
+            unfinished.rename(folder)  # whole or not at all
+    return str(folder / "bin" / name)
+
+
+def _conda_install(requirement: str, folder: Path) -> None:
+    micromamba = shutil.which("micromamba")
+    if micromamba is None:
+        raise RuntimeError(f"install micromamba and put it on the PATH; the tests fetch '{requirement}' with it")
+
+    channel = ["--override-channels", "--channel", "conda-forge"]
+    command = [micromamba, "create", "--yes", "--quiet", "--prefix", str(folder), *channel, requirement]
+    done = subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=600)
+    if done.returncode:
+        raise RuntimeError(f"'{requirement}' could not be fetched from conda-forge:\n{done.stdout[-2000:]}")
 
 
 def debian_13(package: str) -> Path:

@@ -9,14 +9,16 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
+from tempfile import TemporaryDirectory
 from typing import Any, TypedDict, Unpack
 
 import pytest
 from sqlalchemy import MetaData
 
 from reliamq.app import Reliamq, databases_of
+from reliamq.app.claim_checks import relay_publisher_with_uploads
 from reliamq.backends import open_backend
-from reliamq.settings import ReconcileSettings, Settings
+from reliamq.settings import ObjectStoreSettings, ReconcileSettings, Settings
 from reliamq.spi import Durability, Publisher, StoreUnavailable
 from reliamq.spi.arguments import need
 from reliamq.testing.staging._tenants import TenantOutboxes, TenantSandbox
@@ -51,8 +53,8 @@ class Options(TypedDict, total=False):
 def run(app: Reliamq, **options: Unpack[Options]) -> AbstractAsyncContextManager[Stage]:
     """Open an application in the test harness: `async with run(app) as stage`.
 
-    The application's own broker, database and schema registry are not touched, and each tenant gets a new database or
-    schema. The errors of `async with app` are raised here too.
+    The application's own broker, database, schema registry and object store are not touched, and each tenant gets a new
+    database or schema. The errors of `async with app` are raised here too.
 
     Args:
         app: The application, which must be closed.
@@ -111,10 +113,11 @@ class Plan:
         check_time_runs()
         clock = StageClock(time.time() if self.start is None else self.start.timestamp())
         url = self.broker or os.environ.get(BROKER) or f"memory://{uuid.uuid4().hex}"
-        broker = SharedBroker(url, clock, Ledger({}, clock))
         services: list[Service] = []
 
         async with AsyncExitStack() as stack:
+            bodies = stack.enter_context(TemporaryDirectory(prefix="reliamq-bodies-"))
+            broker = SharedBroker(url, clock, Ledger({}, clock), ObjectStoreSettings(url=bodies))
 
             async def add(app: Reliamq, metadata: MetaData | None, deliver_twice: bool) -> Stage:
                 plan = replace(self, app=app, metadata=metadata, deliver_twice=deliver_twice)
@@ -170,6 +173,7 @@ class Plan:
             "database": database,
             "leases": None,
             "registry": broker.schema_registry,
+            "object_store": broker.object_store,
             "services": {},
             "reconcile": ReconcileSettings(),
             "durability": Durability.DEVELOPMENT,
@@ -213,4 +217,5 @@ class Plan:
     async def _open_publisher(self, stack: AsyncExitStack) -> Publisher:
         """Open the relay's publisher, which reports to the application's metrics and listeners."""
         backend = self.app.backend
-        return self.app._instrument(await stack.enter_async_context(backend.publisher()), backend.name)
+        publisher = self.app._instrument(await stack.enter_async_context(backend.publisher()), backend.name)
+        return await stack.enter_async_context(relay_publisher_with_uploads(publisher, self.app.topics, waits=True))

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 
 from reliamq.app import Reliamq
 from reliamq.schema_registry.memory import MemoryRegistrySettings
+from reliamq.settings import ObjectStoreSettings
 from reliamq.spi import ConfigurationError, Retry
 from reliamq.testing.staging._tenants import TenantOutboxes
 from reliamq.testing.staging.broker import unique_prefix
@@ -37,6 +38,7 @@ class SharedBroker:
         url: The broker's URL.
         clock: The test's clock.
         ledger: The messages of all applications.
+        object_store: The settings of a temporary directory for large bodies.
         prefix: Precedes the name of each topic on the broker.
         schema_registry: The settings of the in-memory schema registry.
     """
@@ -44,6 +46,7 @@ class SharedBroker:
     url: str = field(repr=False)
     clock: StageClock
     ledger: Ledger
+    object_store: ObjectStoreSettings
     prefix: str = field(default_factory=unique_prefix)
     schema_registry: MemoryRegistrySettings = field(default_factory=MemoryRegistrySettings)
 
