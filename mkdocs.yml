@@ -75,6 +75,7 @@ nav:
           - guides/routers.md
           - guides/sharing-topics.md
           - guides/schema-evolution.md
+          - guides/schema-registry.md
           - guides/encryption.md
       - Integrate:
           - guides/web-frameworks.md

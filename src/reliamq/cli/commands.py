@@ -29,6 +29,7 @@ COMMANDS = {
     "ui": ("reliamq.cli.ui:ui", "Serve the dashboard."),
     "adopt": ("reliamq.cli.adopt:adopt", "Let reliamq trim a topic that it did not create."),
     "asyncapi": ("reliamq.cli.asyncapi:asyncapi", "Print the AsyncAPI document, or its breaking changes."),
+    "schemas": ("reliamq.cli.schemas:commands", "Check and register schemas in the schema registry."),
     "backends": ("reliamq.cli.backends:backends", "List the installed backends."),
     "prove": ("reliamq.cli.prove:prove", "Kill processes under load, and count every message."),
 }

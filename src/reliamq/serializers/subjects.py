@@ -26,7 +26,9 @@ NOT_LOADED = (
 NO_REGISTRY = (
     "no schema registry is configured; set url under [registry] in reliamq.toml, or RELIAMQ_REGISTRY__URL, and restart"
 )
-NOT_REGISTERED = "its schema is not registered under subject '{}'; run 'reliamq schemas register APP', and restart"
+NOT_REGISTERED = (
+    "its schema is not registered under subject '{}'; run 'reliamq schemas register APP --topic {}', and restart"
+)
 
 
 def subjects_of(topic: Topic[Any]) -> Sequence[tuple[str, Schema]]:
@@ -96,7 +98,7 @@ class RegisteredFormat(Format):
             async with open_registry(settings) as registry:
                 for model, (subject, schema) in self.subjects.items():
                     if (schema_id := await registry.find_id(subject, schema)) is None:
-                        problems[model] = NOT_REGISTERED.format(subject)
+                        problems[model] = NOT_REGISTERED.format(subject, self.topic.name)
                     else:
                         ids[model] = schema_id
 

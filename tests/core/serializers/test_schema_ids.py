@@ -32,7 +32,7 @@ async def test_a_publisher_does_not_start_until_its_schema_is_registered(
     orders = app.topic("orders", Order, serializer=serializer)
     registry.registers_on_lookup = False
 
-    with pytest.raises(ConfigurationError, match="subject 'orders-value'; run 'reliamq schemas register"):
+    with pytest.raises(ConfigurationError, match="'orders-value'; run 'reliamq schemas register APP --topic orders'"):
         async with app:
             pass
 

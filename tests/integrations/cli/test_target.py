@@ -21,6 +21,8 @@ COMMANDS = [
     ("status", ""),
     ("audit", ""),
     ("asyncapi", ""),
+    ("schemas check", ""),
+    ("schemas register", ""),
     ("reconcile", "--since 2h"),
     ("pause", "g"),
     ("resume", "g"),

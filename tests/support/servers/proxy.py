@@ -69,6 +69,10 @@ class Proxy:
         """Reset every connection and refuse new ones, until :meth:`heal`."""
         self._call(self._close)
 
+    def accept(self) -> None:
+        """End :meth:`refuse`, but none of the other faults."""
+        self._call(self._accept)
+
     def drop(self, *directions: Direction) -> None:
         """Swallow what is sent that way, on open connections and new ones, until :meth:`heal`."""
         self._dropping = set(directions)

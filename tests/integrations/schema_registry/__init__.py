@@ -1,0 +1,1 @@
+"""Commands, wire formats and outages with a real schema registry."""
