@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
+from functools import partial
 from typing import Annotated, Any
 
 import typer
@@ -60,7 +61,7 @@ def show(message_id: MessageId, app: App, reveal: Reveal = False) -> None:
     """Show a dead letter: its body, its headers, and the error in each group where it failed."""
     application = load_shared_app(app)
     for record in run_async(lambda: _select(application, None, None, [message_id])):
-        print_message(_details(record, application, reveal))
+        print_message(run_async(partial(_details, record, application, reveal)))
 
 
 @commands.command()
@@ -174,11 +175,11 @@ def _summary(record: DeadLetterRecord) -> dict[str, Any]:
     }
 
 
-def _details(record: DeadLetterRecord, app: Reliamq, reveal: bool) -> dict[str, Any]:
+async def _details(record: DeadLetterRecord, app: Reliamq, reveal: bool) -> dict[str, Any]:
     return {
         **_summary(record),
         "handler": record.handler,
         "position": record.position,
-        **message_fields(record.message, app.topics, reveal=reveal),
+        **await message_fields(record.message, app.topics, reveal=reveal),
         "traceback": record.traceback.splitlines(),
     }

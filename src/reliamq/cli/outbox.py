@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict
+from functools import partial
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -136,7 +137,7 @@ def show(message_id: MessageId, app: App, tenant: TenantName = None, reveal: Rev
         fail_unknown_ids("parked row", [message_id])
 
     for parked_row in rows:
-        fields = message_fields(parked_row.row.message, application.topics, reveal=reveal)
+        fields = run_async(partial(message_fields, parked_row.row.message, application.topics, reveal=reveal))
         print_message({**_summary(parked_row), "attempts": parked_row.row.attempts, **fields})
 
 

@@ -13,6 +13,7 @@ from reliamq.runtime.text import visible
 from reliamq.spi import Message
 
 if TYPE_CHECKING:
+    from reliamq.operations.bodies import ShownBody
     from reliamq.topics import Topic
 
 __all__ = [
@@ -23,6 +24,7 @@ __all__ = [
     "fail",
     "fail_unknown_ids",
     "message_fields",
+    "message_fields_offline",
     "print_message",
     "print_notice",
     "print_records",
@@ -120,20 +122,38 @@ def print_message(fields: Mapping[str, object]) -> None:
         )
 
 
-def message_fields(message: Message, topics: Mapping[str, Topic[Any]], *, reveal: bool) -> dict[str, object]:
+async def message_fields(message: Message, topics: Mapping[str, Topic[Any]], *, reveal: bool) -> dict[str, object]:
     """Return the fields of a message for JSON, without its id and topic, which the callers add.
+
+    The body is decoded through its topic. The field `body_note` exists if that was not completely possible.
 
     Args:
         message: The message.
         topics: The topics of the application. The body is None if its topic is sensitive, or is not among them.
         reveal: Return the body in any case.
     """
-    from reliamq.telemetry.traceparent import trace_id_of  # imported here, because few commands need it
+    from reliamq.operations.bodies import show_body  # imported here, because few commands need it
 
     topic = topics.get(message.topic)
-    shows_body = reveal or (topic is not None and not topic.sensitive)
+    return _fields_with(message, await show_body(message, topic) if reveal or _is_visible(topic) else None)
 
-    return {
+
+def message_fields_offline(message: Message, topics: Mapping[str, Topic[Any]]) -> dict[str, object]:
+    """Like `message_fields` without `reveal`, but download neither a body nor a schema."""
+    from reliamq.operations.bodies import show_body_offline
+
+    topic = topics.get(message.topic)
+    return _fields_with(message, show_body_offline(message, topic) if _is_visible(topic) else None)
+
+
+def _is_visible(topic: Topic[Any] | None) -> bool:
+    return topic is not None and not topic.sensitive
+
+
+def _fields_with(message: Message, body: ShownBody | None) -> dict[str, object]:
+    from reliamq.telemetry.traceparent import trace_id_of
+
+    fields: dict[str, object] = {
         "type": message.type,
         "source": message.source,
         "time": message.time.isoformat(),
@@ -143,5 +163,9 @@ def message_fields(message: Message, topics: Mapping[str, Topic[Any]], *, reveal
         "correlation_id": message.correlation_id,
         "causation_id": message.causation_id,
         "headers": dict(message.headers),
-        "body": message.body.decode(errors="backslashreplace") if shows_body else None,
+        "content_type": message.content_type,
+        "body": None if body is None else body.text,
     }
+    if body is not None and body.note:
+        fields["body_note"] = body.note
+    return fields

@@ -17,7 +17,7 @@ from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
 from django.urls import path
 
-from reliamq.cli.terminal import escape_controls, message_fields
+from reliamq.cli.terminal import escape_controls, message_fields_offline
 from reliamq.django import failures
 from reliamq.django.failures import PAGE_SIZE, Entry, OperationFailed, run_operation
 from reliamq.django.models import DeadLetter, ParkedRow
@@ -153,7 +153,8 @@ class _FailuresAdmin(admin.ModelAdmin):
 
 
 def _build_row(entry: Entry[Any]) -> dict[str, object]:
-    details = {**message_fields(entry.message, app.topics, reveal=False), "traceback": entry.traceback}
+    # Offline, because the topic's clients may belong to the event loop of another thread
+    details = {**message_fields_offline(entry.message, app.topics), "traceback": entry.traceback}
     return {
         "id": _display_text(entry.message.id),
         "topic": _display_text(entry.message.topic),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 from collections.abc import Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import count
 
@@ -46,14 +47,13 @@ class _Pairs(list[tuple[str, object]]):
     """A JSON object with its original members, including duplicate names."""
 
 
-def json_tree(body_base64: str) -> Node | None:
-    """Return the tree of a body, or None if the body is not JSON."""
-    body = base64.b64decode(body_base64)
-    try:
-        value = json.loads(body, object_pairs_hook=_Pairs, parse_int=_Number, parse_float=_Number)
-    except (ValueError, RecursionError):
-        return None
-    return _build_node("", value, MAX_DEPTH, count())
+def json_tree(body_text: str, body_base64: str) -> Node | None:
+    """Return the tree of the decoded body, or else of the stored one, which may be UTF-16. None if neither is JSON."""
+    for body in (body_text, base64.b64decode(body_base64)):
+        with suppress(ValueError, RecursionError):
+            value = json.loads(body, object_pairs_hook=_Pairs, parse_int=_Number, parse_float=_Number)
+            return _build_node("", value, MAX_DEPTH, count())
+    return None
 
 
 def _build_node(name: str, value: object, depth_left: int, node_counter: Iterator[int]) -> Node:

@@ -8,17 +8,19 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from datetime import datetime
 from functools import partial
-from typing import Literal
+from typing import Any, Literal
 
 from pydantic import Field
 from starlette.exceptions import HTTPException
 
 from reliamq.app import Reliamq, databases_of
 from reliamq.history.results import MessageHistory
+from reliamq.operations.bodies import MAX_SHOWN_BYTES, has_codec, show_body
 from reliamq.operations.failures import DeadLetterQueue
 from reliamq.outbox.finding import FoundRow, find_rows
 from reliamq.spi import DeadLetterRecord, Message
 from reliamq.telemetry.traceparent import trace_id_of
+from reliamq.topics import Topic
 from reliamq.topics.tenant import id_of_tenant
 from reliamq.ui.access import User
 from reliamq.ui.background import describe_cause, with_timeout
@@ -41,7 +43,11 @@ class MessageParams(Params):
 
 @dataclass(frozen=True, slots=True)
 class Content:
-    """A message as it was published. `body_base64` and `body_text` are null if the body is hidden."""
+    """A message as it was published. `body_base64` and `body_text` are null if the body is hidden.
+
+    If the topic has a serializer, encryption or a claim check, `body_base64` is the stored body and `body_text` the
+    decoded one, each up to 1 MiB. `body_note` says if the text is incomplete, invalid or not decoded.
+    """
 
     topic: str
     type: str
@@ -54,9 +60,13 @@ class Content:
     size: int
     body_base64: str | None
     body_text: str | None
+    body_note: str | None
 
     @classmethod
-    def of(cls, message: Message, *, hide_body: bool) -> Content:
+    async def of(cls, message: Message, topic: Topic[Any] | None, *, hide_body: bool) -> Content:
+        shown = None if hide_body else await show_body(message, topic)
+        stored = message.body[:MAX_SHOWN_BYTES] if has_codec(topic) else message.body
+
         return cls(
             topic=message.topic,
             type=message.type,
@@ -67,8 +77,9 @@ class Content:
             trace_id=trace_id_of(message),
             headers=dict(message.headers),
             size=len(message.body),
-            body_base64=None if hide_body else base64.b64encode(message.body).decode(),
-            body_text=None if hide_body else message.body.decode(errors="backslashreplace"),
+            body_base64=None if hide_body else base64.b64encode(stored).decode(),
+            body_text=None if shown is None else shown.text,
+            body_note=None if shown is None else shown.note or None,
         )
 
 
@@ -148,7 +159,7 @@ class _Lookup:
 
     async def _search_dead_letters(self) -> list[Sighting]:
         matches = await DeadLetterQueue(self._app).find([self._broker_id])
-        return [self._from_dead_letter(record) for record in matches.records]
+        return [await self._from_dead_letter(record) for record in matches.records]
 
     async def _search_outboxes(self) -> list[Sighting]:
         for tenant in await select_tenants(self._app, self._params.tenant):
@@ -160,7 +171,7 @@ class _Lookup:
         async with databases_of(self._app) as databases:
             engine = await databases.engine(tenant)
             rows = await find_rows(engine, self._app.settings.tables, self._params.id)
-        return [self._from_row(row, tenant) for row in rows]
+        return [await self._from_row(row, tenant) for row in rows]
 
     async def _search_history(self) -> list[Sighting]:
         history = await self._app.history(self._params.id, tenant=self._params.tenant or None)
@@ -172,7 +183,7 @@ class _Lookup:
         )
         return []  # the history has no bodies
 
-    def _from_dead_letter(self, record: DeadLetterRecord) -> Sighting:
+    async def _from_dead_letter(self, record: DeadLetterRecord) -> Sighting:
         return Sighting(
             state="dead",
             at=record.died_at,
@@ -183,10 +194,10 @@ class _Lookup:
             attempts=record.attempts,
             error=record.reason,
             traceback=record.traceback,
-            message=self._content(record.message),
+            message=await self._content(record.message),
         )
 
-    def _from_row(self, row: FoundRow, tenant: str | None) -> Sighting:
+    async def _from_row(self, row: FoundRow, tenant: str | None) -> Sighting:
         return Sighting(
             state=row.state,
             at=row.at,
@@ -197,11 +208,12 @@ class _Lookup:
             attempts=row.attempts,
             error=row.error,
             traceback="",
-            message=self._content(row.message),
+            message=await self._content(row.message),
         )
 
-    def _content(self, message: Message) -> Content:
-        return Content.of(message, hide_body=not self._params.reveal and message.topic not in self._visible_topics)
+    async def _content(self, message: Message) -> Content:
+        hide_body = not self._params.reveal and message.topic not in self._visible_topics
+        return await Content.of(message, self._app.topics.get(message.topic), hide_body=hide_body)
 
 
 def _broker_id(message_id: str, tenant: str | None) -> str:

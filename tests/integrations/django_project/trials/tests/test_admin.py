@@ -17,9 +17,11 @@ from sqlalchemy import select, update
 from trials.handlers import Query, queries
 from trials.tests.case import TABLES, Case, dead_letters, notes, sql, work_until
 
-from reliamq import BrokerUnavailable
+from reliamq import BrokerUnavailable, Topic
+from reliamq.claim_check import ClaimCheck
 from reliamq.consuming import DeadLetterDesk
 from reliamq.django import app, failures, outbox
+from reliamq.serializers import Avro
 from reliamq.spi import DeadLetterRecord
 from shop.models import Account
 from shop.topics import OrderPlaced, orders
@@ -27,6 +29,7 @@ from shop.topics import OrderPlaced, orders
 PARKED, DEAD = "/admin/reliamq/parkedrow/", "/admin/reliamq/deadletter/"
 MARKUP = '"><script>alert(1)</script>'
 PLACED = OrderPlaced(order=1, account=MARKUP, amount=7)
+ORDER_FIELDS = [{"name": "order", "type": "long"}, {"name": "account", "type": "string"}, {"name": "amount", "type": "long"}]
 
 
 def park(*ids: str) -> None:
@@ -84,6 +87,27 @@ class AdminTests(Case):
         assert rows() == {("orders", "m1", False), ("queries", "m1", True)}
         assert log() == [("operator", "m1", "Requeued.")]
         assert "m1 orders" in self.text("/admin/")
+
+    def test_a_body_is_decoded_through_its_topic_without_the_network(self) -> None:
+        self.sign_in("view_deadletter")
+        avro = Avro({"type": "record", "name": "OrderPlaced", "fields": ORDER_FIELDS})
+        topics = {"orders": Topic("orders", OrderPlaced, serializer=avro, claim_check=ClaimCheck())}
+        stored = orders.message(PLACED)
+        entries = [
+            failures.Entry(None, message, 1, stored.time, "failed")
+            for message in (
+                replace(stored, body=b"\0\0\0\0\7"),
+                replace(stored, content_type="application/vnd.reliamq.claim-check"),
+                stored,
+            )
+        ]
+
+        with mock.patch("reliamq.django.admin.app", topics=topics), mock.patch("reliamq.django.admin.run_operation", return_value=entries):
+            text = self.text(DEAD)
+
+        assert "its schema is in the registry" in text
+        assert "it is in the object store" in text
+        assert "The body is invalid" in text
 
     def test_dropping_asks_first(self) -> None:
         park("m1")
