@@ -32,11 +32,12 @@ from reliamq.handlers.handler import guard_name
 from reliamq.handlers.options import effective_batch
 from reliamq.runtime.clock import Clock
 from reliamq.spi import Ack, Delivery, EffectBusy, EffectGuard, Message, ReliamqError, Retry, Undecodable
+from reliamq.spi.messages import JSON
 from reliamq.telemetry.errors import mark_safe
 from reliamq.telemetry.logs import handling
 from reliamq.telemetry.redaction import Redact
 from reliamq.topics import Topic
-from reliamq.topics.codecs import CLAIM_CHECK_TYPE, UnknownKey
+from reliamq.topics.codecs import CLAIM_CHECK_TYPE, ENCRYPTED_TYPE, WRAPPED_TYPES, UnknownKey
 from reliamq.topics.correlation import Cause, current_cause
 from reliamq.topics.delay import DUE_HEADER, delay_left
 from reliamq.topics.tenant import TENANT_HEADER
@@ -51,6 +52,7 @@ DEFAULT_RETRY = Backoff()
 """The retry policy of a message that failed before a handler was chosen."""
 OUTAGE_PAUSE = timedelta(seconds=2)
 NOT_DUE = "it was published with a delay"
+OPTION_EXAMPLES = {"claim_check": "claim_check=ClaimCheck()", "encryption": "encryption=Keyring(…)"}
 NO_BATCHES = "handler %s commits each message alone in spite of batch=, because middleware runs around each commit"
 
 
@@ -179,7 +181,7 @@ class Pipeline:
                 cause.message = seen.message
                 handling.set(seen)
             if message.content_type == CLAIM_CHECK_TYPE and not self.has_downloads and self._may_have_handler(message):
-                return self._on_no_claim_check(delivery)
+                return self._on_missing_option(delivery, "claim_check", "in an object store")
             if self._unwrapper is not None and self._may_have_handler(seen.message):
                 try:
                     seen = await self._unwrapper.unwrap(seen)
@@ -190,6 +192,8 @@ class Pipeline:
                 limit.enter()
 
             current = seen.message
+            if current.content_type != JSON and self._is_still_encrypted(current):
+                return self._on_missing_option(delivery, "encryption", "encrypted")
             if current.type in self._reader.upcasts:
                 current = self._upcast(current)
                 limit.upcast_type = current.type
@@ -225,6 +229,8 @@ class Pipeline:
             seen = self._as_seen(delivery)
             if self._unwrapper is not None:
                 return self._to_wrapped_item(seen)
+            if seen.message.content_type.startswith(WRAPPED_TYPES):  # the topic lacks an option
+                return None
 
             current = self._reader.update(seen.message)
             if (batch := self._batches.get(current.type)) is not None:
@@ -238,9 +244,12 @@ class Pipeline:
         return BatchItem(self._invokers[message_type], batch, seen, None, self._topic._download_size(seen.message))
 
     async def _decode_batch(self, unwrapper: Unwrapper, batch: Sequence[BatchItem]) -> list[BatchItem] | None:
-        """Unwrap and decode the messages of a batch. Return None if an upcast gives one of them another handler."""
+        """Unwrap and decode the messages of a batch. Return None if one of them is not for the batch's handler."""
         decoded = []
         for item, seen in zip(batch, await unwrapper.unwrap_all([item.delivery for item in batch]), strict=True):
+            if seen.message.content_type.startswith(WRAPPED_TYPES):  # the topic lacks an option
+                return None
+
             current = self._upcast(seen.message) if seen.message.type in self._reader.upcasts else seen.message
             if self._invokers.get(current.type) is not item.invoker:
                 return None
@@ -376,16 +385,19 @@ class Pipeline:
         self._last_upcast_types[message.type] = current.type
         return current
 
-    def _on_no_claim_check(self, delivery: Delivery) -> Retry:
-        """Postpone a reference until a worker whose topic has a claim check is deployed.
+    def _is_still_encrypted(self, message: Message) -> bool:
+        return message.content_type.startswith(ENCRYPTED_TYPE) and self._may_have_handler(message)
+
+    def _on_missing_option(self, delivery: Delivery, option: str, state: str) -> Retry:
+        """Postpone a message until a worker is deployed whose topic has the option that can read its body.
 
         Raises:
             Undecodable: No such worker came in time.
         """
-        if (retry := self._unknown_formats.wait(delivery, "claim_check")) is not None:
+        if (retry := self._unknown_formats.wait(delivery, option)) is not None:
             return retry
 
-        reason = "its body is in an object store; add claim_check=ClaimCheck() to the topic, then replay the message"
+        reason = f"its body is {state}; add {OPTION_EXAMPLES[option]} to the topic, then replay the message"
         error = Undecodable(self._group, delivery.message.id, reason)
         mark_safe(error)
         raise error

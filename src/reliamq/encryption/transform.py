@@ -10,14 +10,13 @@ import anyio.to_thread
 from reliamq.encryption.envelope import Content, open_envelope, seal_envelope
 from reliamq.encryption.keys import KEY_ID, KeyCache
 from reliamq.spi import InvalidMessage, Message, Undecodable
-from reliamq.topics.codecs import UnknownKey
+from reliamq.topics.codecs import ENCRYPTED_TYPE, WRAPPED_TYPES, UnknownKey
 from reliamq.topics.tenant import TENANT_HEADER, id_of_tenant
 
 __all__ = ["Encryption", "Plaintext"]
 
 Plaintext = Literal["reject", "accept", "publish"]
-MEDIA_TYPE = "application/vnd.reliamq.encrypted"
-BEFORE_KEY_ID = f"{MEDIA_TYPE}; key="
+BEFORE_KEY_ID = f"{ENCRYPTED_TYPE}; key="
 """The key id is in the content type and not in a header, because handlers may copy headers to new messages."""
 
 
@@ -50,13 +49,13 @@ class Encryption:
 
     def check_encrypted(self, message: Message) -> None:
         """See `Decrypting.check_encrypted`."""
-        if self._plaintext != "publish" and not message.content_type.startswith(MEDIA_TYPE):
+        if self._plaintext != "publish" and not message.content_type.startswith(WRAPPED_TYPES):
             reason = "the topic is encrypted, but this message is not; create it with the topic's message() method"
             raise InvalidMessage(self._topic, message.id, reason)
 
     async def unwrap(self, message: Message) -> Message:
         """Decrypt a message. If its key is unknown, check whether the source of the keys has gained it."""
-        if self._plaintext == "reject" and not message.content_type.startswith(MEDIA_TYPE):
+        if self._plaintext == "reject" and not message.content_type.startswith(ENCRYPTED_TYPE):
             reason = 'its body is not encrypted; while a topic changes over, give its Keyring plaintext="accept"'
             raise Undecodable("", message.id, reason)
 
@@ -71,7 +70,7 @@ class Encryption:
 
     def decrypt(self, message: Message) -> Message:
         """See `Decrypting.decrypt`."""
-        if not message.content_type.startswith(MEDIA_TYPE):
+        if not message.content_type.startswith(ENCRYPTED_TYPE):
             return message
 
         key_id = message.content_type.removeprefix(BEFORE_KEY_ID)

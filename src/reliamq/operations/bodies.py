@@ -16,6 +16,7 @@ from reliamq.spi import EffectBusy, Message, Undecodable
 from reliamq.topics import Topic
 from reliamq.topics.codecs import CLAIM_CHECK_TYPE
 from reliamq.topics.exact_json import dump_exact
+from reliamq.topics.formats import JSON_FORMAT
 
 __all__ = ["MAX_SHOWN_BYTES", "ShownBody", "has_codec", "show_body", "show_body_offline"]
 
@@ -36,7 +37,7 @@ class ShownBody:
 
 def has_codec(topic: Topic[Any] | None) -> bool:
     """Return whether the topic is known, and stores something other than plain JSON."""
-    return topic is not None and (topic._has_serializer or topic._needs_unwrap)
+    return topic is not None and (topic.reader.format is not JSON_FORMAT or topic._needs_unwrap)
 
 
 async def show_body(message: Message, topic: Topic[Any] | None) -> ShownBody:
@@ -81,7 +82,7 @@ def _decode(message: Message, topic: Topic[Any]) -> ShownBody:
 
     data = message.body
     try:
-        if topic._has_serializer:
+        if topic.reader.format is not JSON_FORMAT:
             data = _to_json(message, topic) or data
         if topic.sensitive:  # the dead letter's reason does not say what is invalid
             topic.decode(message)

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
 __all__ = [
     "CLAIM_CHECK_TYPE",
+    "ENCRYPTED_TYPE",
+    "WRAPPED_TYPES",
     "ClaimCheckOption",
     "Decrypting",
     "EncryptionOption",
@@ -39,6 +41,9 @@ __all__ = [
 
 CLAIM_CHECK_TYPE = "application/vnd.reliamq.claim-check"
 """The content type of a message whose body is a reference to an object in the object store."""
+ENCRYPTED_TYPE = "application/vnd.reliamq.encrypted"
+"""The start of the content type of an encrypted message. The key id follows it."""
+WRAPPED_TYPES = (CLAIM_CHECK_TYPE, ENCRYPTED_TYPE)
 
 
 @runtime_checkable

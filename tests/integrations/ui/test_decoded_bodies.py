@@ -75,7 +75,10 @@ async def test_an_invalid_modified_or_undecryptable_body_gets_a_note(tmp_path: P
     await shop.bury([letter, replace(letter, message=invalid), replace(letter, message=modified)])
 
     async with operating(shop.app) as ada:
-        assert "The body is invalid: body is not a valid Order: field 'number'" in (await shown(ada, "invalid"))["body_note"]
+        assert (
+            "The body is invalid: body is not a valid Order: field 'number'"
+            in (await shown(ada, "invalid"))["body_note"]
+        )
         assert "cannot be decrypted with key 'a'" in (await shown(ada, "modified"))["body_note"]
     async with operating(Shop(tmp_path, encryption=Keyring.from_env("ABSENT_KEYS")).app) as ada:
         assert "ABSENT_KEYS: it is not set" in (await shown(ada, "order-1"))["html"]

@@ -29,7 +29,11 @@ from shop.topics import OrderPlaced, orders
 PARKED, DEAD = "/admin/reliamq/parkedrow/", "/admin/reliamq/deadletter/"
 MARKUP = '"><script>alert(1)</script>'
 PLACED = OrderPlaced(order=1, account=MARKUP, amount=7)
-ORDER_FIELDS = [{"name": "order", "type": "long"}, {"name": "account", "type": "string"}, {"name": "amount", "type": "long"}]
+ORDER_FIELDS = [
+    {"name": "order", "type": "long"},
+    {"name": "account", "type": "string"},
+    {"name": "amount", "type": "long"},
+]
 
 
 def park(*ids: str) -> None:
@@ -102,7 +106,10 @@ class AdminTests(Case):
             )
         ]
 
-        with mock.patch("reliamq.django.admin.app", topics=topics), mock.patch("reliamq.django.admin.run_operation", return_value=entries):
+        with (
+            mock.patch("reliamq.django.admin.app", topics=topics),
+            mock.patch("reliamq.django.admin.run_operation", return_value=entries),
+        ):
             text = self.text(DEAD)
 
         assert "its schema is in the registry" in text
