@@ -94,6 +94,7 @@ nav:
           - operations/deployment.md
           - operations/kubernetes.md
           - operations/databases.md
+          - operations/credentials.md
           - operations/tuning.md
           - operations/personal-data.md
       - Observe:

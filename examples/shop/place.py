@@ -5,10 +5,10 @@ from __future__ import annotations
 import sys
 
 import anyio
-from shop import Base, OrderPlaced, app, place
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq.database import open_engine
+from shop import Base, OrderPlaced, app, place
 
 
 async def main(count: int) -> None:

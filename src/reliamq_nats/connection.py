@@ -16,6 +16,7 @@ from nats.aio.msg import Msg
 from nats.errors import Error
 
 from reliamq.parts.closing import close_in_time, start_whole
+from reliamq.parts.credentials import Credentials, CredentialsUnavailable, reporting_login
 from reliamq.spi import BrokerUnavailable, ConfigurationError, NotPermitted
 from reliamq_nats.private import PatchedClient
 from reliamq_nats.settings import NatsSettings
@@ -72,7 +73,7 @@ class Connection:
         try:
             yield
         except (Error, OSError) as error:
-            if isinstance(error, ssl.SSLCertVerificationError) or "authorization violation" in str(error).lower():
+            if isinstance(error, ssl.SSLCertVerificationError) or _is_rejected_login(error):
                 raise ConfigurationError(f"{self.url}: check the credentials and certificates: {error}") from error
             raise BrokerUnavailable(self.url, str(error) or "no answer in time") from error
 
@@ -92,30 +93,44 @@ class Connection:
             if self._connect_failure is not None and self._connect_failure is not earlier_failure:
                 raise self._connect_failure
 
-            for remaining in reversed(range(len(self._servers))):
-                server = self._servers.pop(0)
-                self._servers.append(server)  # after a failure, now or later, the others are tried first
-                try:
-                    self.client = await self._open(server)
-                    break
-                except BrokerUnavailable as error:
-                    if not remaining:
-                        self._connect_failure = error
-                        raise
+            try:
+                self.client = await self._open_any()
+            except BrokerUnavailable as error:
+                self._connect_failure = error
+                raise
 
             self.interruptions += 1
             self._served_at = time.monotonic()
             return self.client
 
-    async def _open(self, server: str) -> PatchedClient:
+    async def _open_any(self) -> PatchedClient:
+        """Connect to the first server that accepts the connection. If none does, raise the error of the last one."""
+        source = self._settings.credential_source
+        try:
+            credentials = None if source is None else await source.get()
+        except CredentialsUnavailable as error:
+            raise BrokerUnavailable(self.url, str(error)) from error
+
+        remaining = len(self._servers)
+        while True:
+            remaining -= 1
+            server = self._servers.pop(0)
+            self._servers.append(server)  # after a failure, now or later, the others are tried first
+            try:
+                return await self._open(server, credentials)
+            except BrokerUnavailable:
+                if not remaining:
+                    raise
+
+    async def _open(self, server: str, credentials: Credentials | None) -> PatchedClient:
         """Connect to a server, unless it is partitioned from its cluster.
 
         For a few seconds such a server may still respond as the leader, although it lacks writes that another server
         has confirmed to this process.
         """
         client = PatchedClient()
-        with self.translate_errors():
-            await start_whole(self._connect(client, server), client.close, self.url)
+        with self.translate_errors(), reporting_login(self._settings.credential_source, self.url, _is_rejected_login):
+            await start_whole(self._connect(client, server, credentials), client.close, self.url)
 
         try:
             await self._leader_info(client, NOTES_STREAM, (NO_STREAM,))
@@ -125,7 +140,7 @@ class Connection:
 
         return client
 
-    async def _connect(self, client: Client, server: str) -> None:
+    async def _connect(self, client: Client, server: str, credentials: Credentials | None) -> None:
         settings = self._settings
         options: dict[str, Any] = {
             "allow_reconnect": False,
@@ -142,6 +157,9 @@ class Connection:
             "reconnect_time_wait": 0,
             "closed_cb": partial(self._on_closed, client),
         }
+        if credentials is not None:
+            options["user"] = credentials.user or settings.username
+            options["password" if options["user"] else "token"] = credentials.password
 
         async with AsyncExitStack() as on_failure:
             await on_failure.enter_async_context(client)
@@ -257,6 +275,10 @@ class Connection:
                 return info
 
         raise BrokerUnavailable(self.url, f"stream {stream} has no leader that reaches a majority of its replicas")
+
+
+def _is_rejected_login(error: Exception) -> bool:
+    return "authorization violation" in str(error).lower()
 
 
 def _is_served(response: Msg | Exception) -> bool:

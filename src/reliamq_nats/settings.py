@@ -1,20 +1,21 @@
 """Parses a NATS URL and the backend's settings."""
 
 import re
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import replace
 
 from pydantic import Field, FilePath, SecretStr
 
 from reliamq.logkit import LogSettings
 from reliamq.parts.connecting import BrokerUrl, read_url, values_of
-from reliamq.parts.settings import NetworkSettings
+from reliamq.parts.credentials import PASSWORD_SETTINGS, SOURCE_SETTINGS
+from reliamq.parts.settings import CredentialSettings, NetworkSettings
 from reliamq.spi import ConfigurationError
 
 NEXT_URL = re.compile(r",\s*(?=(?:nats|tls)://)")
 
 
-class NatsSettings(NetworkSettings, LogSettings):
+class NatsSettings(CredentialSettings, NetworkSettings, LogSettings):
     """The NATS settings, in addition to those of all networked and all log-based brokers.
 
     Attributes:
@@ -39,6 +40,13 @@ class NatsSettings(NetworkSettings, LogSettings):
     def url(self) -> str:
         return f"{'tls' if self.tls else 'nats'}://{','.join(self.servers)}"
 
+    def contradictions(self) -> Iterator[str]:
+        changing = [name for name in SOURCE_SETTINGS if getattr(self, name)]
+        others = [name for name in ("token", "creds_file", "nkey_file") if getattr(self, name)]
+        if changing and others:
+            yield f"'{changing[0]}' and '{others[0]}' are both set; keep only one of them"
+        yield from super().contradictions()
+
 
 def read_settings(url: str, section: Mapping[str, object]) -> NatsSettings:
     """Return the settings from a URL and from the backend's section of the configuration.
@@ -48,7 +56,7 @@ def read_settings(url: str, section: Mapping[str, object]) -> NatsSettings:
     """
     parts = _read_server_list(url)
     values = values_of(parts, section, {"tls": "write tls:// for an encrypted connection"})
-    if parts.username and "password" not in values:  # in a NATS URL, a user without a password is a token
+    if parts.username and values.keys().isdisjoint(PASSWORD_SETTINGS):  # a user without a password is a token
         values["token"] = values.pop("username")
 
     values["tls"] = parts.scheme == "tls" or bool(values.keys() & {"ca_file", "cert_file", "key_file"})

@@ -8,6 +8,7 @@ import asyncpg
 
 from reliamq.logkit import Extent, Note, Record, Refused
 from reliamq.logkit.history import History
+from reliamq.parts.credentials import CredentialSource
 from reliamq.parts.paging import PAGE
 from reliamq.spi import BrokerUnavailable, RejectionReason
 from reliamq_postgresql import audit, statements
@@ -24,8 +25,10 @@ class PostgresqlLog:
     atomic = True
     largest = 64 * 2**20
 
-    def __init__(self, url: str, dsns: Sequence[str], connections: int, replication: Replication) -> None:
-        self._pool = Pool(url, dsns, connections, replication)
+    def __init__(
+        self, url: str, dsns: Sequence[str], connections: int, replication: Replication, source: CredentialSource | None
+    ) -> None:
+        self._pool = Pool(url, dsns, connections, replication, source)
         self._notifier = Notifier(self._pool)
         self._reader = Reader(self._pool)
         self.history = History(lambda: self._pool.connects)

@@ -13,6 +13,7 @@ from typing import Any
 import asyncpg
 
 from reliamq.parts.closing import start_whole
+from reliamq.parts.credentials import Credentials, CredentialSource, reporting_login
 from reliamq.spi import BrokerUnavailable, ConfigurationError, NotPermitted
 
 logger = logging.getLogger("reliamq.postgresql")
@@ -101,9 +102,14 @@ class Session:
         self._replication_cancelled = False
         self._prepared: dict[str, Any] = {}
 
-    async def open(self, dsn: str, on_notification: Callable[..., None] | None) -> None:
+    async def open(
+        self, dsn: str, credentials: Credentials | None, on_notification: Callable[..., None] | None
+    ) -> None:
+        login = {} if credentials is None else {"user": credentials.user, "password": credentials.password}
         async with asyncio.timeout(CONNECT_SECONDS):
-            self.connection = await asyncpg.connect(dsn, statement_cache_size=0, target_session_attrs="primary")
+            self.connection = await asyncpg.connect(
+                dsn, statement_cache_size=0, target_session_attrs="primary", **login
+            )
             self.connection.add_log_listener(self._on_notice)
 
             process_id, isolation = await self.connection.fetchrow(SESSION)
@@ -185,10 +191,14 @@ class Pool:
         dsns: The connection strings for asyncpg, with secrets. They differ only in the order of the hosts.
         size: The maximum number of connections that run statements.
         replication: Whether durable writes must wait for a synchronous standby.
+        source: Supplies the credentials, if they are not in `dsns`.
     """
 
-    def __init__(self, url: str, dsns: Sequence[str], size: int, replication: Replication) -> None:
+    def __init__(
+        self, url: str, dsns: Sequence[str], size: int, replication: Replication, source: CredentialSource | None = None
+    ) -> None:
         self.url = url
+        self._source = source
         self._dsns = list(dsns)
         self._slots = asyncio.Semaphore(size)
         self._idle: list[Session] = []
@@ -228,13 +238,19 @@ class Pool:
 
     async def connect(self, on_notification: Callable[..., None] | None = None) -> Session:
         """Open a connection to the primary. With `on_notification`, it listens. It raises the same errors as `run`."""
+        with self._translate_errors(BrokerUnavailable):
+            credentials = None if self._source is None else await self._source.get()
+
         dsns = list(self._dsns)
         while True:
             session = Session(self._log_warning)
             dsn = dsns.pop(0)
             try:
-                with self._translate_errors(BrokerUnavailable, URL_ERRORS):
-                    await start_whole(session.open(dsn, on_notification), session.close, self.url)
+                with (
+                    self._translate_errors(BrokerUnavailable, URL_ERRORS),
+                    reporting_login(self._source, self.url, _is_rejected_login),
+                ):
+                    await start_whole(session.open(dsn, credentials, on_notification), session.close, self.url)
                 if on_notification is not None:
                     self._listener = session
                 self.connects += 1
@@ -309,3 +325,9 @@ class Pool:
         while self._idle:
             self.discard(self._idle.pop())
         await asyncio.gather(*self._closing)
+
+
+def _is_rejected_login(error: Exception) -> bool:
+    if isinstance(error, asyncpg.ProtocolViolationError):  # as PgBouncer reports a wrong password
+        return "authentication failed" in str(error)
+    return isinstance(error, asyncpg.InvalidAuthorizationSpecificationError)

@@ -9,14 +9,16 @@ from pydantic import Field
 from reliamq.logkit import LogSettings
 from reliamq.parts._partitions import PARTITIONS, without_overridden_spelling
 from reliamq.parts.connecting import read_url
-from reliamq.parts.settings import ShareCount
+from reliamq.parts.credentials import SOURCE_SETTINGS
+from reliamq.parts.settings import CredentialSettings, ShareCount
+from reliamq.spi import ConfigurationError
 from reliamq_postgresql.security import UNSUPPORTED, check_security
 
 # asyncpg does not support these, or only as sslmode. check_security has already rejected the values that matter.
 DROPPED_PARAMETERS = re.compile("|".join(["connect_timeout", "keepalives.*", "ssl", *UNSUPPORTED]))
 
 
-class PostgresqlSettings(LogSettings):
+class PostgresqlSettings(CredentialSettings, LogSettings):
     """The PostgreSQL settings, in addition to those of all log-based brokers.
 
     Attributes:
@@ -65,6 +67,12 @@ def read_settings(url: str, section: Mapping[str, object]) -> tuple[str, list[st
         _build_dsn({**parameters, "host": _rotated(hosts, first), "port": _rotated(ports, first)})
         for first in range(len(hosts))
     ]
+
+    if parameters["password"] or not url_settings.keys().isdisjoint(SOURCE_SETTINGS):
+        section = {name: value for name, value in section.items() if name not in SOURCE_SETTINGS}
+    for name in SOURCE_SETTINGS:
+        if parameters["password"] and name in url_settings:
+            raise ConfigurationError(f"{safe_url}: 'password' and '{name}' are both set; keep only one of them")
 
     values = {**without_overridden_spelling(section, url_settings), **url_settings}
     return safe_url, dsns, PostgresqlSettings.checked("PostgreSQL", safe_url, values)

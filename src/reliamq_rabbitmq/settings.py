@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from functools import cached_property
 
 from pydantic import Field
 
 from reliamq.parts._partitions import partitions_alias
 from reliamq.parts.connecting import read_url, values_of
-from reliamq.parts.settings import NetworkSettings, ShareCount
+from reliamq.parts.settings import CredentialSettings, NetworkSettings, ShareCount
 
 __all__ = ["SCHEMES", "RabbitmqSettings", "read_settings"]
 
@@ -40,7 +39,7 @@ DEFAULT_PORT = 5672
 DEFAULT_TLS_PORT = 5671
 
 
-class RabbitmqSettings(NetworkSettings):
+class RabbitmqSettings(CredentialSettings, NetworkSettings):
     """Settings for a RabbitMQ cluster, from `[backends.rabbitmq]` or from the query of its URL.
 
     Attributes:
@@ -82,13 +81,6 @@ class RabbitmqSettings(NetworkSettings):
         host = "" if self.virtual_host == "/" else f"/{self.virtual_host}"
         return f"{'rabbitmqs' if self.tls else 'rabbitmq'}://{','.join(self.servers)}{host}"
 
-    @cached_property
-    def credentials(self) -> tuple[str, str]:
-        """The user name and password to authenticate with."""
-        if self.username is None:
-            return "guest", "guest"
-        return self.username, self.password.get_secret_value() if self.password else ""
-
     @property
     def management(self) -> list[str]:
         """The base URLs of the management API that the audit tries."""
@@ -106,6 +98,8 @@ class RabbitmqSettings(NetworkSettings):
             yield "'management_url' must start with http:// or https://"
         if self.management_url and "@" in self.management_url:
             yield "'management_url' must not contain credentials; those of the AMQP connection are used"
+        if self.password_file and not self.username:
+            yield "'password_file' is set and no user; write user@ or set 'username'"
         yield from super().contradictions()
 
 

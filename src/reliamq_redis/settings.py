@@ -9,7 +9,7 @@ from pydantic import Field, SecretStr
 
 from reliamq.parts._partitions import partitions_alias
 from reliamq.parts.connecting import BrokerUrl, read_url, values_of
-from reliamq.parts.settings import NetworkSettings, ShareCount
+from reliamq.parts.settings import CredentialSettings, NetworkSettings, ShareCount
 from reliamq.spi import ConfigurationError, Durability
 
 __all__ = ["SCHEMES", "Deployment", "RedisSettings", "address_of", "read_settings"]
@@ -49,7 +49,7 @@ DEFAULT_PORT = 6379
 DEFAULT_SENTINEL_PORT = 26379
 
 
-class RedisSettings(NetworkSettings):
+class RedisSettings(CredentialSettings, NetworkSettings):
     """Settings of the Redis backend, from `[backends.redis]` or the query of the broker URL.
 
     Attributes:
@@ -102,6 +102,7 @@ class RedisSettings(NetworkSettings):
 
     def for_sentinels(self) -> RedisSettings:
         """Return a copy of the settings that connects to a Sentinel as if it were a standalone server."""
+        _ = self.credential_source  # created before the copy, which then shares it
         sentinel_credentials = (self.sentinel_username, self.sentinel_password)
         username, password = sentinel_credentials if self.sentinel_password else (self.username, self.password)
         changed = {"deployment": Deployment.STANDALONE, "primary": None, "database": 0}

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import asyncio
 import socket
+import ssl
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from sqlalchemy import URL, Engine, event
@@ -17,12 +19,13 @@ from sqlalchemy.engine import ExceptionContext
 from sqlalchemy.pool import ConnectionPoolEntry
 
 from reliamq.database.asyncpg_commits import connection_class
-from reliamq.database.credentials import current_url, has_provider
-from reliamq.database.faults import codes_of
+from reliamq.database.credentials import current_url, has_provider, login_options, source_of
+from reliamq.database.faults import InvalidCredentials, codes_of, is_rejected_login
 from reliamq.database.mysql import aiomysql_socket, connect_to_mysql, drop_writes_once_closed, pymysql_socket
 from reliamq.database.postgresql import asyncpg_socket, connect_to_postgresql, session_settings
 from reliamq.database.sqlalchemy_internals import await_in_listener
 from reliamq.database.urls import shown
+from reliamq.parts.credentials import Credentials, CredentialSource, RejectedLogin
 from reliamq.spi import ConfigurationError
 
 __all__ = ["REFUSES_WRITES", "configure_connect", "detect_lost_servers", "driver_of"]
@@ -70,8 +73,12 @@ def configure_connect(engine: Engine, url: str) -> None:
 
     Args:
         engine: An engine that has not connected yet.
-        url: The URL as configured, for which a credentials provider may be registered.
+        url: The URL as configured, which may name a source of credentials, or have a registered provider.
+
+    Raises:
+        ConfigurationError: The URL names the source incorrectly.
     """
+    source = source_of(url)
     pooler_options: dict[str, Any] | None = None  # None until the first connection shows whether there is a pooler
 
     @event.listens_for(engine, "do_connect")
@@ -81,8 +88,12 @@ def configure_connect(engine: Engine, url: str) -> None:
         try:
             if has_provider(url):
                 arguments, options = dialect.create_connect_args(_current_url(url, is_async=dialect.is_async))
+            if source is not None:
+                options = {**options, **login_options(_current_credentials(source, is_async=dialect.is_async))}
+
             known_options = pooler_options  # a concurrent connection may finish the detection while this one opens
-            connection = _connect(dialect, arguments, {**options, **(known_options or {})})
+            with _reporting_login(source):
+                connection = _connect(dialect, arguments, {**options, **(known_options or {})})
 
             if known_options is None:
                 detected = None
@@ -93,8 +104,14 @@ def configure_connect(engine: Engine, url: str) -> None:
                         dialect.do_terminate(connection)
                 pooler_options = detected
                 if pooler_options:
-                    connection = _connect(dialect, arguments, {**options, **pooler_options})
+                    with _reporting_login(source):
+                        connection = _connect(dialect, arguments, {**options, **pooler_options})
             return connection
+        except ssl.SSLError as error:
+            # The drivers load the TLS files for each connection, and so may read them in the middle of a renewal
+            if pooler_options is None or type(error) is not ssl.SSLError:
+                raise
+            raise ConnectionError(f"TLS has worked before, and now fails; is a renewal incomplete? {error}") from error
         except (client.Error, OSError, ConfigurationError):
             raise
         except (TypeError, OverflowError) as error:
@@ -112,6 +129,29 @@ def _current_url(url: str, *, is_async: bool) -> URL:
     if is_async:
         return await_in_listener(asyncio.to_thread(current_url, url, is_async=True))
     return current_url(url, is_async=False)
+
+
+def _current_credentials(source: CredentialSource, *, is_async: bool) -> Credentials:
+    try:
+        return await_in_listener(source.get()) if is_async else source.get_blocking()
+    except ConfigurationError as error:
+        raise InvalidCredentials(str(error)) from error
+
+
+@contextmanager
+def _reporting_login(source: CredentialSource | None) -> Iterator[None]:
+    """Tell the source of the credentials, if there is one, whether the login in the block has succeeded."""
+    try:
+        yield
+    except Exception as error:  # driver errors have no common base class
+        if source is None or not is_rejected_login(error):
+            raise
+        source.rejected()
+        kind = RejectedLogin if source.was_accepted else InvalidCredentials
+        raise kind(source.rejection(str(error).partition("\n")[0])) from error
+
+    if source is not None:
+        source.accepted()
 
 
 def _connect(dialect: Any, arguments: Any, options: dict[str, Any]) -> Any:

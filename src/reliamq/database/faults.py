@@ -14,14 +14,18 @@ from sqlalchemy.exc import DataError, DBAPIError
 
 from reliamq.database.asyncpg_commits import defer_abort_check
 from reliamq.database.urls import shown
+from reliamq.parts.connecting import causes_of
+from reliamq.parts.credentials import CredentialsUnavailable
 from reliamq.spi import ConfigurationError, NotPermitted
 
 __all__ = [
     "IN_TRANSACTION",
+    "InvalidCredentials",
     "codes_of",
     "has_failed",
     "is_about_values",
     "is_busy",
+    "is_rejected_login",
     "is_retriable",
     "known_status",
     "lacks_table",
@@ -49,6 +53,25 @@ INVALID_URL_MESSAGES = re.compile(
     "invalid (?:connection option|port number|sslmode value)|insecure transport"
 )
 """Messages that correspond to `INVALID_URL_CODES`, because psycopg's connection errors have no code."""
+REJECTED_LOGIN_CODES = {"28000", "28P01", 1045, 1698, 1862, 3118, 4151}
+"""PostgreSQL's codes for a wrong user and password, and MySQL's for those, an expired password and a locked account."""
+REJECTED_LOGIN_MESSAGES = re.compile(
+    'authentication failed|role ".*" (?:does not exist|is not permitted to log in)|no such user'
+)
+
+
+class InvalidCredentials(ConnectionError):
+    """The credentials of a database have never worked.
+
+    Like a wrong password in the URL, this stops the startup through `permanent_errors`, and is an outage to a handler.
+    """
+
+
+def is_rejected_login(error: BaseException) -> bool:
+    """Return whether a driver failed to connect because the server rejected the user or the password."""
+    if REJECTED_LOGIN_MESSAGES.search(str(error)):
+        return True
+    return any(codes_of(cause) & REJECTED_LOGIN_CODES for cause in causes_of(error)[:2])  # SQLAlchemy may wrap it
 
 
 def is_retriable(error: BaseException) -> bool:
@@ -118,6 +141,10 @@ def permanent_errors(url: URL) -> Iterator[None]:
     """
     try:
         yield
+    except CredentialsUnavailable:  # its text may resemble that of a wrong URL
+        raise
+    except InvalidCredentials as error:
+        raise ConfigurationError(f"{shown(url)}: {error}") from error
     except (DBAPIError, OSError) as error:
         original = getattr(error, "orig", error)
         codes = codes_of(original)

@@ -8,6 +8,7 @@ import re
 from sqlalchemy import URL, make_url
 from sqlalchemy.exc import ArgumentError, NoSuchModuleError
 
+from reliamq.parts.credentials import SOURCE_SETTINGS
 from reliamq.spi import ConfigurationError
 
 __all__ = ["parse_url", "read_url", "shown"]
@@ -70,6 +71,8 @@ def _host_parameters(hosts: str, *, needs_ports: bool) -> dict[str, str]:
 def read_url(text: str, *, is_async: bool) -> URL:
     """Parse and validate a URL, and select an async or a synchronous driver for it.
 
+    The result lacks the parameters `password_file` and `credentials`, which no driver knows.
+
     Raises:
         ConfigurationError: The URL is invalid.
     """
@@ -100,7 +103,7 @@ def read_url(text: str, *, is_async: bool) -> URL:
         url.get_dialect()
     except NoSuchModuleError:
         raise ConfigurationError(f"{shown(url)}: {_suggest_scheme(backend, driver)}") from None
-    return url
+    return url.difference_update_query(SOURCE_SETTINGS)
 
 
 def shown(url: URL) -> str:
@@ -130,7 +133,11 @@ def _suggest_scheme(backend: str, driver: str) -> str:
 
 
 def _check_file(url: URL) -> None:
-    """Raise ConfigurationError if a SQLite URL has a host, or its directory is missing."""
+    """Raise ConfigurationError if a SQLite URL has a host or credentials, or its directory is missing."""
+    for name in SOURCE_SETTINGS:
+        if name in url.query:
+            raise ConfigurationError(f"{shown(url)}: SQLite has no passwords; remove '{name}' from the URL")
+
     # SQLite's own error would not name the cause
     if url.host:
         raise ConfigurationError(f"{shown(url)}: a file URL needs three slashes; write sqlite:///{url.host}")

@@ -23,6 +23,7 @@ from sqlalchemy.exc import SQLAlchemyError
 
 from reliamq.database import is_about_values
 from reliamq.idempotency.late_threads import OUTAGE_PAUSE, LateThreads, run_and_report
+from reliamq.parts.credentials import CredentialsUnavailable
 from reliamq.spi import (
     EffectBusy,
     FencingToken,
@@ -105,12 +106,12 @@ class LeaseGuard:
         """
         try:
             grant = await self._store.acquire(identity, lease=self._lease)
+        except (StoreUnavailable, CredentialsUnavailable) as error:  # their text contains no secrets
+            raise EffectBusy(OUTAGE_PAUSE, f"the lease store cannot be used: {error}") from error
         except (SQLAlchemyError, OSError) as error:  # the handler has not started, so an outage uses up no attempt
             if is_about_values(error):  # the store would never accept this id
                 raise
             raise EffectBusy(OUTAGE_PAUSE, f"the lease store cannot be reached ({type(error).__name__})") from error
-        except StoreUnavailable as error:  # its text contains no secrets, so it can be shown
-            raise EffectBusy(OUTAGE_PAUSE, f"the lease store cannot be used: {error}") from error
 
         if isinstance(grant, LeaseGrant):
             return grant

@@ -13,7 +13,7 @@ from sqlalchemy.orm import Session
 
 from reliamq.database import MYSQL, is_about_values
 from reliamq.database.asyncpg_commits import defer_abort_check
-from reliamq.database.faults import IN_TRANSACTION, known_status
+from reliamq.database.faults import IN_TRANSACTION, InvalidCredentials, known_status
 from reliamq.database.replication import UnreplicatedCommit, checks_every_commit, replicated_commit
 from reliamq.idempotency.drivers import ID_DISAPPEARED, Transaction, TransactionDriver
 from reliamq.idempotency.fence import ends_transaction
@@ -21,6 +21,7 @@ from reliamq.idempotency.late_threads import OUTAGE_PAUSE
 from reliamq.idempotency.statements import BuildInsert, insert_id, row_of, touch_id
 from reliamq.idempotency.tables import key_of
 from reliamq.idempotency.versions import is_conflict
+from reliamq.parts.credentials import CredentialsUnavailable
 from reliamq.spi import ConfigurationError, EffectBusy, ProcessedId, TransactionRequired
 
 __all__ = ["IS_BATCH", "SessionTransaction", "SqlAlchemyDriver"]
@@ -216,6 +217,8 @@ def _connect(session: Session) -> Connection:
         reason = f"the database cannot be reached ({type(error).__name__})"
         if isinstance(error, PoolTimeout):
             reason = "all connections to the database are in use, or still being opened; are handlers slow, or hung?"
+        elif isinstance(error, CredentialsUnavailable | InvalidCredentials):  # their text contains no secrets
+            reason = f"the database cannot be used: {error}"
         raise EffectBusy(OUTAGE_PAUSE, reason) from error
 
 

@@ -7,6 +7,7 @@ import logging
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+from reliamq.parts.credentials import RejectedLogin
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.polling import poll
 from reliamq.runtime.tasks import background_tasks
@@ -59,7 +60,7 @@ class DatabaseMonitor:
 
         try:
             await self._probe(url)
-        except (ConfigurationError, NotPermitted) as error:  # handlers may have connections that still work
+        except (ConfigurationError, NotPermitted, RejectedLogin) as error:  # open connections may still work
             logger.debug("the database is reachable, but refuses a new connection: %s", summarize_error(error))
         except Exception as error:
             logger.debug("the database does not answer a probe: %s", summarize_error(error))

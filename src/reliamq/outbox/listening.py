@@ -17,11 +17,13 @@ from sqlalchemy import URL, Connection, Engine
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import full_name
-from reliamq.database.credentials import current_url, has_provider
+from reliamq.database.credentials import current_url, has_provider, login_options, source_of
+from reliamq.database.faults import is_rejected_login
 from reliamq.database.postgresql import libpq_options
 from reliamq.database.urls import parse_url
 from reliamq.outbox.table import outbox_tables
 from reliamq.outbox.wakeup import wake_relays
+from reliamq.parts.credentials import SOURCE_SETTINGS
 from reliamq.runtime.tasks import background_tasks
 from reliamq.settings import DEFAULT_TABLES, TableSettings
 from reliamq.spi import ConfigurationError, MissingExtra
@@ -120,9 +122,9 @@ async def listening(url: str, tables: TableSettings = DEFAULT_TABLES) -> AsyncIt
 
 
 async def _conninfo(psycopg: Any, url: str) -> str:
-    """Return psycopg's connection string for a URL, with current credentials."""
+    """Return psycopg's connection string for a URL, with the current credentials of Django's provider."""
     parsed: URL = await asyncio.to_thread(current_url, url, is_async=True) if has_provider(url) else parse_url(url)
-    parsed = parsed.set(drivername="postgresql+psycopg")
+    parsed = parsed.set(drivername="postgresql+psycopg").difference_update_query(SOURCE_SETTINGS)
     try:
         # SQLAlchemy URLs and libpq write host lists differently
         options = parsed.get_dialect()().create_connect_args(parsed)[1]
@@ -131,12 +133,27 @@ async def _conninfo(psycopg: Any, url: str) -> str:
         raise ConfigurationError(f"relay.listen connects with psycopg, which rejects this URL: {error}") from error
 
 
+async def _connect(psycopg: Any, url: str) -> Any:
+    """Open the connection that listens. Raises psycopg's errors or OSError."""
+    source = source_of(url)
+    try:
+        login = {} if source is None else login_options(await source.get())
+    except ConfigurationError as error:  # the relay's own connections report it
+        raise ConnectionError(str(error)) from error
+
+    conninfo = await _conninfo(psycopg, url)
+    try:
+        return await psycopg.AsyncConnection.connect(conninfo, autocommit=True, prepare_threshold=None, **login)
+    except psycopg.Error as error:
+        if source is not None and is_rejected_login(error):
+            source.rejected()
+        raise
+
+
 async def _listen_forever(psycopg: Any, url: str, tables: TableSettings) -> None:
     while True:
         try:
-            async with await psycopg.AsyncConnection.connect(
-                await _conninfo(psycopg, url), autocommit=True, prepare_threshold=None
-            ) as connection:
+            async with await _connect(psycopg, url) as connection:
                 await connection.execute(f"LISTEN {_channel(tables)}")
                 wake_relays(tables)  # messages may have been committed while disconnected
                 while True:

@@ -15,26 +15,31 @@ import os
 import re
 import threading
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Future
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial, reduce
 
 from reliamq.runtime.masking import masked
-from reliamq.spi.errors import ConfigurationError
+from reliamq.spi.errors import BrokerUnavailable, ConfigurationError
 
 __all__ = [
     "PASSWORD_SETTINGS",
+    "SOURCE_SETTINGS",
     "CredentialSource",
     "Credentials",
     "CredentialsUnavailable",
     "Provider",
+    "RejectedLogin",
     "check_provider",
+    "reporting_login",
 ]
 
 logger = logging.getLogger("reliamq.backends")
 
-PASSWORD_SETTINGS = ("password", "password_file", "credentials")
+SOURCE_SETTINGS = ("password_file", "credentials")
+PASSWORD_SETTINGS = ("password", *SOURCE_SETTINGS)
 """The settings that supply a password. They exclude each other."""
 TIMEOUT_SECONDS = 10.0
 MAX_FILE_BYTES = 64 * 1024
@@ -78,6 +83,10 @@ Provider = Callable[[], str | Credentials | Awaitable[str | Credentials]]
 
 class CredentialsUnavailable(ConnectionError):
     """The credentials cannot be obtained now. This is an outage: the caller retries, and counts no attempt."""
+
+
+class RejectedLogin(CredentialsUnavailable):
+    """A server is reachable, but rejects the credentials from a source that has worked before."""
 
 
 def check_provider(value: object) -> str | Provider | None:
@@ -195,6 +204,10 @@ class CredentialSource:
         """Return the text of the error for a rejected login. `detail` is the server's reply."""
         return f"authentication failed with the credentials from {self.name}: {detail}"
 
+    def failure(self, text: str) -> ConfigurationError | CredentialsUnavailable:
+        """Return the error for credentials that do not work: an outage if earlier ones did, and otherwise a mistake."""
+        return CredentialsUnavailable(text) if self.was_accepted else ConfigurationError(text)
+
     def _cached(self) -> Credentials | None:
         return None if self._is_rejected or time.time() >= self._refresh_at else self._latest
 
@@ -263,6 +276,36 @@ class CredentialSource:
 
     def _timed_out(self) -> Exception:
         return CredentialsUnavailable(f"{self.name} did not return credentials within {TIMEOUT_SECONDS:g} s")
+
+
+@contextmanager
+def reporting_login(
+    source: CredentialSource | None, url: str, is_rejection: Callable[[Exception], bool]
+) -> Iterator[None]:
+    """Tell a source, if there is one, whether the block has logged in to a broker. Other errors propagate.
+
+    Args:
+        source: The source of the credentials that the block uses.
+        url: The broker's URL without secrets, for errors.
+        is_rejection: Whether an error of the client means that the broker rejected the credentials.
+
+    Raises:
+        BrokerUnavailable: The login was rejected, and an earlier one was accepted. A rotation may be in progress.
+        ConfigurationError: The login was rejected, and none has ever been accepted.
+    """
+    try:
+        yield
+    except Exception as error:
+        if source is None or not is_rejection(error):
+            raise
+        source.rejected()
+        detail = source.rejection(str(error))
+        if source.was_accepted:
+            raise BrokerUnavailable(url, detail) from error
+        raise ConfigurationError(f"{url}: {detail}") from error
+
+    if source is not None:
+        source.accepted()
 
 
 def _call_provider(provider: Provider, loop: asyncio.AbstractEventLoop | None) -> Credentials:

@@ -58,7 +58,8 @@ class Checker:
         settings = self.settings
         cluster = f"cluster {settings.url}"
 
-        is_plaintext = settings.username is not None and not settings.tls
+        has_login = settings.username is not None or settings.credential_source is not None
+        is_plaintext = has_login and not settings.tls
         client = {"replicas": settings.replicas, "tls": "off" if is_plaintext else "on"}
         audit.check(rules.CLIENT, {"this client": client})
 

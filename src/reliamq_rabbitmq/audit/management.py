@@ -19,6 +19,7 @@ import httpx
 from pydantic import BaseModel, Field, TypeAdapter, ValidationError
 
 from reliamq_rabbitmq.settings import RabbitmqSettings
+from reliamq_rabbitmq.wire.login import current_login
 
 __all__ = ["ManagementClient", "ManagementError", "Node", "OperatorPolicy", "Policy", "Resource", "open_management"]
 
@@ -105,9 +106,10 @@ class ManagementError(Exception):
 class ManagementClient:
     """Queries the management API at one `http(s)://host:port`. Any node reports on the whole cluster."""
 
-    def __init__(self, client: httpx.AsyncClient, settings: RabbitmqSettings, address: str) -> None:
+    def __init__(self, client: httpx.AsyncClient, settings: RabbitmqSettings, user: str, address: str) -> None:
         self._client = client
         self._settings = settings
+        self._user = user
         self._address = address
         self._host = quote(settings.virtual_host, safe="")
 
@@ -186,7 +188,7 @@ class ManagementClient:
             raise ManagementError(f"{self._address} did not return JSON", SET_URL) from error
 
     def _status_error(self, response: httpx.Response) -> ManagementError:
-        user = shell_quote(self._settings.credentials[0])
+        user = shell_quote(self._user)
         reason = _reason(response)
         detail = f"{self._address} returned {response.status_code} {reason}".rstrip()
         if response.status_code not in (HTTPStatus.UNAUTHORIZED, HTTPStatus.FORBIDDEN):
@@ -217,16 +219,22 @@ def _reason(response: httpx.Response) -> str:
 
 @asynccontextmanager
 async def open_management(settings: RabbitmqSettings) -> AsyncIterator[ManagementClient | ManagementError]:
-    """Yield a client for a node whose management API responds, or the error if none does."""
+    """Yield a client for a node whose management API responds, or the error if none does.
+
+    Raises the errors of `current_login`.
+    """
+    login = await current_login(settings)
     seconds = settings.request_timeout_seconds
     async with httpx.AsyncClient(
-        auth=settings.credentials,
+        auth=(login.user, login.password),
         verify=settings.ssl_context() or ssl.create_default_context(),
         timeout=httpx.Timeout(seconds, connect=min(seconds, CONNECT_SECONDS)),
         trust_env=False,  # so that no proxy from the environment sees the password
     ) as client:
         # Try all addresses concurrently, because each would time out behind a firewall that drops packets
-        checks = [ManagementClient(client, settings, address).check_access() for address in settings.management]
+        checks = [
+            ManagementClient(client, settings, login.user, address).check_access() for address in settings.management
+        ]
         results = await asyncio.gather(*checks)
         errors = [result for result in results if isinstance(result, ManagementError)]
         available = [result for result in results if isinstance(result, ManagementClient)]

@@ -22,7 +22,8 @@ from reliamq.spi import BrokerUnavailable, NotPermitted
 from reliamq_rabbitmq.settings import RabbitmqSettings
 from reliamq_rabbitmq.wire.channel import Channel, ConnectionLost, open_channel
 from reliamq_rabbitmq.wire.client import Connection
-from reliamq_rabbitmq.wire.errors import explain_connect_error
+from reliamq_rabbitmq.wire.errors import LOGIN_ERRORS, explain_connect_error
+from reliamq_rabbitmq.wire.login import Login, current_login
 from reliamq_rabbitmq.wire.servers import address_of, order_servers
 
 __all__ = [
@@ -99,9 +100,11 @@ async def connect(settings: RabbitmqSettings, purpose: str, near: Connection | N
 
     Raises:
         BrokerUnavailable: No server accepted the connection. The error has the reason for each server.
+        ConfigurationError: The TLS files or the source of the credentials have never been usable.
     """
     limit_repeats(CLIENT_LOGGERS)
 
+    login = await current_login(settings)
     untried = order_servers(settings.servers, near)
     context = settings.ssl_context()
     attempts: dict[asyncio.Task[Connection | str], str] = {}
@@ -112,7 +115,7 @@ async def connect(settings: RabbitmqSettings, purpose: str, near: Connection | N
         while connection is None and (untried or attempts):
             if untried:
                 server = untried.pop(0)
-                attempts[asyncio.create_task(_connect_to(settings, server, purpose, context))] = server
+                attempts[asyncio.create_task(_connect_to(settings, login, server, purpose, context))] = server
 
             timeout = STAGGER_SECONDS if untried else None
             done, _ = await asyncio.wait(attempts, timeout=timeout, return_when=asyncio.FIRST_COMPLETED)
@@ -138,19 +141,25 @@ async def connect(settings: RabbitmqSettings, purpose: str, near: Connection | N
 
 
 async def _connect_to(
-    settings: RabbitmqSettings, server: str, purpose: str, context: ssl.SSLContext | None
+    settings: RabbitmqSettings, login: Login, server: str, purpose: str, context: ssl.SSLContext | None
 ) -> Connection | str:
     """Return a connection to one server, or the reason why connecting failed."""
-    connection = Connection(_url(settings, server), f"reliamq {purpose}", context)
+    source = settings.credential_source
+    connection = Connection(_url(settings, login, server), f"reliamq {purpose}", context)
     try:
         await await_reply(connection.connect(), settings.request_timeout_seconds)
     except CLIENT_ERRORS as error:
-        reason = explain_connect_error(settings, error, connection.close_reason)
+        if source is not None and isinstance(error, LOGIN_ERRORS):
+            source.rejected()
+        reason = explain_connect_error(settings, login.user, error, connection.close_reason)
         await close(connection)  # it may have opened just as the timeout expired
         return reason
     except BaseException:
         await close(connection)
         raise
+
+    if source is not None:
+        source.accepted()
     return connection
 
 
@@ -162,15 +171,14 @@ async def _abandon(attempts: Collection[asyncio.Task[Connection | str]]) -> None
             await close(result)
 
 
-def _url(settings: RabbitmqSettings, server: str) -> URL:
+def _url(settings: RabbitmqSettings, login: Login, server: str) -> URL:
     host, port = address_of(server)
-    user, password = settings.credentials
     return URL.build(
         scheme="amqps" if settings.tls else "amqp",
         host=host,
         port=port,
-        user=user,
-        password=password,
+        user=login.user,
+        password=login.password,
         path="/" if settings.virtual_host == "/" else "/" + settings.virtual_host.replace("/", "%2F"),
         query={"heartbeat": settings.heartbeat_seconds},
     )
@@ -247,6 +255,10 @@ def permission_error(settings: RabbitmqSettings, text: str) -> NotPermitted | No
     """Return NotPermitted if an error's text reports failed authentication or a missing permission, or else None."""
     denial = PERMISSION_DENIED.search(text)
     if denial is None:
+        return None
+
+    source = settings.credential_source
+    if source is not None and source.was_accepted and "access to" not in denial[0]:  # a rotation may be in progress
         return None
     return NotPermitted(settings.url, denial[0], PERMISSION_FIX if "access to" in denial[0] else CREDENTIALS_FIX)
 

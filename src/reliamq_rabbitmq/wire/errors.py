@@ -9,19 +9,23 @@ from aiormq.exceptions import AuthenticationError, InvalidFrameError, ProbableAu
 from reliamq.parts.connecting import causes_of, why_no_connection
 from reliamq_rabbitmq.settings import RabbitmqSettings
 
-__all__ = ["explain_connect_error"]
+__all__ = ["LOGIN_ERRORS", "explain_connect_error"]
+
+LOGIN_ERRORS = (AuthenticationError, ProbableAuthenticationError)
 
 
-def explain_connect_error(settings: RabbitmqSettings, error: BaseException, reason: str = "") -> str:
+def explain_connect_error(settings: RabbitmqSettings, user: str, error: BaseException, reason: str = "") -> str:
     """Return one sentence about a failed connection attempt.
 
     Args:
         settings: The settings that were used to connect.
+        user: The user that tried to connect.
         error: The client's exception.
         reason: The reply text with which the server closed the connection, if it did.
     """
-    user = settings.credentials[0]
-    if isinstance(error, AuthenticationError | ProbableAuthenticationError):
+    if isinstance(error, LOGIN_ERRORS):
+        if (source := settings.credential_source) is not None:
+            return f"authentication failed for user '{user}' with the credentials from {source.name}"
         return f"authentication failed for user '{user}': wrong user name or password, or guest from a remote host"
 
     if "is reached" in reason:

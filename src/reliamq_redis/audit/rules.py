@@ -50,7 +50,8 @@ def fix_placeholders(settings: RedisSettings, primary: str = "") -> Mapping[str,
         primary: `host:port` of the server that commands on keys are sent to. Empty if no fix needs one.
     """
     user = quote(settings.username or "default")
-    options = f" --user {user} --askpass" if settings.password is not None else ""  # never show the password
+    has_password = settings.password is not None or settings.credential_source is not None
+    options = f" --user {user} --askpass" if has_password else ""  # never show the password
     options += f" --cacert {quote(settings.ca_file)}" if settings.ca_file else ""
     options += " -c" if settings.deployment is Deployment.CLUSTER else ""
     cli = f"redis-cli{options} -u {'rediss' if settings.tls else 'redis'}://"

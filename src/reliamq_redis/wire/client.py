@@ -9,15 +9,17 @@ from __future__ import annotations
 import ssl
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
-from redis.asyncio import ConnectionPool, Redis, SSLConnection
+from redis.asyncio import Connection, ConnectionPool, Redis, SSLConnection
 from redis.asyncio.retry import Retry as ClientRetry
 from redis.backoff import NoBackoff
-from redis.exceptions import RedisError
+from redis.exceptions import AuthenticationError, RedisError
 from redis.maint_notifications import MaintNotificationsConfig
 
 from reliamq.parts.closing import close_in_time
+from reliamq.parts.credentials import CredentialSource
 from reliamq_redis.settings import RedisSettings
 
 __all__ = ["Address", "close_clients", "make_client"]
@@ -27,7 +29,9 @@ MAX_CONNECTIONS = 1_000_000
 """No limit, because the pool would raise an error instead of waiting. Its users limit their own concurrency."""
 
 
-def make_client(settings: RedisSettings, context: ssl.SSLContext | None, address: Address) -> Redis:
+def make_client(
+    settings: RedisSettings, context: ssl.SSLContext | None, address: Address, *, is_sentinel: bool = False
+) -> Redis:
     """Create a client without connecting. If `context` is None, it does not use TLS."""
     secret = settings.password
     options: dict[str, Any] = {
@@ -41,11 +45,31 @@ def make_client(settings: RedisSettings, context: ssl.SSLContext | None, address
     }
     if secret is not None:
         options |= {"username": settings.username, "password": secret.get_secret_value()}
+    elif (source := settings.credential_source) is not None:
+        options["redis_connect_func"] = partial(_log_in, source, settings.username, is_sentinel)
     if context is not None:
         options |= {"connection_class": _TlsConnection, "context": context}
 
     host, port = address
     return Redis.from_pool(ConnectionPool(host=host, port=port, max_connections=MAX_CONNECTIONS, **options))
+
+
+async def _log_in(source: CredentialSource, username: str | None, is_sentinel: bool, connection: Connection) -> None:
+    """Run the handshake of a new connection with the current credentials."""
+    # redis-py's `credential_provider` would not learn whether the server has accepted them
+    try:
+        credentials = await source.get()
+        connection.username = credentials.user or username or "default"
+        connection.password = credentials.password
+        await connection.on_connect()
+    except BaseException as error:
+        if isinstance(error, AuthenticationError):
+            source.rejected()
+        await connection.disconnect(nowait=True)  # or the next command would run on it without authentication
+        raise
+
+    if not is_sentinel:  # Sentinels have their own users, and often accept any password
+        source.accepted()
 
 
 class _TlsConnection(SSLConnection):

@@ -110,8 +110,12 @@ def not_permitted(settings: RedisSettings, operation: str, error: BaseException)
 
 def is_permanent(settings: RedisSettings, error: BaseException) -> bool:
     """Return whether retrying cannot help, as with wrong credentials or a wrong URL."""
+    source = settings.credential_source
+    may_be_rotating = source is not None and source.was_accepted
     return any(
-        is_permission_error(cause) or isinstance(cause, AuthenticationError) or _explain_mismatch(settings, cause)
+        is_permission_error(cause)
+        or (isinstance(cause, AuthenticationError) and not may_be_rotating)
+        or _explain_mismatch(settings, cause)
         for cause in causes_of(error)
     )
 
@@ -159,6 +163,8 @@ def explain_error(settings: RedisSettings, error: BaseException) -> str:
     """Describe an error in one sentence: what happened, why, and what to do."""
     user = settings.username or "default"
     if isinstance(error, AuthenticationError):
+        if settings.password is None and settings.credential_source is not None:
+            return settings.credential_source.rejection("wrong user name or password")
         if settings.password is None:
             return "the server requires authentication; write user:password@, or set 'username' and 'password'"
         return f"authentication failed for user '{user}': wrong user name or password"

@@ -139,7 +139,7 @@ class Sentinels:
 
     async def _ask(self, sentinel: Address) -> _View:
         if sentinel not in self._clients:
-            self._clients[sentinel] = make_client(self._sentinel_settings, self._context, sentinel)
+            self._clients[sentinel] = make_client(self._sentinel_settings, self._context, sentinel, is_sentinel=True)
 
         # A frozen Sentinel must leave time for the command that waits for the answers of the others.
         seconds = self._settings.request_timeout_seconds / min(2, len(self._settings.addresses))

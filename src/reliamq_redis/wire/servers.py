@@ -18,6 +18,7 @@ from redis.asyncio import Redis
 from redis.crc import key_slot
 from redis.exceptions import NoScriptError
 
+from reliamq.parts.credentials import CredentialsUnavailable
 from reliamq.runtime.tasks import run_shielded
 from reliamq.spi import BrokerUnavailable, ConfigurationError
 from reliamq_redis.scripts import Script
@@ -253,6 +254,16 @@ async def _ping(settings: RedisSettings, servers: Servers, address: Address) -> 
         raise BrokerUnavailable(settings.url, f"{operation}: {explain_connection_error(settings, error)}") from error
 
 
+async def _check_credential_source(settings: RedisSettings) -> None:
+    """Report a source that does not work once, and not as the failure of each server."""
+    if settings.credential_source is None:
+        return
+    try:
+        await settings.credential_source.get()
+    except CredentialsUnavailable as error:
+        raise BrokerUnavailable(settings.url, str(error)) from error
+
+
 @asynccontextmanager
 async def open_servers(settings: RedisSettings) -> AsyncIterator[Servers]:
     """Discover the primaries and ping each of them. Closes the connections on exit.
@@ -261,6 +272,8 @@ async def open_servers(settings: RedisSettings) -> AsyncIterator[Servers]:
         BrokerUnavailable: A server cannot be reached.
         ConfigurationError: Retrying cannot help, as with wrong credentials.
     """
+    await _check_credential_source(settings)
+
     servers = Servers(settings)
     try:
         try:

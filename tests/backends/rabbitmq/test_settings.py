@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from reliamq import ConfigurationError
 from reliamq_rabbitmq.settings import FORBIDDEN, read_settings
+from reliamq_rabbitmq.wire.login import Login, current_login
 
 
 @pytest.mark.parametrize("setting", FORBIDDEN)
@@ -37,7 +40,7 @@ def test_a_url_names_servers_and_a_virtual_host(
     settings = read_settings(url, {})
 
     assert (settings.servers, settings.virtual_host, settings.tls) == (servers, virtual_host, tls)
-    assert settings.credentials == ("guest", "guest")
+    assert asyncio.run(current_login(settings)) == Login("guest", "guest")
 
 
 def test_a_url_may_have_the_names_of_rabbitmqs_own_documents() -> None:
@@ -49,7 +52,7 @@ def test_a_url_may_have_the_names_of_rabbitmqs_own_documents() -> None:
 def test_a_password_may_be_in_the_section_and_its_user_in_the_url() -> None:
     settings = read_settings("rabbitmq://orders@r1", {"password": "secret"})
 
-    assert settings.credentials == ("orders", "secret")
+    assert asyncio.run(current_login(settings)) == Login("orders", "secret")
 
 
 @pytest.mark.parametrize("url", ["rabbitmq://[::1]:5672", "rabbitmq://[::1]"])
