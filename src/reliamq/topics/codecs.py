@@ -14,12 +14,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Protocol, TypeAlias, runtime_checkable
+from typing import Any, Protocol, TypeAlias, runtime_checkable
 
 from reliamq.spi import Message, Undecodable
-
-if TYPE_CHECKING:
-    from reliamq.topics.topic import Topic
 
 __all__ = [
     "CLAIM_CHECK_TYPE",
@@ -50,7 +47,7 @@ WRAPPED_TYPES = (CLAIM_CHECK_TYPE, ENCRYPTED_TYPE)
 class SerializerOption(Protocol):
     """A built-in value of `serializer=`."""
 
-    def _attach_serializer(self, topic: Topic[Any], /) -> None:
+    def _attach_serializer(self, topic: Any, /) -> None:
         """Set the format of a new topic, without I/O. One value may be attached to several topics."""
 
 
@@ -58,7 +55,7 @@ class SerializerOption(Protocol):
 class EncryptionOption(Protocol):
     """The value of `encryption=`."""
 
-    def _attach_encryption(self, topic: Topic[Any], /) -> None:
+    def _attach_encryption(self, topic: Any, /) -> None:
         """Add the transform to a new topic, without I/O. One value may be attached to several topics."""
 
 
@@ -66,7 +63,7 @@ class EncryptionOption(Protocol):
 class ClaimCheckOption(Protocol):
     """The value of `claim_check=`."""
 
-    def _attach_claim_check(self, topic: Topic[Any], /) -> None:
+    def _attach_claim_check(self, topic: Any, /) -> None:
         """Add the transform to a new topic, without I/O. One value may be attached to several topics."""
 
 
