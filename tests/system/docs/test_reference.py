@@ -10,7 +10,7 @@ import tomllib
 from docs.tools.pages import current_pages
 from pydantic import BaseModel
 
-from reliamq.settings import Settings, load_settings
+from reliamq.settings import ServiceSettings, Settings, load_settings
 from reliamq.telemetry.names import METRICS
 from tests.support.docs import BLOCKS, COMMAND, DOCS, commands, reliamq, titled
 
@@ -29,6 +29,7 @@ def test_the_generated_pages_are_current() -> None:
 
 def test_every_setting_is_listed_with_a_default_that_can_be_pasted() -> None:
     rows = dict(re.findall(r"^\| `([\w.]+)` \| (.+?) \|", read("settings.md"), re.MULTILINE))
+    service = {name: rows.pop(f"services.NAME.{name}") for name in ServiceSettings.model_fields}
     pasted = tomllib.loads("\n".join(f"{name} = {text.strip('`')}" for name, text in rows.items() if text != "not set"))
 
     names = set()
@@ -38,6 +39,7 @@ def test_every_setting_is_listed_with_a_default_that_can_be_pasted() -> None:
 
     assert set(rows) == names
     assert load_settings(**pasted) == Settings()
+    assert service == {"database": "required", "prefix": f'`"{Settings().tables.prefix}"`', "schema": "not set"}
     assert load_settings(**tomllib.loads(titled("reference/settings.md", "reliamq.toml"))).app == "shop:app"
 
 
