@@ -75,6 +75,7 @@ nav:
           - guides/routers.md
           - guides/sharing-topics.md
           - guides/schema-evolution.md
+          - guides/serializers.md
           - guides/schema-registry.md
           - guides/encryption.md
       - Integrate:
@@ -129,6 +130,7 @@ nav:
       - reference/glossary.md
       - Python API:
           - reference/api/application.md
+          - reference/api/serializers.md
           - reference/api/web.md
           - reference/api/django.md
           - reference/api/testing.md

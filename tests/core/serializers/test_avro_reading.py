@@ -132,6 +132,17 @@ async def test_defaults_of_logical_types_fill_an_older_record(app: Reliamq, regi
     assert invoices.decode(message) == expected
 
 
+async def test_an_invalid_default_in_a_writers_schema_is_ignored(app: Reliamq, registry: StoppableRegistry) -> None:
+    orders = app.topic("orders", Order, serializer=Avro(ORDER))
+    lenient = record("Order", number=("long", "none"), account=("string", None))
+    schema_id = await registry.register("any", Schema("AVRO", json.dumps(lenient)))
+
+    async with app:
+        message = await orders._unwrap(with_body(orders, avro_body(schema_id, ORDER, {"number": 1, "account": "a"})))
+
+    assert orders.decode(message) == Order(number=1, account="a")
+
+
 async def test_unreadable_bytes_become_dead_letters_unchanged(app: Reliamq, registry: StoppableRegistry) -> None:
     orders = app.topic("orders", Order, serializer=Avro(ORDER))
     handled = collect(app, orders)

@@ -248,6 +248,7 @@ def test_several_types_have_a_subject_each(strategy: Any, subjects: list[str]) -
         ([Order], {"type": "record"}, {}, "is invalid"),
         ([Order], record("Order", total="shop.Money"), {}, "shop.Money, which neither it nor its references define"),
         ([Order], record("Order", total={**MONEY, "precision": 10**9}), {}, "precision"),
+        ([Order], {"type": "record", "name": "long", "fields": []}, {}, "reserved name"),
         ([Order], [ORDER, CANCELLED], {}, "JSON text"),
         ([Order], {"type": "string"}, {}, "must be a record"),
         ([Order], ORDER, {"subject": "value"}, "subject must be one of"),

@@ -2,10 +2,13 @@
 
 from typing import assert_type
 
+from google.protobuf.duration_pb2 import Duration
+from google.protobuf.timestamp_pb2 import Timestamp
 from pydantic import BaseModel
 from sqlalchemy.orm import Session
 
 from reliamq import Reliamq, Topic, outbox
+from reliamq.serializers import Avro, Protobuf, Raw
 from reliamq.testing import Stage
 
 
@@ -64,3 +67,26 @@ async def publish(session: Session, stage: Stage) -> None:
     await three.publish(foreign)  # type: ignore[arg-type]
     outbox.add(session, two, foreign)  # type: ignore[misc]
     await stage.publish(two, foreign)  # type: ignore[misc]
+
+
+class Pipes:
+    content_type = "text/x-pipes"
+
+    def serialize(self, model: Paid) -> bytes:
+        return model.account.encode()
+
+    def deserialize(self, body: bytes, model_class: type[Paid]) -> Paid:
+        return model_class(account=body.decode())
+
+
+times = app.topic("times", Timestamp, Duration, key=lambda time: time.seconds, serializer=Protobuf())
+assert_type(times, Topic[Timestamp | Duration])
+assert_type(app.topic("scans", bytes, serializer=Raw()), Topic[bytes])
+assert_type(app.topic("avro", Placed, Paid, serializer=Avro({Placed: "{}", Paid: {}})), Topic[Placed | Paid])
+assert_type(app.topic("pipes", Paid, serializer=Pipes()), Topic[Paid])
+
+
+@app.handler(times, group="clock", effects="transaction")
+def record_time(time: Timestamp, session: Session) -> None:
+    outbox.add(session, times, time)
+    outbox.add(session, times, b"")  # type: ignore[misc]

@@ -31,7 +31,7 @@ from reliamq.cli.main import main
 CORE_MODULES = """
     app asgi asyncapi backends database django django.application django.outbox django.task_backend fastapi handlers
     history idempotency litestar logkit outbox schedules settings spi starlette sync telemetry testing topics ui web
-    claim_check encryption serializers
+    claim_check encryption serializers serializers
     parts.attempts parts.backend parts.chains parts.closing parts.connecting parts.dead_letters parts.holding
     parts.paging parts.pause parts.presence parts.rules parts.settings parts.shares parts.watermark parts.window
 """

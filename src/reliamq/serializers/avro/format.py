@@ -102,7 +102,7 @@ class AvroFormat(RegisteredFormat):
             return
 
         async with open_registry(settings) as registry:
-            # In the test harness, the same ids belong to other schemas
+            # The registry may be another one than last time, as in the test harness
             self._writers = {}
             self._failures = {}
             self._registry = registry
@@ -125,7 +125,7 @@ class AvroFormat(RegisteredFormat):
 
         schema_id = schema_id_of(message.body)
         try:
-            self._writers[schema_id] = parse(await self._registry.schema(schema_id))
+            self._writers[schema_id] = parse(await self._registry.schema(schema_id), is_writer=True)
         except RegistryUnavailable as error:
             raise EffectBusy(OUTAGE_PAUSE, f"schema {schema_id} cannot be fetched: {error}") from error
         except UnknownSchema as error:

@@ -21,6 +21,9 @@ MAX_SCHEMA_DEPTH = 100
 MAX_DECIMAL_DIGITS = 1000
 MAX_UNION_FIELDS = 100_000
 NAMED_KINDS = ("record", "error", "enum", "fixed")
+PRIMITIVE_KINDS = ("null", "boolean", "int", "long", "float", "double", "bytes", "string")
+RESERVED_NAMES = frozenset({*PRIMITIVE_KINDS, *NAMED_KINDS, "array", "map", "union", "error_union", "request"})
+"""fastavro would read a type with such a name as the built-in one, and so not as `bounds` has checked it."""
 LOGICAL_TYPES = {
     ("int", "date"),
     ("int", "time-millis"),
@@ -69,14 +72,16 @@ def kind_of(schema: Any) -> str:
     return schema["type"] if isinstance(schema, dict) else schema  # type: ignore[no-any-return]
 
 
-def parse(schema: Schema) -> AvroType | list[AvroType]:
+def parse(schema: Schema, *, is_writer: bool = False) -> AvroType | list[AvroType]:
     """Parse a schema with its references. For a union, return its branches.
+
+    The defaults in a writer's schema are ignored. Reading does not need them, and other libraries allow invalid ones.
 
     Raises:
         ValueError: The schema is invalid or exceeds a limit.
     """
     named: dict[str, Any] = {}
-    parsed = _parse_with_references(schema, named, set())
+    parsed = _parse_with_references(schema, named, set(), is_writer)
     try:
         if isinstance(parsed, list):
             return _branches(parsed, named)
@@ -118,25 +123,25 @@ def with_references(text: str, available: Mapping[str, Schema]) -> Schema:
     return Schema("AVRO", text, tuple(references))
 
 
-def _parse_with_references(schema: Schema, named: dict[str, Any], visited: set[str]) -> Any:
+def _parse_with_references(schema: Schema, named: dict[str, Any], visited: set[str], is_writer: bool = False) -> Any:
     """Parse a schema after its references. `visited` has the texts that are in `named` already."""
     if schema.kind != "AVRO":
         raise ValueError(f"it is a {schema.kind} schema, not an Avro schema")
 
     for reference in schema.references:
         if reference.schema.text not in visited:
-            _parse_with_references(reference.schema, named, visited)
+            _parse_with_references(reference.schema, named, visited, is_writer)
 
     visited.add(schema.text)
-    return _parse_text(schema.text, named)
+    return _parse_text(schema.text, named, is_writer)
 
 
-def _parse_text(text: str, named: dict[str, Any]) -> Any:
+def _parse_text(text: str, named: dict[str, Any], is_writer: bool = False) -> Any:
     if len(text) > MAX_SCHEMA_BYTES:
         raise ValueError(f"it is larger than {MAX_SCHEMA_BYTES >> 20} MiB")
 
     try:
-        return fastavro.parse_schema(json.loads(text), named)
+        return fastavro.parse_schema(json.loads(text, object_hook=_without_default if is_writer else None), named)
     except json.JSONDecodeError as error:
         raise ValueError(f"it is not JSON: {error}") from error
     except UnknownType as error:
@@ -145,6 +150,11 @@ def _parse_text(text: str, named: dict[str, Any]) -> Any:
         raise ValueError(f"it is nested more than {MAX_SCHEMA_DEPTH} levels deep") from error
     except INVALID_SCHEMA as error:
         raise ValueError(f"{type(error).__name__}: {error}") from error
+
+
+def _without_default(node: dict[str, Any]) -> dict[str, Any]:
+    node.pop("default", None)
+    return node
 
 
 def _nodes_of(schema: Any) -> Iterator[Any]:
@@ -201,6 +211,8 @@ def _inline(schema: Any, named: Mapping[str, Any], defined: set[str], depth: int
 
     kind = schema["type"]
     if kind in NAMED_KINDS:
+        if schema["name"] in RESERVED_NAMES:
+            raise ValueError(f"it defines a type with the reserved name '{schema['name']}'")
         if schema["name"] in defined:
             return schema["name"]
         defined.add(schema["name"])

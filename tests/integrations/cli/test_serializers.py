@@ -1,0 +1,59 @@
+"""`reliamq publish` and `reliamq relay` on topics with a serializer."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.broker_app import wait_until
+from tests.support.docs import reliamq, running
+
+FILES = """
+from google.protobuf.source_context_pb2 import SourceContext
+
+from reliamq import Reliamq
+from reliamq.serializers import Protobuf, Raw
+
+app = Reliamq()
+app.topic("names", SourceContext, groups=["g"], serializer=Protobuf(registry=False))
+app.topic("scans", bytes, groups=["g"], serializer=Raw())
+"""
+ORDERS = """
+from pydantic import BaseModel
+
+from reliamq import Reliamq
+from reliamq.serializers import Avro
+
+class Order(BaseModel): ...
+
+app = Reliamq()
+app.topic("orders", Order, groups=["g"], serializer=Avro({"type": "record", "name": "Order", "fields": []}))
+"""
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Path:
+    (tmp_path / "reliamq.toml").write_text('broker = "embedded:///broker.db"\ndatabase = "sqlite:///app.db"\n')
+    (tmp_path / "files.py").write_text(FILES)
+    (tmp_path / "orders.py").write_text(ORDERS)
+    (tmp_path / "lines").write_text('{"file_name": "a"}\n{"fileName": "b"}\n{"name": "c"}\n{}\n')
+    return tmp_path
+
+
+def test_publish_reads_protobuf_from_json_and_refuses_bytes(project: Path) -> None:
+    names = reliamq(project, "publish", "files:app", "names", "--file", "lines", "--id-field", "file_name")
+    scans = reliamq(project, "publish", "files:app", "scans", "--file", "lines")
+
+    assert (names.returncode, names.stdout) == (2, "2 confirmed, 2 not\n")
+    assert 'no field named "name"' in names.stderr
+    assert "the id is missing" in names.stderr
+    assert scans.returncode == 2
+    assert "cannot be read from JSON" in scans.stderr
+
+
+def test_a_relay_needs_no_registry(project: Path) -> None:
+    with running(project, "relay", "orders:app") as log:
+        wait_until(lambda: "relaying from" in log.read_text())
+
+    assert "registry" not in log.read_text().replace(str(project), "")
