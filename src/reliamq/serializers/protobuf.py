@@ -63,7 +63,9 @@ class ProtobufFormat(RegisteredFormat):
 
     def fields_of(self, body: bytes, message_type: str) -> Any:
         types = self.topic.reader.by_type
-        declared = types[message_type] if message_type else next(iter(types.values()))
+        declared = types.get(message_type) if message_type else next(iter(types.values()))
+        if declared is None:
+            raise ValueError(f"the topic has no class for type '{message_type}'")
         return _fields_of(declared.serializer.deserialize(body))
 
     def parse_json(self, text: bytes, model: type) -> Any:
@@ -134,10 +136,17 @@ def _walk(messages: Sequence[DescriptorProto], path: Indexes, scope: str) -> Ite
 
 
 def _fields_of(message: Message) -> dict[str, Any]:
-    """Return the fields that `InBody` can find. A field that tracks its presence is omitted if it is not set."""
-    fields = {}
-    for field in message.DESCRIPTOR.fields:
-        if not field.has_presence or message.HasField(field.name):
-            value = getattr(message, field.name)
-            fields[field.name] = _fields_of(value) if isinstance(value, Message) else value
-    return fields
+    """Return a message as a dict. A field that tracks its presence is omitted if it is not set.
+
+    `json_format.MessageToDict` turns 64-bit numbers into text, and fails on an `Any` whose class is not imported.
+    """
+    fields = [field for field in message.DESCRIPTOR.fields if not field.has_presence or message.HasField(field.name)]
+    return {field.name: _to_builtin(getattr(message, field.name)) for field in fields}
+
+
+def _to_builtin(value: Any) -> Any:
+    if isinstance(value, Message):
+        return _fields_of(value)
+    if isinstance(value, Mapping):
+        return {key: _to_builtin(item) for key, item in value.items()}
+    return value if isinstance(value, str | bytes | int | float) else [_to_builtin(item) for item in value]

@@ -38,7 +38,7 @@ PROTO_FILES = {
           common.Money total = 3;
           google.protobuf.Timestamp at = 4;
         }
-        message Tree { Tree child = 1; }
+        message Tree { Tree child = 1; repeated Tree others = 2; map<int32, Tree> named = 3; }
         message Paid {
           message Receipt { string text = 1; }
           int64 number = 1;

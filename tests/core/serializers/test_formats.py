@@ -15,6 +15,7 @@ from pydantic import BaseModel
 from reliamq import Reliamq, Topic, outbox
 from reliamq.asyncapi import document_of
 from reliamq.asyncapi.changes import breaking_changes
+from reliamq.operations.bodies import show_body_offline
 from reliamq.serializers import Avro, JsonSchema, Protobuf, Raw, subjects_of
 from reliamq.spi import ConfigurationError, InvalidMessage, MissingExtra, Undecodable
 from reliamq.testing import run
@@ -115,6 +116,14 @@ def test_a_protobuf_message_that_no_parser_accepts_is_refused() -> None:
 
     with pytest.raises(InvalidMessage, match=r"not a valid shop\.Tree"):
         loaded(Tree, serializer=Protobuf()).message(root)
+
+
+def test_an_operator_sees_the_repeated_fields_of_protobuf() -> None:
+    topic = loaded(Tree, serializer=Protobuf())
+    shown = show_body_offline(topic.message(Tree(others=[Tree()], named={7: Tree()})), topic)
+    empty = {"others": [], "named": {}}
+
+    assert (json.loads(shown.text), shown.note) == ({"others": [empty], "named": {"7": empty}}, "")
 
 
 def test_protobuf_is_parsed_from_json_lines() -> None:
