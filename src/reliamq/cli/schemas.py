@@ -96,7 +96,7 @@ def _select(app: Reliamq, names: Sequence[str]) -> list[tuple[str, str, Schema]]
         if names and not subjects:
             fail(f"topic '{name}' has no serializer that uses the schema registry")
 
-        # A consumer's schema must not become the latest version of another program's subject
+        # A consumer's schema must not become the latest version of an external system's subject
         if subjects and not names and topic.foreign is not None:
             print_notice(f"skipped the external topic '{name}'; pass --topic {name} if this application publishes it")
         else:

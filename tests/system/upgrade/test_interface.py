@@ -20,7 +20,7 @@ BY_NAME = ("KEYWORD_ONLY", "POSITIONAL_OR_KEYWORD")
 MANY = ("VAR_POSITIONAL", "VAR_KEYWORD")
 CHANGED = {"reliamq prove --deadline": "still 60, but 10 where a rule is broken on purpose and the broker is a file"}
 """Defaults that look otherwise or are others on purpose, by name, with the reason."""
-RENAMED_BASES = {"Surroundings"}
+RENAMED_BASES = {"Surroundings", "_Section"}
 """Base classes that were defined in private modules, and have other names now."""
 
 

@@ -168,7 +168,7 @@ class Plan:
         """Return the application's settings, with the test's broker and database in place of all configured ones."""
         own = self.app.settings
         database = await stack.enter_async_context(new_database(self._server))
-        changes = {
+        changes: dict[str, object] = {
             "broker": broker.url,
             "database": database,
             "leases": None,
