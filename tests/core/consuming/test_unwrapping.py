@@ -51,6 +51,9 @@ class Store:
     async def offload(self, message: Message) -> Message:
         return message
 
+    def preview(self, message: Message) -> Message:
+        return message
+
     def download_size(self, message: Message) -> int:
         return self.size
 
