@@ -18,10 +18,8 @@ from trials.handlers import Query, queries
 from trials.tests.case import TABLES, Case, dead_letters, notes, sql, work_until
 
 from reliamq import BrokerUnavailable, Topic
-from reliamq.claim_check import ClaimCheck
 from reliamq.consuming import DeadLetterDesk
 from reliamq.django import app, failures, outbox
-from reliamq.serializers import Avro
 from reliamq.spi import DeadLetterRecord
 from shop.models import Account
 from shop.topics import OrderPlaced, orders
@@ -29,11 +27,18 @@ from shop.topics import OrderPlaced, orders
 PARKED, DEAD = "/admin/reliamq/parkedrow/", "/admin/reliamq/deadletter/"
 MARKUP = '"><script>alert(1)</script>'
 PLACED = OrderPlaced(order=1, account=MARKUP, amount=7)
-ORDER_FIELDS = [
-    {"name": "order", "type": "long"},
-    {"name": "account", "type": "string"},
-    {"name": "amount", "type": "long"},
-]
+
+
+class Reversed:
+    """A serializer that needs no extra."""
+
+    content_type = "application/x-reversed"
+
+    def serialize(self, model: OrderPlaced) -> bytes:
+        return model.model_dump_json().encode()[::-1]
+
+    def deserialize(self, body: bytes, model_class: type[OrderPlaced]) -> OrderPlaced:
+        return model_class.model_validate_json(body[::-1])
 
 
 def park(*ids: str) -> None:
@@ -94,9 +99,8 @@ class AdminTests(Case):
 
     def test_a_body_is_decoded_through_its_topic_without_the_network(self) -> None:
         self.sign_in("view_deadletter")
-        avro = Avro({"type": "record", "name": "OrderPlaced", "fields": ORDER_FIELDS})
-        topics = {"orders": Topic("orders", OrderPlaced, serializer=avro, claim_check=ClaimCheck())}
-        stored = orders.message(PLACED)
+        topics = {"orders": Topic("orders", OrderPlaced, serializer=Reversed())}
+        stored = topics["orders"].message(PLACED)
         entries = [
             failures.Entry(None, message, 1, stored.time, "failed")
             for message in (
@@ -112,7 +116,7 @@ class AdminTests(Case):
         ):
             text = self.text(DEAD)
 
-        assert "its schema is in the registry" in text
+        assert html.escape('"amount":7') in text
         assert "it is in the object store" in text
         assert "The body is invalid" in text
 
