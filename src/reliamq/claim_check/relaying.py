@@ -8,6 +8,7 @@ messages with its key wait (O3), and other topics go on. When the row is claimed
 from __future__ import annotations
 
 import asyncio
+import logging
 import time
 from collections.abc import AsyncIterator, Hashable, Sequence
 from contextlib import asynccontextmanager
@@ -17,10 +18,13 @@ from math import inf
 import anyio
 
 from reliamq.claim_check.transform import Transforms
+from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import Confirmation, Message, Outcome, Publisher, Rejection, RejectionReason, StoreUnavailable
 
 __all__ = ["uploading_batches"]
+
+logger = logging.getLogger("reliamq.claim_check")
 
 WAIT_SECONDS = 1.0
 """How long after its start an upload may hold up a batch."""
@@ -56,6 +60,8 @@ class _Uploaded:
 
 @dataclass(frozen=True, slots=True)
 class _Failure:
+    """The latest failed upload of a topic. `time` is in monotonic seconds."""
+
     detail: str
     time: float
 
@@ -70,6 +76,7 @@ class _Uploads:
         self._running_bytes = 0
         self._finished: dict[Hashable, _Uploaded] = {}
         self._failures: dict[str, _Failure] = {}  # by topic, until one of its uploads succeeds
+        self._outage_log = OutageLog(logger)
 
     def start(self, message: Message) -> _Upload | None:
         """Return the running upload of a message, after starting it if necessary and possible."""
@@ -100,7 +107,9 @@ class _Uploads:
                     return  # another upload has failed while this one was queued
                 uploaded = await self._transforms[topic].offload(message)
         except StoreUnavailable as error:
-            self._failures[topic] = _Failure(f"cannot upload a body: {error}", time.monotonic())
+            failure = _Failure(f"cannot upload a body: {error}", time.monotonic())
+            self._failures[topic] = failure
+            self._outage_log.warning("topic '%s': large messages wait in the outbox: %s", topic, failure.detail)
         else:
             self._failures.pop(topic, None)
             self._finished[identity] = _Uploaded(uploaded.body, uploaded.content_type, time.monotonic())

@@ -84,7 +84,8 @@ class ObjectStore(ABC):
 
     async def _read(self, name: str, size: int) -> bytes | None:
         try:
-            response = await self._client().get_async(name)
+            client = await self._client()
+            response = await client.get_async(name)
         except FileNotFoundError:
             return None
 
@@ -108,7 +109,7 @@ class ObjectStore(ABC):
         raise StoreUnavailable(self.url, problem)  # not chained, because the original may quote a secret
 
     @abstractmethod
-    def _client(self) -> Client: ...
+    async def _client(self) -> Client: ...
 
     @abstractmethod
     async def _check(self) -> None: ...
@@ -124,7 +125,7 @@ class Bucket(ObjectStore):
         super().__init__(url.rstrip("/"), settings)
         self._bucket = bucket_client(self.url, settings)
 
-    def _client(self) -> Client:
+    async def _client(self) -> Client:
         return self._bucket
 
     async def _check(self) -> None:
@@ -166,10 +167,9 @@ class Directory(ObjectStore):
         self.path = Path(path).absolute()
         super().__init__(str(self.path), settings)
 
-    def _client(self) -> Client:
-        if not self.path.is_dir():  # obstore would report this as a generic error
-            raise FileNotFoundError(self.path)
-        return LocalStore(self.path)
+    async def _client(self) -> Client:
+        # A new one each time, because it needs the directory, which may not have been mounted at startup
+        return await asyncio.to_thread(LocalStore, self.path)
 
     async def _check(self) -> None:
         if not await asyncio.to_thread(self.path.is_dir):

@@ -12,6 +12,7 @@ from typing import Any
 
 import anyio
 from pydantic import BaseModel
+from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import Backoff, Delivery, Reliamq, Settings, outbox
 from reliamq.claim_check import ClaimCheck
@@ -65,14 +66,14 @@ class Billing:
         self.fails = False
 
         @self.app.handler(self.invoices, group="archive", effects="transaction", retry=Backoff(attempts=1))
-        async def archive(received: Invoice, delivery: Delivery) -> None:
+        async def archive(received: Invoice, delivery: Delivery, session: AsyncSession) -> None:
             if self.fails:
                 raise RuntimeError("the archive is closed")
             self.handled.append(received)
             self.deliveries.append(delivery)
 
         @self.app.handler(self.notes, group="notes", effects="transaction")
-        async def note(received: Invoice) -> None:
+        async def note(received: Invoice, session: AsyncSession) -> None:
             self.noted.append(received)
 
     async def add(self, *invoices: Invoice, **options: Any) -> None:
@@ -131,6 +132,7 @@ class StubStore(ThreadingHTTPServer):
     Attributes:
         accepts_uploads: While this is cleared, an upload gets no answer.
         error: If set, the status and the body of every response.
+        lifecycle: The XML of the lifecycle rules, or None if access to them is denied.
         requests: The method and the path of each request.
     """
 
@@ -140,6 +142,7 @@ class StubStore(ThreadingHTTPServer):
         self.objects: dict[str, bytes] = {}
         self.requests: list[tuple[str, str]] = []
         self.error: tuple[int, str] | None = None
+        self.lifecycle: str | None = None
         self.accepts_uploads = threading.Event()
         self.accepts_uploads.set()
 
@@ -165,12 +168,20 @@ class _StubHandler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         self.server.requests.append(("GET", self.path))
-        if "?" in self.path:
+        if self.path.endswith("?lifecycle"):
+            self._respond_with_rules(self.server.lifecycle)
+        elif "?" in self.path:
             self._respond(200, b"<ListBucketResult></ListBucketResult>")
         elif self.path in self.server.objects:
             self._respond(200, self.server.objects[self.path])
         else:
             self._respond(404, b"<Error><Code>NoSuchKey</Code></Error>")
+
+    def _respond_with_rules(self, rules: str | None) -> None:
+        if rules is None:
+            self._respond(403, b"<Error><Code>AccessDenied</Code></Error>")
+        else:
+            self._respond(200, f"<LifecycleConfiguration>{rules}</LifecycleConfiguration>".encode())
 
     def _respond(self, status: int, body: bytes) -> None:
         if (error := self.server.error) is not None:

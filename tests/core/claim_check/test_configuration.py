@@ -1,4 +1,4 @@
-"""Mistakes in the arguments, the settings and the store are reported at startup or by the audit."""
+"""Mistakes in the arguments, the settings and the store are reported at startup."""
 
 import json
 import traceback
@@ -8,9 +8,8 @@ import pytest
 
 from reliamq import CloudEvents, ConfigurationError, Settings, Topic
 from reliamq.claim_check import ClaimCheck
-from reliamq.operations.audit import audit_all
-from reliamq.spi import NotPermitted, Severity
-from tests.core.claim_check.support import THRESHOLD, Billing, Invoice, invoice, until
+from reliamq.spi import NotPermitted
+from tests.core.claim_check.support import Billing, Invoice, invoice, until
 
 pytestmark = pytest.mark.anyio
 
@@ -119,23 +118,3 @@ async def test_an_application_starts_during_an_outage_and_checks_once_for_all_to
     async with billing.app:
         await billing.add(invoice(1))
     assert caplog.text.count("the object store is unavailable") == 1
-
-
-async def test_the_audit_says_that_it_cannot_check_a_directory(billing):
-    (finding,) = [finding for finding in await audit_all(billing.app) if finding.setting == "lifecycle"]
-    assert finding.severity is Severity.UNSEEN
-    assert "less than 14 days old" in finding.fix
-
-
-async def test_a_small_packet_limit_is_reported_and_a_body_within_it_is_relayed(tmp_path, bodies, mariadb_url, caplog):
-    billing = Billing(tmp_path, {"url": bodies}, database=mariadb_url)
-    async with billing.app, billing.running():
-        await billing.add(invoice(1, size=5_000_000))
-        await until(lambda: billing.handled)
-
-    (finding,) = [finding for finding in await audit_all(billing.app) if finding.setting == "max_allowed_packet"]
-    assert str(finding) in caplog.text
-
-    claim_check = ClaimCheck(threshold_bytes=THRESHOLD, max_body_bytes=5_000_000)
-    smaller = Billing(tmp_path, {"url": bodies}, database=mariadb_url, claim_check=claim_check)
-    assert "max_allowed_packet" not in [finding.setting for finding in await audit_all(smaller.app)]

@@ -10,6 +10,7 @@ from reliamq import Reliamq, Settings
 from reliamq.claim_check import ClaimCheck
 from reliamq.testing import run
 from tests.core.claim_check.support import LARGE, THRESHOLD, Billing, Invoice, invoice, objects_in, until
+from tests.support.effort import slow
 
 pytestmark = pytest.mark.anyio
 
@@ -99,7 +100,7 @@ async def test_a_body_over_the_maximum_is_not_downloaded(tmp_path, stub):
 
 @pytest.mark.parametrize(
     "error",
-    [(404, "<Code>NoSuchBucket</Code>"), (403, "<Code>ExpiredToken</Code>"), (503, "<Code>SlowDown</Code>")],
+    [(404, "<Code>NoSuchBucket</Code>"), *slow((403, "<Code>ExpiredToken</Code>"), (503, "<Code>SlowDown</Code>"))],
     ids=["no bucket", "denied", "overloaded"],
 )
 async def test_a_failing_store_makes_the_key_wait_without_an_attempt(tmp_path, stub, caplog, error):
@@ -139,18 +140,18 @@ async def test_a_consumer_without_the_claim_check_waits_for_a_deployment_and_the
     invoices = producer.topic(
         "invoices", Invoice, key=lambda it: it.account, claim_check=ClaimCheck(threshold_bytes=100)
     )
-    consumer = Billing(tmp_path, {}, claim_check=None)
+    consumer = Billing(tmp_path, {}, claim_check=None, worker={"unknown_patience": "5s"})
 
     async with run(consumer.app) as stage:
         await stage.add(producer)
         with caplog.at_level(logging.WARNING):
             await invoices.publish(invoice(1))
             await invoices.publish(invoice(2, size=1))
-            await stage.advance(minutes=9)
+            await stage.advance(seconds=4)
         assert (consumer.handled, stage.dead_letters, stage.retried) == ([], [], [])
         assert "does not know the option 'claim_check'" in caplog.text
 
-        await stage.advance(minutes=2)
+        await stage.advance(seconds=2)
         (letter,) = stage.dead_letters
 
     assert "add claim_check=ClaimCheck() to the topic, then replay" in letter.reason

@@ -35,7 +35,7 @@ async def test_an_upload_that_outlasts_the_lease_is_finished_once_while_other_me
     assert stub.count("PUT") == 1
 
 
-async def test_the_relay_counts_no_attempt_and_holds_back_only_the_key(tmp_path, stub, caplog):
+async def test_the_relay_counts_no_attempt_and_holds_back_only_the_key(tmp_path, stub):
     billing = Billing(tmp_path, stub.settings)
     async with billing.app, billing.app.outbox_store() as store:
         stub.error = OVERLOADED

@@ -26,7 +26,6 @@ SECRET_KEY = "only-for-the-tests"  # noqa: S105
 REGION = "us-east-1"
 START_SECONDS = 90.0
 BUCKET = "bodies"
-"""Tests share it, because a second bucket accepts objects only when the server has run for 15 seconds."""
 
 
 class Seaweedfs:
@@ -91,8 +90,10 @@ class Seaweedfs:
         return S3Store.from_url(url, **self.options, client_options={"allow_http": True}, retry_config=retries)
 
     def _stores_objects(self) -> bool:
+        client = self.client(f"s3://{BUCKET}")
         try:
-            self.client(f"s3://{BUCKET}").put("probe", bytes(10_000))  # this also creates the bucket
+            client.put("first", bytes(10_000))  # this also creates the bucket
+            client.put("second", bytes(10_000))  # this waits until the server has run for 15 seconds
         except (BaseError, FileNotFoundError):
             return False
         return True

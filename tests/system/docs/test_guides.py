@@ -37,6 +37,7 @@ GUIDES = (
     "rate-limit",
     "cron",
     "locks",
+    "large-messages",
 )
 PAGES = {f"guides/{name}.md" for name in GUIDES}
 PROGRAMS = {block.title: block.text for block in BLOCKS if block.page in PAGES and block.title.endswith(".py")}
@@ -117,6 +118,17 @@ def test_both_ways_to_publish_reach_the_first_handler(folder: Path) -> None:
     assert python(folder, "publish_directly.py") == "stored\n"
 
     assert sorted(python(folder, "-c", CONSUME_BOTH).splitlines()) == ["ada pays 5", "eve pays 7"]
+
+
+async def test_an_invoice_over_the_limit_of_the_broker_is_archived(
+    load: Load, capsys: pytest.CaptureFixture[str]
+) -> None:
+    program = load("invoice_archive")
+    async with run(program.app) as stage:
+        await stage.publish(program.invoices, program.Invoice(account="ada", document="x" * 3_000_000))
+        await stage.settled()
+
+    assert capsys.readouterr().out == "ada: 3000000 characters\n"
 
 
 async def test_a_message_commits_with_the_rows_of_the_caller(load: Load) -> None:
