@@ -72,7 +72,8 @@ class KafkaPublisher:
         self._counts = partitions
         self._settings = settings
         self._foreign = foreign
-        self._queues = PartitionQueues(sender, plain={name for name, external in foreign.items() if external.plain})
+        plain = {name for name, external in foreign.items() if external.plain}
+        self._queues = PartitionQueues(sender, compression=settings.compression, plain=plain)
         self._in_doubt: dict[MessageIdentity, PendingRecord] = {}
 
     def route(self, message: Message) -> tuple[str, int]:

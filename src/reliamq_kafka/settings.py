@@ -2,15 +2,22 @@
 
 from __future__ import annotations
 
+import ipaddress
 import os
+import re
 from collections.abc import Iterator, Mapping
+from functools import cached_property
 from typing import Any, Literal
+from urllib.parse import urlsplit
 
-from pydantic import Field
+from pydantic import Field, field_validator
 
 from reliamq.parts.connecting import read_url, values_of
-from reliamq.parts.settings import NetworkSettings
-from reliamq.spi import WORKER_NUMBER, ConfigurationError
+from reliamq.parts.credentials import CredentialSource
+from reliamq.parts.settings import CredentialSettings, NetworkSettings
+from reliamq.parts.tls import reloading_ssl_context
+from reliamq.spi import WORKER_NUMBER, BrokerUnavailable, ConfigurationError
+from reliamq_kafka.authentication.login import OAUTHBEARER, Login, Secret, secret_of
 
 __all__ = ["KafkaSettings", "read_settings"]
 
@@ -25,9 +32,13 @@ FORBIDDEN = {  # client settings that would weaken a guarantee, with the reason
     "max_in_flight_requests_per_connection": "more than one would reorder messages",
 }
 DEFAULT_PORT = 9092
+ISSUER_SETTINGS = ("oauth_scope", "oauth_ca_file")
+OAUTH_SETTINGS = ("oauth_token_url", "oauth_extensions", *ISSUER_SETTINGS)
+EXTENSION = re.compile(r"(?!auth=)[A-Za-z]+=[\x20-\x7e]+")
+"""A SASL extension as RFC 7628 allows it."""
 
 
-class KafkaSettings(NetworkSettings):
+class KafkaSettings(CredentialSettings, NetworkSettings):
     """The settings of the Kafka backend, from its section of the configuration or the URL's query.
 
     Attributes:
@@ -47,9 +58,16 @@ class KafkaSettings(NetworkSettings):
         instance_id: Enables static membership (KIP-345): a name that is unique to this process and survives restarts,
             so that the process gets its partitions back without a rebalance. With `reliamq run`, include `{worker}`,
             which each worker replaces with its number.
-        username: The SASL user.
-        password: The SASL password.
+        compression: How publishers and relays compress record batches.
+        username: The SASL user, or with `oauth_token_url` the client ID.
+        password: The SASL password, or with `oauth_token_url` the client secret.
+        password_file: A file with the password, the client secret or the token.
+        credentials: A function that returns the password, the client secret or the token.
         mechanism: The SASL mechanism.
+        oauth_token_url: The token endpoint of an OpenID Connect issuer, for the client credentials grant.
+        oauth_scope: The scopes to request from the issuer, separated by spaces.
+        oauth_ca_file: The CA certificates to verify the issuer with, instead of the system's.
+        oauth_extensions: The SASL extensions to send with each token, as a mapping or as `name=value,name=value`.
         tls: Whether to encrypt connections and verify the brokers' certificates.
         ca_file: The CA certificates to verify the brokers with, instead of the system's.
         cert_file: The client's certificate.
@@ -66,7 +84,35 @@ class KafkaSettings(NetworkSettings):
     poll_interval_seconds: float = Field(default=300.0, ge=5, le=86_400)
     trim_interval_seconds: float = Field(default=60.0, ge=0.1, le=86_400)
     instance_id: str | None = Field(default=None, min_length=1, max_length=200)
-    mechanism: Literal["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"] = "SCRAM-SHA-512"
+    compression: Literal["none", "gzip", "snappy", "lz4", "zstd"] = "none"
+    mechanism: Literal["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512", "OAUTHBEARER"] = "SCRAM-SHA-512"
+    oauth_token_url: str | None = Field(default=None, repr=False)
+    oauth_scope: str | None = Field(default=None, min_length=1)
+    oauth_ca_file: str | None = Field(default=None, min_length=1)
+    oauth_extensions: Mapping[str, str] | None = Field(default=None, repr=False)
+
+    @field_validator("oauth_token_url")
+    @classmethod
+    def _check_token_url(cls, url: str | None) -> str | None:
+        if url is not None and not _is_token_url(url):
+            raise ValueError("must be an https:// URL without a user; http:// is accepted only for a loopback address")
+        return url
+
+    @field_validator("oauth_extensions", mode="before")
+    @classmethod
+    def _parse_extensions(cls, given: object) -> object:
+        if not isinstance(given, str):
+            return given
+        pairs = [pair.partition("=") for pair in given.split(",")]
+        return {name.strip(): value.strip() for name, _, value in pairs}
+
+    @field_validator("oauth_extensions")
+    @classmethod
+    def _check_extensions(cls, extensions: Mapping[str, str] | None) -> Mapping[str, str] | None:
+        for name, value in (extensions or {}).items():
+            if "=" in name or not EXTENSION.fullmatch(f"{name}={value}"):
+                raise ValueError("each needs a name of letters other than 'auth', and a value of printable ASCII")
+        return extensions
 
     @property
     def member_name(self) -> str | None:
@@ -83,17 +129,56 @@ class KafkaSettings(NetworkSettings):
         """The URL of the cluster, without secrets."""
         return f"{'kafkas' if self.tls else 'kafka'}://{','.join(self.servers)}"
 
+    @property
+    def uses_sasl(self) -> bool:
+        """Whether connections authenticate with a password or a token."""
+        return bool(self.username or self.password_file or self.credentials)
+
+    @cached_property
+    def login(self) -> Login | None:
+        """The login that all connections with these settings share, or None without SASL.
+
+        Raises:
+            ConfigurationError: `oauth_ca_file` cannot be read.
+        """
+        if not self.uses_sasl:
+            return None
+
+        configured = Secret(self.username or "", self.password.get_secret_value() if self.password else "")
+        source = self.credential_source
+        if self.oauth_token_url is not None:
+            source = self._token_source(self.oauth_token_url, configured)
+        return Login(self.url, self.mechanism, configured, source, self.oauth_extensions or {})
+
+    def _token_source(self, token_url: str, configured: Secret) -> CredentialSource:
+        from reliamq_kafka.authentication.oidc import issuer_source  # httpx is slow to import
+
+        def read_client() -> Secret:
+            source = self.credential_source
+            return configured if source is None else secret_of(source.get_blocking(), configured.user)
+
+        try:
+            context = reloading_ssl_context(self.url, ca_file=self.oauth_ca_file)
+        except ConfigurationError as error:
+            raise ConfigurationError(str(error).replace("'ca_file'", "'oauth_ca_file'")) from error
+        return issuer_source(token_url, client=read_client, scope=self.oauth_scope, ssl_context=context)
+
+    def unavailable(self, detail: str) -> BrokerUnavailable:
+        """Return the error for a failed request. If connections cannot authenticate, it names that cause too."""
+        problem = self.login.problem if self.login else None
+        return BrokerUnavailable(self.url, f"{detail}; {problem}" if problem else detail)
+
     def connection(self) -> dict[str, Any]:
-        """Return aiokafka's connection arguments. Raises `ConfigurationError` if a certificate cannot be read."""
+        """Return aiokafka's connection arguments, without SASL, which `wire.connections` performs instead.
+
+        Raises:
+            ConfigurationError: A certificate cannot be read.
+        """
         options: dict[str, Any] = {
             "bootstrap_servers": list(self.servers),
             "request_timeout_ms": int(self.request_timeout_seconds * 1000),
-            "security_protocol": f"{'SASL_' if self.username else ''}{'SSL' if self.tls else 'PLAINTEXT'}",
+            "security_protocol": "SSL" if self.tls else "PLAINTEXT",
         }
-        if self.username is not None:
-            options["sasl_mechanism"] = self.mechanism
-            options["sasl_plain_username"] = self.username
-            options["sasl_plain_password"] = self.password.get_secret_value() if self.password else ""
         if self.tls:
             options["ssl_context"] = self.ssl_context()
         return options
@@ -107,7 +192,41 @@ class KafkaSettings(NetworkSettings):
                 f"min_insync_replicas {min_in_sync} is more than replication_factor {replicas}, "
                 "so nothing can be confirmed"
             )
+        yield from self._sasl_contradictions()
         yield from super().contradictions()
+
+    def _sasl_contradictions(self) -> Iterator[str]:
+        given = [name for name in OAUTH_SETTINGS if getattr(self, name) is not None]
+        has_user = bool(self.username or self.credentials)  # the function may return one
+
+        if self.mechanism != OAUTHBEARER:
+            if given:
+                yield f"'{given[0]}' is set and the mechanism is {self.mechanism}; set 'mechanism' to {OAUTHBEARER}"
+            if self.password_file and not has_user:
+                yield f"'password_file' is set and no user; set 'username', or for a token 'mechanism' to {OAUTHBEARER}"
+        elif self.oauth_token_url is not None:
+            if not has_user:
+                yield "'oauth_token_url' requires the client ID as 'username', and the client secret as its password"
+        elif self.username or self.password or any(name in given for name in ISSUER_SETTINGS):
+            yield (
+                f"with {OAUTHBEARER}, 'username', 'password', 'oauth_scope' and 'oauth_ca_file' are for a token "
+                "issuer; set 'oauth_token_url', or supply only a token, with 'password_file' or 'credentials'"
+            )
+        elif not self.uses_sasl:
+            yield f"{OAUTHBEARER} requires a token; set 'oauth_token_url', 'password_file' or 'credentials'"
+
+
+def _is_token_url(url: str) -> bool:
+    try:
+        parts = urlsplit(url)
+        host = parts.hostname
+        if not host or parts.port == 0 or "@" in parts.netloc or not url.isprintable() or " " in url:
+            return False
+        if parts.scheme == "http":
+            return host == "localhost" or ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return False
+    return parts.scheme == "https"
 
 
 def read_settings(url: str, section: Mapping[str, object]) -> KafkaSettings:

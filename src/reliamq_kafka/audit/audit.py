@@ -205,7 +205,7 @@ class _Auditor:
 
         self._check_brokers()
         await self._check_broker_configs()
-        is_plain = self._settings.username is not None and not self._settings.tls
+        is_plain = self._settings.uses_sasl and not self._settings.tls
         self._cluster.check([rules.CLIENT], {"": {"tls": "off" if is_plain else "on"}}, of="this client")
         return [*found, *self._cluster.findings]
 

@@ -241,7 +241,7 @@ class OffsetCommitter:
         try:
             finished, _ = await asyncio.wait({task}, timeout=self._settings.request_timeout_seconds)
             if not finished:  # the offsets may still be committed
-                raise BrokerUnavailable(self._settings.url, f"a commit of group {self._group} timed out")
+                raise self._settings.unavailable(f"a commit of group {self._group} timed out")
             task.result()
         except (CommitFailedError, IllegalStateError) as error:
             self._drop_all()

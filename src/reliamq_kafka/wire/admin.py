@@ -133,10 +133,10 @@ class Admin:
     def __init__(self, client: AIOKafkaAdminClient, settings: KafkaSettings) -> None:
         self._client = client
         self._settings = settings
-        self._failover = Failover(client_of(client), needs_topics=False)
+        self._failover = Failover(client_of(client), settings.login, needs_topics=False)
 
     def unavailable(self, detail: str) -> BrokerUnavailable:
-        return BrokerUnavailable(self._settings.url, detail)
+        return self._settings.unavailable(detail)
 
     # --- topics ----------------------------------------------------------------------------------------------------
 

@@ -15,7 +15,6 @@ from aiokafka import AIOKafkaConsumer, TopicPartition
 from aiokafka.errors import KafkaError
 
 from reliamq.parts.closing import close_in_time, start_whole
-from reliamq.spi import BrokerUnavailable
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.diagnosis import UNREACHABLE, unreachable
 from reliamq_kafka.wire.failover import Failover
@@ -54,7 +53,7 @@ async def bounded(settings: KafkaSettings, operation: str, seconds: float = TIME
         async with asyncio.timeout(seconds):
             yield
     except (KafkaError, OSError) as error:  # a TimeoutError is an OSError
-        raise BrokerUnavailable(settings.url, f"{operation}: {error!r}") from error
+        raise settings.unavailable(f"{operation}: {error!r}") from error
 
 
 async def log_bounds(consumer: AIOKafkaConsumer, topic: str, partitions: Iterable[int]) -> dict[int, tuple[int, int]]:
@@ -100,10 +99,11 @@ async def open_consumer(
     Raises:
         BrokerUnavailable: The cluster is unreachable.
     """
+    login = settings.login
     consumer = AIOKafkaConsumer(
         **settings.connection(), group_id=group_id, **{**CONSUMER_OPTIONS, **INSPECTION_OPTIONS, **options}
     )
-    Failover(client_of(consumer))
+    Failover(client_of(consumer), login)
     try:
         async with bounded(settings, "connecting"):
             try:

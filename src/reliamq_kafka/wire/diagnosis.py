@@ -17,19 +17,17 @@ from aiokafka.conn import AIOKafkaConnection
 from aiokafka.errors import KafkaError
 from aiokafka.protocol.admin import SaslAuthenticateRequest_v0, SaslAuthenticateRequest_v1
 
-from reliamq.spi import BrokerUnavailable, NotPermitted
+from reliamq.spi import BrokerUnavailable, ConfigurationError, NotPermitted
+from reliamq_kafka.authentication.login import AuthenticationError, Secret
 from reliamq_kafka.settings import KafkaSettings
+from reliamq_kafka.wire.connections import SaslConnection
 
 __all__ = ["UNREACHABLE", "unreachable"]
 
 UNREACHABLE = (KafkaError, OSError, ValueError)
-"""The errors of a failed connection attempt. aiokafka raises ValueError if the server's SCRAM signature is wrong."""
+"""The errors of a failed connection attempt. ValueError is for a host name or a response that cannot be decoded."""
 PROBE_SECONDS = 3.0
 CLOSE_SECONDS = 1.0
-REFUSED = (
-    "authentication failed for user '{settings.username}' with {settings.mechanism}: wrong user name or password, or "
-    "the user has another mechanism; correct the URL (percent-encode '/', '?', '#' and '@') or the setting 'mechanism'"
-)
 NO_MECHANISM = "the broker does not offer {settings.mechanism}; set 'mechanism' to one that its listener enables"
 UNKNOWN_CERTIFICATE = (
     "the broker's certificate is not accepted by {authorities}: {error.verify_message}; set 'ca_file' to the PEM file "
@@ -38,12 +36,12 @@ UNKNOWN_CERTIFICATE = (
 CLOSED = "the broker closed the connection; write kafkas:// for a TLS listener, and add a user for a SASL listener"
 NO_TLS = (
     "the TLS handshake failed ({broken_by}); use the port of a TLS listener, or kafka:// if there is none, and set "
-    "'cert_file' and 'key_file' if the listener requires a client certificate"
+    "'cert_file' and 'key_file' if the listener requires a client certificate, which must not have expired"
 )
 
 
 REASONS: tuple[tuple[type[Exception], str], ...] = (  # the first match wins; the most informative come first
-    (errors.SaslAuthenticationFailed, REFUSED),
+    (AuthenticationError, "{error.reason}"),
     (errors.UnsupportedSaslMechanismError, NO_MECHANISM),
     (errors.IllegalSaslStateError, "the listener does not use SASL; use the port of a SASL listener, or omit the user"),
     (ssl.SSLCertVerificationError, UNKNOWN_CERTIFICATE),
@@ -53,7 +51,6 @@ REASONS: tuple[tuple[type[Exception], str], ...] = (  # the first match wins; th
     (ConnectionError, CLOSED),
     (TimeoutError, "connection timed out; the broker is unresponsive, or a firewall drops the traffic"),
     (errors.KafkaConnectionError, CLOSED),
-    (ValueError, "the server did not prove that it knows the user's password; it may be impersonating the broker"),
     (Exception, "{error!r}"),
 )
 
@@ -68,18 +65,27 @@ def _reason(settings: KafkaSettings, error: Exception) -> str:
     )
 
 
-async def unreachable(settings: KafkaSettings, error: Exception) -> BrokerUnavailable | NotPermitted:
+async def unreachable(settings: KafkaSettings, error: Exception) -> BrokerUnavailable | ConfigurationError:
     """Return an exception that explains why the client could not connect, and how to fix it."""
     if isinstance(error, errors.ClusterAuthorizationFailedError):  # a producer id requires Write on some topic
         where = "the topics that it publishes to; for a worker that publishes nothing, topic 'reliamq.dead-letters'"
         return NotPermitted(settings.url, "Write on any topic", f"grant it on {where}")
 
-    results = await asyncio.gather(*(_failure(settings, server) for server in settings.servers))
+    try:
+        secret = await settings.login.secret() if settings.login else None
+    except AuthenticationError as unavailable:
+        if unavailable.is_permanent:
+            return ConfigurationError(f"{settings.url}: {unavailable.reason}")
+        return BrokerUnavailable(settings.url, unavailable.reason)
+
+    results = await asyncio.gather(*(_failure(settings, server, secret) for server in settings.servers))
     failures = [(server, result) for server, result in zip(settings.servers, results, strict=True) if result]
     if not failures:
         return BrokerUnavailable(settings.url, f"cannot be reached: {error}")
 
     server, failure = min(failures, key=lambda pair: _rank(pair[1]))
+    if isinstance(failure, AuthenticationError) and failure.is_permanent and len(failures) == len(results):
+        return ConfigurationError(f"{settings.url}: {server}: {failure.reason}")
     return BrokerUnavailable(settings.url, f"cannot be reached: {server}: {_reason(settings, failure)}")
 
 
@@ -87,16 +93,23 @@ def _rank(error: Exception) -> int:
     return next(rank for rank, (kind, _) in enumerate(REASONS) if isinstance(error, kind))
 
 
-async def _failure(settings: KafkaSettings, server: str) -> Exception | None:
+async def _failure(settings: KafkaSettings, server: str, secret: Secret | None) -> Exception | None:
     """Connect to a server (`host:port`), and return the error, or None on success."""
     options = settings.connection()
     del options["bootstrap_servers"]
     host, _, port = server.rpartition(":")
-    connection = AIOKafkaConnection(host.strip("[]"), int(port), **options)
+    address = host.strip("[]"), int(port)
+    if settings.login is None or secret is None:
+        connection = AIOKafkaConnection(*address, **options)
+        connecting = connection.connect()
+    else:
+        connection = SaslConnection(settings.login, *address, **options)
+        connecting = connection.connect_as(secret)
+
     failure: Exception | None = None
     try:
         async with asyncio.timeout(PROBE_SECONDS):
-            await connection.connect()
+            await connecting
     except UNREACHABLE as error:
         failure = error
 
@@ -108,7 +121,7 @@ async def _failure(settings: KafkaSettings, server: str) -> Exception | None:
 
 
 class _WithoutPasswords(logging.Filter):
-    """Redacts SASL requests, which aiokafka logs at DEBUG level. With SASL PLAIN they contain the password."""
+    """Redacts SASL requests, which aiokafka logs at DEBUG level. They may contain the password or the token."""
 
     def filter(self, record: logging.LogRecord) -> bool:
         if isinstance(record.args, tuple):

@@ -12,14 +12,17 @@ import math
 import random
 import time
 from collections.abc import Awaitable, Callable, Collection
+from functools import partial
 from typing import Any
 
 from aiokafka.client import AIOKafkaClient
 from aiokafka.cluster import ClusterMetadata
-from aiokafka.conn import AIOKafkaConnection, create_conn
+from aiokafka.conn import AIOKafkaConnection
 from aiokafka.errors import KafkaError, RequestTimedOutError
 from aiokafka.protocol.metadata import MetadataRequest
 
+from reliamq_kafka.authentication.login import Login
+from reliamq_kafka.wire.connections import open_connection
 from reliamq_kafka.wire.private import (
     close_connections,
     intercept_bootstrap,
@@ -45,11 +48,13 @@ class Failover:
 
     Args:
         client: The connections of a producer, a consumer or an admin client.
+        login: Authenticates each of these connections. None without SASL.
         needs_topics: Whether the client uses the metadata of topics, and not only the list of brokers.
     """
 
-    def __init__(self, client: AIOKafkaClient, *, needs_topics: bool = True) -> None:
+    def __init__(self, client: AIOKafkaClient, login: Login | None, *, needs_topics: bool = True) -> None:
         self._client = client
+        self._open_connection = partial(open_connection, login)
         self._needs_topics = needs_topics
         self._responsive: list[int] = []
         self._refreshed_at = -math.inf
@@ -59,7 +64,7 @@ class Failover:
         client.send = self._send_and_watch
         client.get_random_node = self._choose_broker
         intercept_bootstrap(client, self._connect_to_any)
-        intercept_connecting(client, self._connect)
+        intercept_connecting(client, self._connect, self._open_connection)
         intercept_metadata_updates(client, self._update_metadata)
 
     async def refresh(self) -> None:
@@ -90,7 +95,7 @@ class Failover:
 
         async def connect_after(seconds: float, address: tuple[str, int]) -> AIOKafkaConnection:
             await asyncio.sleep(seconds)
-            return await create_conn(*address, **options)
+            return await self._open_connection(*address, **options)
 
         others = [(name, number) for name, number, _ in self._client.hosts if (name, number) != (host, port)]
         attempts = [

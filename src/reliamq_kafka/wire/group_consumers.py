@@ -38,6 +38,7 @@ def create_group_consumer(settings: KafkaSettings, group: str, assignor: type, *
         **options: Further arguments for `AIOKafkaConsumer`.
     """
     session_ms = int(settings.session_timeout_seconds * 1000)
+    login = settings.login
     consumer = AIOKafkaConsumer(
         **settings.connection(),
         **CONSUMER_OPTIONS,
@@ -50,7 +51,7 @@ def create_group_consumer(settings: KafkaSettings, group: str, assignor: type, *
         max_poll_interval_ms=int(settings.poll_interval_seconds * 1000),
         metadata_max_age_ms=METADATA_MAX_AGE_SECONDS * 1000,
     )
-    Failover(client_of(consumer))
+    Failover(client_of(consumer), login)
     return consumer
 
 
@@ -147,4 +148,4 @@ def _rebalance_limit(settings: KafkaSettings) -> float:
 
 def _rebalance_overdue(settings: KafkaSettings, group: str) -> BrokerUnavailable:
     seconds = _rebalance_limit(settings)
-    return BrokerUnavailable(settings.url, f"group {group} has not finished rebalancing after {seconds} s")
+    return settings.unavailable(f"group {group} has not finished rebalancing after {seconds} s")

@@ -43,7 +43,8 @@ ATTEMPTS = 8
 """How many times a batch is sent if it fails for a reason unrelated to its records."""
 MAX_BATCH_BYTES = 512 * 1024
 """The maximum size of a batch that is passed to the producer."""
-NO_COMPRESSION = 0
+CODECS = {"none": 0, "gzip": 1, "snappy": 2, "lz4": 3, "zstd": 4}
+"""The number of each compression codec in the attributes of a record batch."""
 NO_TIMESTAMP = -1
 RECORD_LEVEL_REASONS = frozenset({RejectionReason.TOO_LARGE, RejectionReason.INVALID})
 """Rejections that a single record can cause. Any other rejection applies to all records for the topic."""
@@ -139,7 +140,8 @@ class PartitionQueue:
         sender: Sends the batches.
         topic: The topic.
         partition: The number of the partition.
-        max_batch_bytes: The maximum size of a batch.
+        max_batch_bytes: The maximum size of a batch before compression.
+        compression: The name of the compression codec.
         omit_timestamps: Send no timestamps, so that a wrong clock cannot get records rejected.
         plain: Send no CloudEvents attributes.
     """
@@ -151,6 +153,7 @@ class PartitionQueue:
         partition: int,
         max_batch_bytes: int,
         *,
+        compression: str = "none",
         omit_timestamps: bool = False,
         plain: bool = False,
     ) -> None:
@@ -158,6 +161,7 @@ class PartitionQueue:
         self.topic = topic
         self._partition = partition
         self._max_batch_bytes = max_batch_bytes
+        self._codec = CODECS[compression]
         self._omit_timestamps = omit_timestamps
         self._headers_of = plain_headers_of if plain else headers_of
         self._waiting: deque[PendingRecord] = deque()
@@ -201,7 +205,7 @@ class PartitionQueue:
 
     def _pack(self, packed: list[PendingRecord]) -> Batch:
         """Build the next batch, moving its records from the queue to `packed`."""
-        batch = Batch(self._max_batch_bytes, NO_COMPRESSION)
+        batch = Batch(self._max_batch_bytes, self._codec)
         now = int(time.time() * 1000)
         waiting = self._waiting
         while waiting:
@@ -225,7 +229,7 @@ class PartitionQueue:
 
     def _repack(self, records: Sequence[PendingRecord]) -> Batch:
         """Build a new batch from records that have shared a batch before."""
-        batch = Batch(self._max_batch_bytes, NO_COMPRESSION)
+        batch = Batch(self._max_batch_bytes, self._codec)
         for record in records:
             if not self._put(batch, record, record.sent_at):  # it would be confirmed with the others, but not stored
                 raise RuntimeError(f"{record.message_id} no longer fits into the batch that it fitted into before")
@@ -316,8 +320,16 @@ class PartitionQueue:
 class PartitionQueues:
     """Keeps a queue for each partition. Records for the topics in `plain` get no CloudEvents attributes."""
 
-    def __init__(self, sender: BatchSender, *, omit_timestamps: bool = False, plain: Collection[str] = ()) -> None:
+    def __init__(
+        self,
+        sender: BatchSender,
+        *,
+        compression: str = "none",
+        omit_timestamps: bool = False,
+        plain: Collection[str] = (),
+    ) -> None:
         self._sender = sender
+        self._compression = compression
         self._omit_timestamps = omit_timestamps
         self._plain = plain
         self._queues: dict[tuple[str, int], PartitionQueue] = {}
@@ -328,7 +340,13 @@ class PartitionQueues:
         if queue is None:
             limit = min(max_batch_bytes, MAX_BATCH_BYTES)
             queue = PartitionQueue(
-                self._sender, topic, partition, limit, omit_timestamps=self._omit_timestamps, plain=topic in self._plain
+                self._sender,
+                topic,
+                partition,
+                limit,
+                compression=self._compression,
+                omit_timestamps=self._omit_timestamps,
+                plain=topic in self._plain,
             )
             self._queues[topic, partition] = queue
         return queue

@@ -21,6 +21,7 @@ from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from aiokafka.admin import AIOKafkaAdminClient
 from aiokafka.client import AIOKafkaClient, ConnectionGroup
 from aiokafka.cluster import ClusterMetadata
+from aiokafka.conn import ScramAuthenticator
 from aiokafka.consumer import fetcher, group_coordinator
 from aiokafka.consumer.group_coordinator import GroupCoordinator
 from aiokafka.errors import CommitFailedError, CorruptRecordException, UnknownTopicOrPartitionError
@@ -62,6 +63,7 @@ __all__ = [
     "observe_heartbeats",
     "observe_offset_resets",
     "reset_closed",
+    "scram_steps",
     "screen_fetches",
     "send_request",
     "set_fetch_max_wait",
@@ -122,20 +124,25 @@ def intercept_metadata_updates(
 
 
 def intercept_connecting(
-    client: AIOKafkaClient, connect: Callable[[int, Callable[[], Awaitable[object]]], Awaitable[object]]
+    client: AIOKafkaClient,
+    connect: Callable[[int, Callable[[], Awaitable[object]]], Awaitable[object]],
+    create_connection: Callable[..., Awaitable[object]],
 ) -> None:
     """Make a client open its connections independently of each other, and through `connect`.
 
     `connect` gets the broker's id and a function that connects. Both return the connection, or None after a failure.
+    `create_connection` replaces `create_conn`, and has its signature.
     """
-    get_connection = client._get_conn
+    get_connection = FunctionType(
+        AIOKafkaClient._get_conn.__code__, {**vars(aiokafka.client), "create_conn": create_connection}
+    )
     locks = defaultdict[tuple[int, int], asyncio.Lock](asyncio.Lock)
 
     async def open_connection(broker: int, group: int) -> object:
         # With the client's single lock, an attempt to reach a silent broker would hold up those to all other brokers.
         # The client reads this attribute before it first awaits anything.
         client._get_conn_lock_value = locks[broker, group]
-        return await get_connection(broker, group=group)
+        return await get_connection(client, broker, group=group, no_hint=False)
 
     async def get_or_open(broker: int, *, group: int = ConnectionGroup.DEFAULT) -> object:
         connection = client._conns.get((broker, group))
@@ -157,6 +164,25 @@ def close_connections(client: AIOKafkaClient, *, keep: Collection[int]) -> None:
     for (broker, _), connection in client._conns.items():
         if broker not in keep:
             connection.close()
+
+
+def scram_steps(mechanism: str, user: str, password: str) -> Callable[[bytes | None], Awaitable[bytes | None]]:
+    """Return a function that computes the client's next SCRAM message, or None when the exchange is complete.
+
+    It gets the server's last message, or None at the start. It raises ValueError or KeyError if that message is wrong.
+    """
+    authenticator = ScramAuthenticator(
+        loop=asyncio.get_running_loop(),
+        sasl_mechanism=mechanism,
+        sasl_plain_username=user,
+        sasl_plain_password=password,
+    )
+
+    async def next_message(reply: bytes | None) -> bytes | None:
+        step = await authenticator.step(reply)
+        return None if step is None else bytes(step[0])
+
+    return next_message
 
 
 # --- producers --------------------------------------------------------------------------------------------------------
@@ -538,6 +564,46 @@ class _LenientBytes(bytearray):
         return super().decode(encoding, "backslashreplace")
 
 
+# --- compressed batches -----------------------------------------------------------------------------------------------
+
+MAX_DECOMPRESSED_BYTES = 16 * 1024 * 1024
+"""After this many decompressed bytes of one partition, the rest of a fetch response is left for the next fetch."""
+
+
+class _BoundedBatches(_Batches):
+    """Ends early if compressed batches expand too much. A fetch limits only the compressed size."""
+
+    def __init__(self, data: bytes) -> None:
+        super().__init__(data)
+        self.decompressed_bytes = 0
+
+    def has_next(self) -> bool:
+        return self.decompressed_bytes < MAX_DECOMPRESSED_BYTES and bool(super().has_next())
+
+    def next_batch(self) -> Any:
+        batch = super().next_batch()
+        return _MeasuredBatch(batch, self) if isinstance(batch, _ReadableBatch) and batch.compression_type else batch
+
+
+class _MeasuredBatch:
+    """Wraps a compressed batch, and adds the size of its values to `owner` while they are read."""
+
+    def __init__(self, batch: _ReadableBatch, owner: _BoundedBatches) -> None:
+        self._batch = batch
+        self.owner = owner
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._batch, name)
+
+    def __next__(self) -> Any:
+        return next(self._batch)
+
+    def __iter__(self) -> Iterator[Any]:
+        for record in self._batch:
+            self.owner.decompressed_bytes += len(record.value or b"")
+            yield record
+
+
 # --- deserializing whole records --------------------------------------------------------------------------------------
 
 
@@ -561,6 +627,6 @@ class _Records(fetcher.PartitionRecords):  # type: ignore[misc]  # the client ha
 
 _FETCH = FunctionType(
     fetcher.Fetcher._proc_fetch_request.__code__,
-    {**vars(fetcher), "MemoryRecords": _Batches, "PartitionRecords": _Records},
+    {**vars(fetcher), "MemoryRecords": _BoundedBatches, "PartitionRecords": _Records},
 )
 """aiokafka's own handling of a fetch response, with two classes replaced."""

@@ -97,10 +97,11 @@ class ProducerManager:
 
     async def start(self) -> None:
         """Connect a new producer. Raises `BrokerUnavailable` or `NotPermitted`."""
+        login = self._settings.login
         producer = AIOKafkaProducer(**self._settings.connection(), **PRODUCER_OPTIONS)
         wrap_sequence_numbers(producer)
         use_random_epoch(producer)
-        Failover(producer.client)
+        Failover(producer.client, login)
         try:
             await start_whole(producer.start(), producer.stop, "a producer")
         except UNREACHABLE as error:

@@ -1,24 +1,37 @@
 """A Kafka cluster of three brokers on three racks, on 127.0.0.1.
 
-Each broker has three listeners: plain, plain through a port on which a test may put a proxy, and TLS with SASL.
+Each broker has five listeners:
+
+- PLAIN has no security.
+- PROXIED is the same, but advertises a port on which a test may put a proxy.
+- SECURE has TLS with SASL.
+- EXPIRING has TLS with SASL, also accepts tokens, and ends each session after a few seconds.
+- MUTUAL requires a client certificate, and advertises a port on which a test must put a proxy.
 """
 
 from __future__ import annotations
 
 import asyncio
+import base64
 import json
+import math
 import re
 import subprocess
+import time
+import uuid
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
+from functools import cached_property
 from pathlib import Path
-from typing import Self
+from typing import Any, Self
 
 import trustme
 from aiokafka.admin import AIOKafkaAdminClient
 from aiokafka.errors import KafkaError
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import rsa
 
 from tests.support.servers.cluster import PASSWORD, PORTS_FILE, USER, Cluster, answers, certificate_with_key, free_ports
 from tests.support.servers.installing import kafka_jars, program
@@ -27,6 +40,8 @@ from tests.support.servers.process import ServerProcess
 __all__ = [
     "PASSWORD",
     "RESTRICTED",
+    "ROTATING",
+    "SESSION_SECONDS",
     "USER",
     "KafkaCluster",
     "kafka_cluster",
@@ -37,6 +52,12 @@ __all__ = [
 
 RESTRICTED = "restricted"
 """A user on the secure listener who may do nothing but what a test permits; everybody else may do everything."""
+ROTATING = "rotating"
+"""A user who may do everything, and whose SCRAM password tests may set."""
+SESSION_SECONDS = 6
+"""How long a connection to the listener EXPIRING stays authenticated."""
+TOKEN_CLAIMS = {"iss": "tests", "aud": "kafka", "sub": USER}
+KEY_ID = "tests"
 BROKERS = 3
 PORTS = range(20_000, 26_000)
 JAVA_OPTIONS = ["-Xmx512m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"]
@@ -48,9 +69,11 @@ broker.rack=rack{number}
 controller.quorum.voters={voters}
 controller.listener.names=CONTROLLER
 listeners=PLAIN://127.0.0.1:{plain},PROXIED://127.0.0.1:{behind},SECURE://127.0.0.1:{secure},\
-CONTROLLER://127.0.0.1:{controller}
-advertised.listeners=PLAIN://127.0.0.1:{plain},PROXIED://127.0.0.1:{proxied},SECURE://127.0.0.1:{secure}
-listener.security.protocol.map=PLAIN:PLAINTEXT,PROXIED:PLAINTEXT,CONTROLLER:PLAINTEXT,SECURE:SASL_SSL
+EXPIRING://127.0.0.1:{expiring},MUTUAL://127.0.0.1:{behind_mutual},CONTROLLER://127.0.0.1:{controller}
+advertised.listeners=PLAIN://127.0.0.1:{plain},PROXIED://127.0.0.1:{proxied},SECURE://127.0.0.1:{secure},\
+EXPIRING://127.0.0.1:{expiring},MUTUAL://127.0.0.1:{mutual}
+listener.security.protocol.map=PLAIN:PLAINTEXT,PROXIED:PLAINTEXT,CONTROLLER:PLAINTEXT,SECURE:SASL_SSL,\
+EXPIRING:SASL_SSL,MUTUAL:SSL
 inter.broker.listener.name=PLAIN
 log.dirs={folder}/data
 default.replication.factor=3
@@ -64,25 +87,54 @@ auto.create.topics.enable=false
 group.initial.rebalance.delay.ms=0
 log.retention.check.interval.ms=5000
 authorizer.class.name=org.apache.kafka.metadata.authorizer.StandardAuthorizer
-super.users=User:ANONYMOUS;User:{user}
+super.users=User:ANONYMOUS;User:{user};User:{rotating}
 sasl.enabled.mechanisms=PLAIN,SCRAM-SHA-512
 listener.name.secure.plain.sasl.jaas.config=org.apache.kafka.common.security.plain.PlainLoginModule required \
 user_{user}="{password}" user_{restricted}="{password}";
 listener.name.secure.scram-sha-512.sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule required;
 listener.name.secure.ssl.keystore.type=PEM
 listener.name.secure.ssl.keystore.location={folder}/server.pem
+listener.name.expiring.ssl.keystore.type=PEM
+listener.name.expiring.ssl.keystore.location={folder}/server.pem
+listener.name.expiring.sasl.enabled.mechanisms=OAUTHBEARER,SCRAM-SHA-512
+listener.name.expiring.scram-sha-512.connections.max.reauth.ms={session_ms}
+listener.name.expiring.scram-sha-512.sasl.jaas.config=org.apache.kafka.common.security.scram.ScramLoginModule required;
+listener.name.expiring.oauthbearer.connections.max.reauth.ms={session_ms}
+listener.name.expiring.oauthbearer.sasl.jaas.config=\
+org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule required;
+listener.name.expiring.oauthbearer.sasl.server.callback.handler.class=\
+org.apache.kafka.common.security.oauthbearer.OAuthBearerValidatorCallbackHandler
+# The default validator of Kafka 4.1.0 accepts a token with any audience or expiry.
+sasl.oauthbearer.jwt.validator.class=org.apache.kafka.common.security.oauthbearer.BrokerJwtValidator
+sasl.oauthbearer.jwks.endpoint.url={jwks_url}
+sasl.oauthbearer.expected.audience={claims[aud]}
+sasl.oauthbearer.expected.issuer={claims[iss]}
+listener.name.mutual.ssl.keystore.type=PEM
+listener.name.mutual.ssl.keystore.location={folder}/server.pem
+listener.name.mutual.ssl.truststore.type=PEM
+listener.name.mutual.ssl.truststore.location={folder}/../authority.pem
+listener.name.mutual.ssl.client.auth=required
+ssl.principal.mapping.rules=RULE:^.*$/{user}/
 """
 
 
 @dataclass(frozen=True)
 class Ports:
-    """plain, secure: where clients connect.  proxied: where a proxy listens, for the broker's port ``behind``."""
+    """The ports of one broker.
+
+    Clients connect directly to ``plain``, ``secure`` and ``expiring``. A proxy listens on ``proxied`` for the broker's
+    port ``behind``, and on ``mutual`` for ``behind_mutual``. The defaults let a cluster that was prepared without those
+    listeners be stopped and replaced.
+    """
 
     plain: int
     proxied: int
     behind: int
     secure: int
     controller: int
+    expiring: int = 0
+    mutual: int = 0
+    behind_mutual: int = 0
 
 
 class KafkaCluster(Cluster):
@@ -93,11 +145,12 @@ class KafkaCluster(Cluster):
     def __init__(self, folder: Path, ports: list[Ports]) -> None:
         self.ports = ports
         java, classpath = program("java", "default-jre-headless"), f"{kafka_jars()}/*"
+        allow_jwks = f"-Dorg.apache.kafka.sasl.oauthbearer.allowed.urls={_jwks_url(folder)}"
         self.brokers = [
             ServerProcess(
                 f"kafka {number}",
                 folder / str(number),
-                [java, *JAVA_OPTIONS, "-cp", classpath, "kafka.Kafka", "server.properties"],
+                [java, *JAVA_OPTIONS, allow_jwks, "-cp", classpath, "kafka.Kafka", "server.properties"],
             )
             for number in range(1, len(ports) + 1)
         ]
@@ -111,8 +164,8 @@ class KafkaCluster(Cluster):
     @classmethod
     def prepare(cls, folder: Path) -> None:
         """Draw ports, write each broker's settings and certificate and format its storage."""
-        free = free_ports(5 * BROKERS, PORTS)
-        ports = [Ports(*free[5 * number : 5 * number + 5]) for number in range(BROKERS)]
+        free = free_ports(len(fields(Ports)) * BROKERS, PORTS)
+        ports = [Ports(*free[number::BROKERS]) for number in range(BROKERS)]
         _format(folder, ports)
         (folder / PORTS_FILE).write_text(json.dumps([vars(each) for each in ports]))
 
@@ -135,6 +188,38 @@ class KafkaCluster(Cluster):
     def secure_addresses(self) -> list[str]:
         """``host:port`` of each broker, TLS with SASL."""
         return [f"127.0.0.1:{ports.secure}" for ports in self.ports]
+
+    @property
+    def expiring_addresses(self) -> list[str]:
+        """``host:port`` of each broker, with TLS, tokens and short sessions."""
+        assert self.ports[0].expiring, "the running cluster lacks this listener; run make servers-stop"
+        return [f"127.0.0.1:{ports.expiring}" for ports in self.ports]
+
+    @property
+    def mutual_addresses(self) -> list[str]:
+        """``host:port`` of the proxy that a test must run for each broker's listener with client certificates."""
+        assert self.ports[0].mutual, "the running cluster lacks this listener; run make servers-stop"
+        return [f"127.0.0.1:{ports.mutual}" for ports in self.ports]
+
+    @cached_property
+    def authority(self) -> trustme.CA:
+        """The CA that issues certificates for the brokers and their clients."""
+        return trustme.CA.from_pem(
+            self.certificate_authority.read_bytes(), (self.folder / "authority.key").read_bytes()
+        )
+
+    def sign_token(self, seconds: float, **claims: str) -> str:
+        """Return a new token that expires in ``seconds``. The brokers accept it unless ``claims`` are wrong."""
+        import jwt  # the benchmarks start this cluster without the test dependencies
+
+        now = time.time()
+        validity = {"iat": int(now + min(seconds, 0)), "exp": math.ceil(now + seconds)}
+        payload = {**TOKEN_CLAIMS, **validity, "jti": str(uuid.uuid4()), **claims}
+        return jwt.encode(payload, self._signing_key, "RS256", headers={"kid": KEY_ID})
+
+    @cached_property
+    def _signing_key(self) -> Any:
+        return serialization.load_pem_private_key((self.folder / "tokens.key").read_bytes(), password=None)
 
     def clear(self) -> None:
         """Delete the topics that tests have made: a broker that was killed takes every log apart when it starts again.
@@ -199,15 +284,44 @@ def _format(folder: Path, ports: list[Ports]) -> None:
         home = folder / str(number)
         home.mkdir(parents=True)
         settings = PROPERTIES.format(
-            number=number, voters=voters, folder=home, user=USER, restricted=RESTRICTED, password=PASSWORD, **vars(each)
+            number=number,
+            voters=voters,
+            folder=home,
+            user=USER,
+            restricted=RESTRICTED,
+            rotating=ROTATING,
+            password=PASSWORD,
+            session_ms=SESSION_SECONDS * 1000,
+            jwks_url=_jwks_url(folder),
+            claims=TOKEN_CLAIMS,
+            **vars(each),
         )
         (home / "server.properties").write_text(settings)
         (home / "server.pem").write_bytes(certificate_with_key(authority))
     authority.cert_pem.write_to_path(folder / "authority.pem")
+    authority.private_key_pem.write_to_path(folder / "authority.key")
+    _write_token_keys(folder)
+
     storage_tool = [program("java", "default-jre-headless"), *JAVA_OPTIONS, "-cp", f"{kafka_jars()}/*"]
     with ThreadPoolExecutor() as pool:
         homes = [folder / str(number) for number in range(1, len(ports) + 1)]
         list(pool.map(lambda home: _format_storage(storage_tool, home), homes))
+
+
+def _jwks_url(folder: Path) -> str:
+    return (folder / "jwks.json").resolve().as_uri()
+
+
+def _write_token_keys(folder: Path) -> None:
+    """Write the key that signs tokens, and the JSON Web Key Set with which the brokers verify them."""
+    key = rsa.generate_private_key(public_exponent=65537, key_size=2048)
+    pem = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    (folder / "tokens.key").write_bytes(pem)
+
+    modulus = key.public_key().public_numbers().n.to_bytes(key.key_size // 8)
+    encoded = base64.urlsafe_b64encode(modulus).decode().rstrip("=")
+    public = {"kty": "RSA", "kid": KEY_ID, "use": "sig", "alg": "RS256", "n": encoded, "e": "AQAB"}
+    (folder / "jwks.json").write_text(json.dumps({"keys": [public]}))
 
 
 def _format_storage(storage_tool: list[str], home: Path) -> None:
