@@ -21,7 +21,7 @@ from reliamq.topics.formats import Format
 __all__ = ["Avro", "JsonSchema", "Protobuf", "Raw"]
 
 SchemaSource: TypeAlias = str | Path | Mapping[str, Any]
-Schemas: TypeAlias = SchemaSource | Mapping[type[Any], SchemaSource]
+Schemas: TypeAlias = str | Path | Mapping[Any, Any]  # mypy cannot infer a dict literal from a union of two mappings
 
 
 class Avro:

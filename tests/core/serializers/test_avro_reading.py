@@ -47,8 +47,8 @@ def collect(app: Reliamq, topic: Topic[Any]) -> list[tuple[Order, int]]:
 
 async def dead_letters(app: Reliamq, count: int) -> list[DeadLetterRecord]:
     with anyio.fail_after(30):
-        async with app.dead_letters() as desk:
-            while len(records := await desk.list()) < count:
+        async with app.dead_letters() as queue:
+            while len(records := await queue.list()) < count:
                 await anyio.sleep(0.02)
     return list(records)
 
@@ -104,7 +104,8 @@ async def test_an_upcast_gets_the_record_in_its_writers_schema(app: Reliamq, reg
 async def test_a_writers_union_of_references_is_read(app: Reliamq, registry: StoppableRegistry) -> None:
     orders = app.topic("orders", Order, serializer=Avro(ORDER))
     handled = collect(app, orders)
-    references = [Reference(one["name"], one["name"], Schema("AVRO", json.dumps(one))) for one in (CANCELLED, NEWER)]
+    branches = {"shop.Cancelled": CANCELLED, "shop.Order": NEWER}
+    references = [Reference(name, name, Schema("AVRO", json.dumps(schema))) for name, schema in branches.items()]
     schema_id = await registry.register("any", Schema("AVRO", '["shop.Cancelled", "shop.Order"]', tuple(references)))
 
     async with working(app):

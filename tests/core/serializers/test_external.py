@@ -1,4 +1,4 @@
-"""External topics in Confluent's wire format. Its serializers are the other program, with their registry in memory."""
+"""External topics in Confluent's wire format. Its serializers, with a mock registry, are the external system."""
 
 from __future__ import annotations
 
