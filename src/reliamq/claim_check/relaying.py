@@ -18,6 +18,7 @@ from math import inf
 import anyio
 
 from reliamq.claim_check.transform import Transforms
+from reliamq.parts.replays import ReplayedMessage
 from reliamq.runtime.outage_log import OutageLog
 from reliamq.runtime.tasks import end_tasks
 from reliamq.spi import Confirmation, Message, Outcome, Publisher, Rejection, RejectionReason, StoreUnavailable
@@ -138,8 +139,15 @@ class _Uploads:
 
 
 def _identity(message: Message) -> Hashable:
-    """Identify a row's message across claims. An id may be reused, and the class marks a replay."""
-    return type(message), message.topic, message.id, message.sequence, message.time, len(message.body)
+    """Identify a row's message across claims. An id may be reused, and a replay must upload again."""
+    return (
+        isinstance(message, ReplayedMessage),
+        message.topic,
+        message.id,
+        message.sequence,
+        message.time,
+        len(message.body),
+    )
 
 
 class _UploadingSender:

@@ -91,10 +91,10 @@ async def test_a_large_body_survives_kills_and_a_replay_and_memory_stays_bounded
             assert [message_id for message_id, _ in await archived(app, 1)] == ["small"]
             (tmp_path / "repaired").touch()
 
-            async with app.dead_letters() as desk:
-                letters = await desk.list(topic=topic)
+            async with app.dead_letters() as queue:
+                letters = await queue.list(topic=topic)
                 assert {letter.message.id for letter in letters} == {"large"}
-                await desk.replay(letters)
+                await queue.replay(letters)
             assert (await archived(app, 2))[0] == ("large", digest)
 
             # All of them refer to the same object, which saves 49 uploads

@@ -20,7 +20,7 @@ from reliamq.spi import DeadLetterRecord
 
 THRESHOLD = 1000
 LARGE = 5000
-PATIENCE_SECONDS = 60
+TIMEOUT_SECONDS = 60
 
 
 class Invoice(BaseModel):
@@ -97,26 +97,26 @@ class Billing:
 
     async def relay_all(self) -> None:
         async with self.running(worker=False), self.app.outbox_store() as store:
-            with anyio.fail_after(PATIENCE_SECONDS):
+            with anyio.fail_after(TIMEOUT_SECONDS):
                 while (await store.status()).waiting:
                     await anyio.sleep(0.02)
 
     async def dead_letters(self) -> list[DeadLetterRecord]:
-        async with self.app.dead_letters() as desk:
-            return list(await desk.list())
+        async with self.app.dead_letters() as queue:
+            return list(await queue.list())
 
     async def wait_for_dead_letters(self, count: int = 1) -> list[DeadLetterRecord]:
-        with anyio.fail_after(PATIENCE_SECONDS):
+        with anyio.fail_after(TIMEOUT_SECONDS):
             while len(letters := await self.dead_letters()) < count:
                 await anyio.sleep(0.02)
         return letters
 
     async def replay(self) -> None:
-        async with self.app.dead_letters() as desk:
-            await desk.replay(await desk.list())
+        async with self.app.dead_letters() as queue:
+            await queue.replay(await queue.list())
 
 
-async def until(condition: Callable[[], object], seconds: float = PATIENCE_SECONDS) -> None:
+async def until(condition: Callable[[], object], seconds: float = TIMEOUT_SECONDS) -> None:
     with anyio.fail_after(seconds):
         while not condition():
             await anyio.sleep(0.01)
