@@ -15,6 +15,7 @@ from reliamq.database.asyncpg_commits import note_asyncpg_errors
 from reliamq.database.connecting import configure_connect, detect_lost_servers
 from reliamq.database.pinging import shorten_asyncpg_ping, skip_needless_pings
 from reliamq.database.replication import check_every_commit
+from reliamq.database.sqlalchemy_internals import wrap_isolation_errors
 from reliamq.database.sqlite import BUSY_SECONDS, wait_for_writers
 from reliamq.database.threaded import ConnectionThreads
 from reliamq.database.urls import read_url
@@ -35,6 +36,7 @@ _SERVER_SETUP = (
     skip_needless_pings,
     check_every_commit,
     note_asyncpg_errors,
+    wrap_isolation_errors,
 )
 
 

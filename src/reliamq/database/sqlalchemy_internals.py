@@ -6,16 +6,18 @@ and `tests/core/database/test_private_names.py` fails if one of them disappears.
 
 from __future__ import annotations
 
+from asyncio import CancelledError
 from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from sqlalchemy import Dialect
+from sqlalchemy import Connection, Dialect, Engine
+from sqlalchemy.exc import DBAPIError
 from sqlalchemy.util import await_only
 
 if TYPE_CHECKING:  # an engine does not need the ORM
     from sqlalchemy.orm import Mapper
 
-__all__ = ["await_in_listener", "cache_flush_tables", "engine_isolation_level", "flush_last"]
+__all__ = ["await_in_listener", "cache_flush_tables", "engine_isolation_level", "flush_last", "wrap_isolation_errors"]
 
 T = TypeVar("T")
 
@@ -30,6 +32,29 @@ def engine_isolation_level(dialect: Dialect) -> str | None:
     """Return the `isolation_level` that was passed to `create_engine`, or None."""
     # The public alternatives need a connection, but `outbox.add` must refuse autocommit without opening one
     return getattr(dialect, "_on_connect_isolation_level", None)
+
+
+def wrap_isolation_errors(engine: Engine) -> None:
+    """Treat a connection that breaks while its isolation level is set like one that breaks during a statement.
+
+    On MySQL, setting the level takes a round trip. If that fails, SQLAlchemy raises the driver's own error, which
+    callers do not recognize as an outage, and leaves the connection checked out.
+    """
+    dialect: Any = engine.dialect
+    driver_error = dialect.loaded_dbapi.Error
+    set_characteristics = dialect._set_connection_characteristics
+
+    def set_or_invalidate(connection: Connection, characteristics: Any) -> None:
+        try:
+            set_characteristics(connection, characteristics)
+        except driver_error as error:
+            connection.invalidate(error)
+            raise DBAPIError.instance(None, None, error, driver_error, connection_invalidated=True) from error
+        except CancelledError as error:  # the server's reply is still unread
+            connection.invalidate(error)
+            raise
+
+    dialect._set_connection_characteristics = set_or_invalidate
 
 
 def flush_last(mapper: Mapper[Any]) -> None:

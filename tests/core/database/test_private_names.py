@@ -18,7 +18,8 @@ import pymysql
 import pytest
 import sqlalchemy.util
 from packaging.requirements import Requirement
-from sqlalchemy import create_engine, event
+from sqlalchemy import create_engine, event, text
+from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, class_mapper, mapped_column
 
 from reliamq.database import open_engine, open_sync_engine
@@ -43,6 +44,23 @@ def test_each_library_has_an_upper_bound_that_the_tested_version_satisfies(name:
 def test_sqlalchemy_stores_the_isolation_level_of_an_engine() -> None:
     assert create_engine("sqlite://", isolation_level="AUTOCOMMIT").dialect._on_connect_isolation_level == "AUTOCOMMIT"
     assert create_engine("sqlite://").dialect._on_connect_isolation_level is None
+
+
+@pytest.mark.server
+async def test_a_connection_that_breaks_while_its_isolation_level_is_set_is_replaced(mariadb_url: str) -> None:
+    async with open_engine(mariadb_url, pool_size=1) as engine:
+
+        def disconnect(connection: Any, *_: object) -> None:  # runs after the pool's ping
+            connection.driver_connection._writer.get_extra_info("socket").shutdown(socket.SHUT_RDWR)
+
+        event.listen(engine.sync_engine, "checkout", disconnect, once=True)
+        read_committed = engine.execution_options(isolation_level="READ COMMITTED")
+
+        with pytest.raises(OperationalError, match="Lost connection"):
+            await read_committed.connect()
+
+        async with read_committed.connect() as connection:
+            assert await connection.scalar(text("SELECT 1")) == 1
 
 
 def test_sqlalchemy_can_await_from_synchronous_code() -> None:
