@@ -176,6 +176,9 @@ class Pipeline:
         current_cause.set(cause)
 
         try:
+            if self._unwrapper is not None and not message.type and self._topic._plain is not None:
+                await self._unwrapper.unwrap(delivery)  # a replay whose schema was unknown, which its type needs
+
             seen = self._as_seen(delivery)
             if seen is not delivery:  # the id and the headers of a structured CloudEvent are in its body
                 cause.message = seen.message

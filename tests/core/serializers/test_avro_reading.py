@@ -14,7 +14,7 @@ import anyio
 import pytest
 from pydantic import BaseModel, create_model
 
-from reliamq import Batch, Delivery, Reliamq, Topic
+from reliamq import Batch, Delivery, Plain, Reliamq, Topic
 from reliamq.schema_registry import Reference, Schema
 from reliamq.serializers import Avro
 from reliamq.spi import DeadLetterRecord, Message, Undecodable
@@ -167,6 +167,20 @@ async def test_unreadable_bytes_become_dead_letters_unchanged(app: Reliamq, regi
     for reason, message in by_reason.items():
         assert reason in records[message.id].reason
         assert (records[message.id].message.body, records[message.id].attempts) == (message.body, 1)
+
+
+async def test_an_external_record_is_replayed_once_its_schema_exists(app: Reliamq, registry: StoppableRegistry) -> None:
+    orders = app.topic("orders", Order, serializer=Avro(ORDER), external=Plain())
+    handled = collect(app, orders)
+
+    async with working(app):
+        await app.publish(replace(with_body(orders, avro_body(2, NEWER, {"account": "bob", "number": 1})), type=""))
+        records = await dead_letters(app, 1)
+        assert await registry.register("any", Schema("AVRO", json.dumps(NEWER))) == 2
+
+        async with app.dead_letters() as queue:
+            await queue.replay(records)
+        await eventually(lambda: handled == [(Order(number=1, account="bob"), 1)])
 
 
 def decode(schema: Any, data: bytes) -> Any:
