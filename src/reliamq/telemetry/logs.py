@@ -25,6 +25,7 @@ LOGGER_NAMES = (
     "reliamq.app",
     "reliamq.backends",
     "reliamq.checkpoints",
+    "reliamq.claim_check",
     "reliamq.cli",
     "reliamq.consuming",
     "reliamq.database",

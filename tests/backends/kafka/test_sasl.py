@@ -24,6 +24,7 @@ class FakeBroker:
 
     def __init__(self) -> None:
         self.written: list[object] = []
+        self.client: AIOKafkaConnection | None = None
         self.is_connected = False
         self.has_tokens = True
         self.challenge = b""
@@ -65,7 +66,8 @@ async def broker(monkeypatch: pytest.MonkeyPatch) -> FakeBroker:
     broker = FakeBroker()
     for name in ("connect", "close", "send"):
         monkeypatch.setattr(AIOKafkaConnection, name, getattr(broker, name))
-    monkeypatch.setattr(AIOKafkaConnection, "connected", lambda _: broker.is_connected)
+    # Connections of earlier tests must not look open, because they warn when the garbage collector finds them
+    monkeypatch.setattr(AIOKafkaConnection, "connected", lambda self: self is broker.client and broker.is_connected)
     monkeypatch.setattr(sasl, "SaslHandShakeRequest", str)
     monkeypatch.setattr(sasl, "SaslAuthenticateRequest", bytes)
     return broker
@@ -75,6 +77,7 @@ async def broker(monkeypatch: pytest.MonkeyPatch) -> FakeBroker:
 async def connection(broker: FakeBroker, clock: SimpleNamespace) -> AsyncIterator[AIOKafkaConnection]:
     section = {"mechanism": "OAUTHBEARER", "credentials": broker.token, "oauth_extensions": {"pool": "p-1"}}
     connection = await open_connection(read_settings("kafka://127.0.0.1", section).login, "127.0.0.1", 1)
+    broker.client = connection
     yield connection
     connection.close()
 
