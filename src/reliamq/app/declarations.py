@@ -158,6 +158,7 @@ class Declarations(ABC):
         batch: Batch | None = None,
         outage: CircuitBreaker | None = None,
         rate: RateLimit | None = None,
+        call: Callable[..., object] | None = None,
     ) -> Callable[[Callable[P, R]], Callable[P, R]]:
         """Register the decorated function as a group's handler for one message type, and return it unchanged.
 
@@ -178,6 +179,10 @@ class Declarations(ABC):
                 function that takes one model, with `"transaction"`, is called for this many messages per commit.
             outage: A circuit breaker, which pauses the handler on errors that mean another system is down.
             rate: A rate limit on calls of the function, across all workers.
+            call: A function that calls an external system before the handler's transaction begins (I6). It runs under
+                a lease, and takes its parameters by type, except a session. The handler receives the result in the
+                parameter that has the function's return annotation. `timeout` applies to each of the two functions.
+                Needs `effects="transaction"`, and excludes batches.
 
         Raises:
             HandlerSignatureError: The function cannot be a handler, for example because a parameter cannot be filled.
@@ -199,6 +204,7 @@ class Declarations(ABC):
                 batch=batch,
                 outage=outage,
                 rate=rate,
+                call=call,
             )
             self._registry.add(handler)
             return function

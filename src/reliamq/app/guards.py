@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import anyio
 
 from reliamq.handlers import Handler
-from reliamq.handlers.handler import connection_class_of
+from reliamq.handlers.handler import CALL_GUARD, call_of, connection_class_of
 from reliamq.handlers.repeatable import RepeatableGuard
 from reliamq.settings import Settings
 from reliamq.spi import ConfigurationError, EffectGuard, IdempotencyStore
@@ -63,6 +63,8 @@ class Guards:
             require_database(self.settings, 'effects="transaction"')
         if "lease" in effects and self.lease_store is None:
             require_lease_store(self.settings, 'effects="lease"')
+        if self._has_calls and self.lease_store is None:
+            require_lease_store(self.settings, "the lease of a handler with call=")
 
         retry_periods = [handler.retry.longest() for handler in self.handlers if handler.effects != "repeatable"]
         if retry_periods:
@@ -80,6 +82,7 @@ class Guards:
             return
 
         from reliamq.idempotency import LeaseGuard, run_cleaning
+        from reliamq.idempotency.call_lease import CallLeaseGuard
 
         async with AsyncExitStack() as stack:
             to_clean: list[Cleanable] = []
@@ -92,11 +95,16 @@ class Guards:
                 guards |= {name: self.databases.native_guard(inbox, name) for name in self._connection_classes}
                 to_clean.append(inbox)
 
-            if "lease" in effects:
+            lease_guards: dict[str, type[LeaseGuard]] = {"lease": LeaseGuard} if "lease" in effects else {}
+            if self._has_calls:
+                lease_guards[CALL_GUARD] = CallLeaseGuard
+
+            if lease_guards:
                 store = self.lease_store or await stack.enter_async_context(open_lease_store(self.settings))
                 worker = self.settings.worker
-                leases = LeaseGuard(store, lease=worker.lease, keep=worker.processed_window)
-                guards["lease"] = self.databases.scope_leases(await stack.enter_async_context(leases))
+                for name, guard_class in lease_guards.items():
+                    leases = guard_class(store, lease=worker.lease, keep=worker.processed_window)
+                    guards[name] = self.databases.scope_leases(await stack.enter_async_context(leases))
                 to_clean.append(store)
 
             tasks = await stack.enter_async_context(anyio.create_task_group())
@@ -118,7 +126,14 @@ class Guards:
             "lease": self._has_leases_in_database,
             "repeatable": False,
         }
-        return any(needs[handler.effects] or handler.rate is not None for handler in handlers)
+        return any(
+            needs[handler.effects] or (needs["lease"] and call_of(handler) is not None) or handler.rate is not None
+            for handler in handlers
+        )
+
+    @property
+    def _has_calls(self) -> bool:
+        return any(call_of(handler) is not None for handler in self.handlers)
 
     @property
     def _has_leases_in_database(self) -> bool:

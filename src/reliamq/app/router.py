@@ -60,6 +60,7 @@ class Router:
         batch: Batch | None = None,
         outage: CircuitBreaker | None = None,
         rate: RateLimit | None = None,
+        call: Callable[..., object] | None = None,
     ) -> Callable[[Callable[P, R]], Callable[P, R]]:
         """Add the decorated function as a handler. The options are those of `reliamq.Reliamq.handler`.
 
@@ -84,6 +85,7 @@ class Router:
                 batch=batch,
                 outage=outage,
                 rate=rate,
+                call=call,
             )
         )
 

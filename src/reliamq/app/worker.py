@@ -20,6 +20,7 @@ from reliamq.consuming.hung_threads import HungThreads
 from reliamq.consuming.observer import Observer
 from reliamq.consuming.pause_state import PauseState
 from reliamq.consuming.rate_limiter import RateLimitStore
+from reliamq.handlers.handler import call_of
 from reliamq.monitoring import (
     DatabaseMonitor,
     HealthMonitor,
@@ -142,7 +143,8 @@ class Worker:
 
     def _create_health(self, source: GroupKey, key: GroupKey) -> ComponentHealth:
         topic, group = source
-        timeout = max(handler.timeout for handler in self._registry.handlers[key])
+        # The timeout applies to an external call, and again to its handler
+        timeout = max(handler.timeout * (2 if call_of(handler) else 1) for handler in self._registry.handlers[key])
         return ComponentHealth(f"topic '{topic}', group '{group}'", STALL_TIMEOUT + timeout.total_seconds())
 
     async def _start_extensions(self, stack: AsyncExitStack) -> None:

@@ -15,7 +15,7 @@ import anyio
 
 from reliamq.consuming.circuit_breaker import BreakerStateMachine
 from reliamq.consuming.rate_limiter import RateLimiter, RateLimitStore
-from reliamq.consuming.time_limit import HANDLER, TimeLimit, is_stopped
+from reliamq.consuming.time_limit import CALL, HANDLER, TimeLimit, is_stopped
 from reliamq.handlers import Handler
 from reliamq.runtime.clock import Clock
 from reliamq.spi import ConfigurationError, EffectGuard
@@ -117,7 +117,7 @@ def _handler_error(raised: BaseException, limit: TimeLimit) -> Exception | None:
         return None
     if isinstance(raised, Exception):
         return raised
-    return limit.as_error() if limit.expired and limit.phase == HANDLER else None
+    return limit.as_error() if limit.expired and limit.phase in (HANDLER, CALL) else None
 
 
 class _Canary:

@@ -16,12 +16,12 @@ from reliamq.consuming.context import run_in_context
 from reliamq.consuming.time_limit import HANDLER, TimeLimit
 from reliamq.handlers import Batch, Handler
 from reliamq.handlers.handler import Arguments, connection_class_of
+from reliamq.handlers.idempotency_key import fixed_type_of
 from reliamq.spi import Delivery, EffectGuard, ProcessedId
 from reliamq.telemetry.logs import handling
-from reliamq.topics import Plain
 from reliamq.topics.correlation import Cause, current_cause
 
-__all__ = ["BatchItem", "HandlerInvoker"]
+__all__ = ["BatchItem", "HandlerInvoker", "check_finished"]
 
 
 @dataclass(slots=True)
@@ -83,9 +83,7 @@ class HandlerInvoker:
         self._batch_guard = cast(BatchGuard, guard)  # registration refuses batches with any other transaction guard
         self._is_native = connection_class_of(handler) is not None
         self._needs_guard = handler.effects != "repeatable" or not self._is_async
-
-        # The type of a plain message may be a class name, and renaming the class must not repeat effects (I1)
-        self._fixed_type = "plain" if isinstance(handler.topic.foreign, Plain) else ""
+        self._fixed_type = fixed_type_of(handler.topic)
 
     def run(self, model: Any, delivery: Delivery, limit: TimeLimit) -> Awaitable[Any]:
         """Run the handler for one message, unless it is a duplicate. Errors of the handler and the guard propagate."""
@@ -151,7 +149,7 @@ class HandlerInvoker:
         limit.handler_ran = True
         limit.thread_effects = self.handler.effects
         try:
-            _check_finished(self.handler.function(**self._arguments(model, delivery, resource)))
+            check_finished(self.handler.function(**self._arguments(model, delivery, resource)))
         finally:
             limit.thread_effects = ""
             limit.enter()
@@ -194,9 +192,9 @@ def _iterate_batch(batch: Sequence[BatchItem], limit: TimeLimit) -> Iterator[Bat
     handling.set(None)
 
 
-def _check_finished(result: object) -> None:
-    """Raise TypeError if a plain `def` handler returned a coroutine or a generator instead of doing its work."""
+def check_finished(result: object, subject: str = HANDLER) -> None:
+    """Raise TypeError if a plain `def` returned a coroutine or a generator instead of doing its work."""
     if inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
         if inspect.iscoroutine(result):
             result.close()
-        raise TypeError(f"the handler returned a {type(result).__name__} instead of doing its work; make it async def")
+        raise TypeError(f"{subject} returned a {type(result).__name__} instead of doing its work; make it async def")

@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any
 
 from reliamq.consuming.admission import Run, create_admission
+from reliamq.consuming.call_invoker import CallInvoker
 from reliamq.consuming.dead_letters import EXTERNAL_HEADER
 from reliamq.consuming.failure_log import FailureLog
 from reliamq.consuming.invoker import BatchItem, HandlerInvoker
@@ -28,7 +29,7 @@ from reliamq.consuming.time_limit import MIDDLEWARE, TimeLimit
 from reliamq.consuming.unknown import UnknownTypes
 from reliamq.consuming.unwrapping import Unwrapper
 from reliamq.handlers import Backoff, Batch, Handler
-from reliamq.handlers.handler import guard_name
+from reliamq.handlers.handler import CALL_GUARD, call_of, guard_name
 from reliamq.handlers.options import effective_batch
 from reliamq.runtime.clock import Clock
 from reliamq.spi import Ack, Delivery, EffectBusy, EffectGuard, Message, ReliamqError, Retry, Undecodable
@@ -63,7 +64,7 @@ class Pipeline:
         topic: The topic.
         group: The consumer group.
         handlers: The group's handlers for the topic.
-        guards: The idempotency guard for each value of `effects=`.
+        guards: The idempotency guard for each value of `effects=`, and for `call=`.
         providers: The values that handlers can take as parameters, by type.
         middleware: The user's middleware, outermost first.
         scope: Sets up context, such as the tenant, around each attempt.
@@ -119,9 +120,13 @@ class Pipeline:
         self._batches: dict[str, Batch] = {}
         for handler in handlers:
             guard = guards[guard_name(handler)]
-            arguments = handler.arguments(providers)
             admission = create_admission(handler, guard, rate_limits, self._clock)
-            self._invokers[handler.message_type] = HandlerInvoker(handler, guard, arguments, admission)
+            if (call := call_of(handler)) is None:
+                invoker = HandlerInvoker(handler, guard, handler.arguments(providers), admission)
+            else:
+                invoker = CallInvoker(handler, call, guard, guards[CALL_GUARD], providers, admission)
+
+            self._invokers[handler.message_type] = invoker
             if (batch := self._batch_of(handler)) is not None:
                 self._batches[handler.message_type] = batch
 
@@ -143,13 +148,13 @@ class Pipeline:
         return any(invoker.admission is not None and invoker.admission.is_paused for invoker in self._invokers.values())
 
     def is_transactional(self, delivery: Delivery) -> bool:
-        """Return whether the handler of a message has `effects="transaction"`."""
+        """Return whether the handler of a message has all its effects in a transaction."""
         seen = self._as_dead_letter(delivery)
         if self._is_handler_hidden(seen.message):
-            return all(invoker.handler.effects == "transaction" for invoker in self._invokers.values())
+            return all(_is_transactional(invoker.handler) for invoker in self._invokers.values())
 
         handler = self._handler_of(seen)
-        return handler is not None and handler.effects == "transaction"
+        return handler is not None and _is_transactional(handler)
 
     def download_size(self, delivery: Delivery) -> int:
         """Return how many bytes `run` would download for a message."""
@@ -455,6 +460,10 @@ class Pipeline:
             raise ReliamqError("a middleware returned without awaiting call_next(), so the handler did not run")
         if results[0] is not None:
             raise results[0]  # a middleware swallowed it
+
+
+def _is_transactional(handler: Handler) -> bool:
+    return handler.effects == "transaction" and call_of(handler) is None
 
 
 def _as_last_attempt(seen: Delivery) -> Delivery:

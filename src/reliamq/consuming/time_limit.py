@@ -13,11 +13,12 @@ from typing import Any
 
 import anyio
 
-__all__ = ["HANDLER", "MIDDLEWARE", "TimeLimit", "clear_cancellations", "is_stopped"]
+__all__ = ["CALL", "HANDLER", "MIDDLEWARE", "TimeLimit", "clear_cancellations", "is_stopped"]
 
 OVERHEAD_SECONDS = 90.0
 """How long an attempt may take before its handler, and again after it. A connection pool times out sooner."""
 HANDLER = "the handler"
+CALL = "the external call"
 MIDDLEWARE = "a middleware"
 
 
@@ -27,7 +28,7 @@ class TimeLimit:
     Attributes:
         task: The task that runs the attempt. It is cancelled to stop the attempt.
         expired: Whether the attempt was stopped. `phase` and `seconds` then still say what took too long.
-        phase: `HANDLER`, `MIDDLEWARE`, or empty while neither runs.
+        phase: `HANDLER`, `CALL`, `MIDDLEWARE`, or empty while none of them runs.
         seconds: The time limit of the phase.
         handler_ran: Stays False for a duplicate, and for a message that is addressed to another group.
         thread_effects: The handler's `effects` while it runs in a thread, and otherwise empty.

@@ -72,7 +72,8 @@ def _set_signature(wrapper: Any, plan: DependencyPlan) -> Call:
 
     # Sorting by kind keeps `**kwargs` last
     wrapper.__signature__ = inspect.Signature(sorted(parameters, key=lambda parameter: parameter.kind))
-    wrapper.__annotations__ = {
+    returned = {name: hint for name, hint in wrapper.__annotations__.items() if name == "return"}  # `call=` needs it
+    wrapper.__annotations__ = returned | {
         parameter.name: parameter.annotation for parameter in parameters if parameter.annotation is not parameter.empty
     }
     result: Call = wrapper

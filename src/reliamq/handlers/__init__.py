@@ -5,6 +5,7 @@ A signature is inspected once, at registration, so mistakes surface at import ti
 
 from reliamq.handlers.backoff import Backoff as Backoff
 from reliamq.handlers.handler import Effects as Effects, Handler as Handler, Providers as Providers
+from reliamq.handlers.idempotency_key import IdempotencyKey as IdempotencyKey
 from reliamq.handlers.options import (
     Batch as Batch,
     CircuitBreaker as CircuitBreaker,

@@ -14,13 +14,17 @@ from typing import Any
 from reliamq.spi import ConfigurationError, HandlerSignatureError
 from reliamq.spi.arguments import shown
 
-__all__ = ["check_runs", "label_of"]
+__all__ = ["check_runs", "is_function", "label_of"]
+
+
+def is_function(value: object) -> bool:
+    """Return whether a value is a function or a method, and has a name."""
+    return inspect.isroutine(value) and not isinstance(value, partial) and hasattr(value, "__qualname__")
 
 
 def label_of(function: Any) -> str:
     """Return a function's `module.qualname`. Raises ConfigurationError if the object is not a function."""
-    is_function = inspect.isroutine(function) and not isinstance(function, partial)
-    if not is_function or not hasattr(function, "__qualname__"):
+    if not is_function(function):
         hint = "write a def or async def that calls it" if callable(function) else "put @app.handler(…) before a def"
         raise ConfigurationError(f"a handler must be a function, not {shown(function)}; {hint}")
     return f"{function.__module__}.{function.__qualname__}"

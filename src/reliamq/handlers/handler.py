@@ -6,12 +6,14 @@ import inspect
 import logging
 import typing
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Any
 
 from reliamq.handlers.backoff import Backoff
-from reliamq.handlers.functions import check_runs, label_of
+from reliamq.handlers.call_signatures import CallReader, ResultReader
+from reliamq.handlers.functions import check_runs, is_function, label_of
+from reliamq.handlers.idempotency_key import IdempotencyKey, key_parameter
 from reliamq.handlers.options import Batch, CircuitBreaker, RateLimit
 from reliamq.handlers.parameters import Attempt, Effects, Parameter, Resolver, get_delivery, get_model, get_resource
 from reliamq.handlers.signature import Signature, SignatureReader
@@ -20,12 +22,15 @@ from reliamq.spi.arguments import check_name, check_time, check_whole_number, ne
 from reliamq.topics import Topic, type_name
 
 __all__ = [
+    "CALL_GUARD",
     "Arguments",
     "Effects",
+    "ExternalCall",
     "Handler",
     "HandlerFactory",
     "Providers",
     "Wrapper",
+    "call_of",
     "connection_class_of",
     "guard_name",
 ]
@@ -38,11 +43,17 @@ Providers = Mapping[type, object]
 Wrapper = Callable[[Callable[..., Any], Effects], Callable[..., Any]]
 """Takes a handler function and its `effects`, and returns the function that workers call instead."""
 
+CALL_GUARD = "call"
+"""The key of the guard that holds the leases of `call=`, next to the keys that `guard_name` returns."""
 _SLOTS: Mapping[Resolver, int] = {get_model: 0, get_delivery: 1, get_resource: 2}
 """Resolvers that only select a field of the attempt. They are applied by index, which saves calls on every message."""
 NO_SESSION = (
     'handler %s has effects="transaction" and no parameter for the session: what it writes in a session of its own '
     "does not commit together with the processed id, and can happen twice"
+)
+NO_BATCHES_WITH_CALL = (
+    "has call= and takes a batch, but each call has its own lease and commit; take one message, remove batch=, and "
+    "increase concurrency= instead"
 )
 
 
@@ -85,6 +96,7 @@ class Handler:
     takes_list: bool = False
     _resolvers: tuple[tuple[str, Resolver], ...] = field(default=(), repr=False)  # for parameters without a slot
     _connection_class: str | None = field(default=None, repr=False)
+    _call: ExternalCall | None = field(default=None, repr=False)
 
     @property
     def message_type(self) -> str:
@@ -163,6 +175,24 @@ class Handler:
         )
 
 
+@dataclass(frozen=True, slots=True)
+class ExternalCall:
+    """The function in a handler's `call=`.
+
+    Attributes:
+        handler: The function, described as a handler of the same messages with `effects="lease"`.
+        result_parameter: The parameter of the transactional handler that receives its result, or None.
+    """
+
+    handler: Handler
+    result_parameter: str | None
+
+
+def call_of(handler: Handler) -> ExternalCall | None:
+    """Return the external call that precedes a handler's transaction, or None."""
+    return handler._call
+
+
 def connection_class_of(handler: Handler) -> str | None:
     """Return the name of the native connection that a handler takes instead of a session, or None."""
     return handler._connection_class
@@ -203,17 +233,30 @@ class HandlerFactory:
         batch: Batch | None = None,
         outage: CircuitBreaker | None = None,
         rate: RateLimit | None = None,
+        call: Callable[..., Any] | None = None,
     ) -> Handler:
-        """Create a handler. The arguments and errors are those of `Handler.read`."""
-        for wrap in self.wrappers:
-            function = wrap(function, effects)
-
+        """Create a handler. The arguments and errors are those of `Handler.read` and `Reliamq.handler`."""
+        function = self._wrap(function, effects)
         label = label_of(function)
         check_runs(label, function)
         _check_options(f"handler {label}", group, effects, concurrency, timeout, retry)
         _check_admission_options(f"handler {label}", outage, rate)
 
-        signature = SignatureReader(label, function, topic, effects, provided, self.parameters).read()
+        parameters = {IdempotencyKey: key_parameter(topic, group), **self.parameters}
+        if call is None:
+            signature = SignatureReader(label, function, topic, effects, provided, parameters).read()
+        else:
+            _check_call_options(label, call, effects, batch)
+            call = self._wrap(call, "lease")
+            call_label = f"{label}, call={label_of(call)}"
+            check_runs(call_label, call)
+
+            call_reader = CallReader(call_label, call, topic, "lease", provided, parameters)
+            result_reader = ResultReader(label, function, topic, effects, provided, parameters)
+            signature = result_reader.read_with(call_reader.result_type())
+            if signature.takes_list:
+                raise HandlerSignatureError(label, None, NO_BATCHES_WITH_CALL)
+
         if effects == "transaction":
             self._check_session(label, signature)
 
@@ -222,8 +265,7 @@ class HandlerFactory:
             self._check_batching(label, signature, effects, has_rate=rate is not None)
             batch = batch or Batch()
 
-        resolvers = signature.resolvers.items()
-        return self.handler_class(
+        handler = self.handler_class(
             function,
             label,
             topic,
@@ -233,15 +275,22 @@ class HandlerFactory:
             concurrency,
             timeout,
             retry,
-            tuple((name, _SLOTS[resolve]) for name, resolve in resolvers if resolve in _SLOTS),
-            tuple(signature.provided.items()),
-            batch,
-            outage,
-            rate,
-            signature.takes_list,
-            tuple((name, resolve) for name, resolve in resolvers if resolve not in _SLOTS),
-            signature.connection_class,
+            batch=batch,
+            outage=outage,
+            rate=rate,
+            **_fields_of(signature),
         )
+        if call is None:
+            return handler
+
+        call_fields = _fields_of(call_reader.read_for(signature.model))
+        as_handler = replace(handler, function=call, name=label_of(call), effects="lease", **call_fields)
+        return replace(handler, _call=ExternalCall(as_handler, signature.result_parameter))
+
+    def _wrap(self, function: Callable[..., Any], effects: Effects) -> Callable[..., Any]:
+        for wrap in self.wrappers:
+            function = wrap(function, effects)
+        return function
 
     def _check_session(self, label: str, signature: Signature) -> None:
         session = next((name for name, resolve in signature.resolvers.items() if resolve is get_resource), None)
@@ -265,6 +314,28 @@ class HandlerFactory:
         if effects == "lease" or (effects == "transaction" and not self.has_session):
             problem = 'takes a batch, which needs effects="repeatable", or "transaction" with SQLAlchemy'
             raise HandlerSignatureError(label, None, problem)
+
+
+def _fields_of(signature: Signature) -> dict[str, Any]:
+    """Return the fields of a `Handler` that say how the parameters of its function are filled."""
+    resolvers = signature.resolvers.items()
+    return {
+        "slots": tuple((name, _SLOTS[resolve]) for name, resolve in resolvers if resolve in _SLOTS),
+        "provided": tuple(signature.provided.items()),
+        "takes_list": signature.takes_list,
+        "_resolvers": tuple((name, resolve) for name, resolve in resolvers if resolve not in _SLOTS),
+        "_connection_class": signature.connection_class,
+    }
+
+
+def _check_call_options(label: str, call: object, effects: Effects, batch: Batch | None) -> None:
+    need(is_function(call), f"handler {label}: call", "a def or an async def, such as call=charge_card", call)
+
+    if effects != "transaction":
+        problem = f'has call=, whose result is stored in a transaction; pass effects="transaction", not "{effects}"'
+        raise HandlerSignatureError(label, None, problem)
+    if batch is not None:
+        raise HandlerSignatureError(label, None, NO_BATCHES_WITH_CALL)
 
 
 def _check_options(what: str, group: object, effects: object, concurrency: int, timeout: object, retry: object) -> None:

@@ -6,6 +6,7 @@ import inspect
 import typing
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from types import NoneType, UnionType
 from typing import Any
 
 from reliamq.handlers.connections import connection_name
@@ -21,7 +22,7 @@ from reliamq.handlers.parameters import (
 from reliamq.spi import HandlerSignatureError
 from reliamq.topics import Topic
 
-__all__ = ["Signature", "SignatureReader"]
+__all__ = ["Signature", "SignatureReader", "name_of"]
 
 _MESSAGE = Parameter(get_model, is_per_message=True)
 
@@ -36,6 +37,7 @@ class Signature:
         provided: The parameters that receive a value from `app.provide`, by name.
         per_message: For each parameter that has a value per message, whether it is declared as a list.
         connection_class: The name of the native connection that it takes instead of a session, or None.
+        result_parameter: The parameter that receives the result of `call=`, or None.
     """
 
     model: type[Any]
@@ -43,6 +45,7 @@ class Signature:
     provided: Mapping[str, type]
     per_message: Mapping[str, bool]
     connection_class: str | None = None
+    result_parameter: str | None = None
 
     @property
     def takes_list(self) -> bool:
@@ -86,6 +89,13 @@ class SignatureReader:
 
     def read(self) -> Signature:
         """Return the signature, or raise HandlerSignatureError if a parameter cannot be filled."""
+        self._read_parameters()
+
+        if self._model is None:
+            raise self._no_message_error()
+        return Signature(self._model, self._resolvers, self._provided, self._per_message, self._connection_class)
+
+    def _read_parameters(self) -> None:
         hints = self._type_hints()
         table = with_builtins(self._extra_parameters) | dict.fromkeys(self._topic.models, _MESSAGE)
 
@@ -96,10 +106,9 @@ class SignatureReader:
                 raise self._error(declared.name, "needs a type annotation, because parameters are filled by type")
             self._add(declared.name, hints[declared.name], table, has_default=declared.default is not declared.empty)
 
-        if self._model is None:
-            models = " or ".join(model.__name__ for model in self._topic.models)
-            raise self._error(None, f"has no parameter for the message; topic '{self._topic.name}' has {models}")
-        return Signature(self._model, self._resolvers, self._provided, self._per_message, self._connection_class)
+    def _no_message_error(self) -> HandlerSignatureError:
+        models = " or ".join(model.__name__ for model in self._topic.models)
+        return self._error(None, f"has no parameter for the message; topic '{self._topic.name}' has {models}")
 
     def _declared_parameters(self) -> Sequence[inspect.Parameter]:
         try:
@@ -132,7 +141,7 @@ class SignatureReader:
             )
             self._connection_class = connection_class
         elif not has_default:
-            raise self._error(name, f"has type {_name_of(hint)}, which is neither {self._describe_known_types()}")
+            raise self._error(name, f"has type {name_of(hint)}, which is neither {self._describe_known_types()}")
 
     def _add_resolved(self, name: str, kind: Any, parameter: Parameter, *, is_list: bool) -> None:
         self._check_allowed(name, kind, parameter)
@@ -175,5 +184,14 @@ class SignatureReader:
         return HandlerSignatureError(self._label, parameter, problem)
 
 
-def _name_of(hint: Any) -> str:
-    return getattr(hint, "__name__", str(hint))
+def name_of(hint: Any) -> str:
+    """Return a type hint as it is written, without the names of modules."""
+    if hint is NoneType:
+        return "None"
+
+    arguments = [name_of(argument) for argument in typing.get_args(hint)]
+    if typing.get_origin(hint) in (typing.Union, UnionType):
+        return " | ".join(arguments)
+
+    name = getattr(hint, "__name__", str(hint))
+    return f"{name}[{', '.join(arguments)}]" if arguments else name

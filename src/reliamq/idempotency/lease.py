@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import AsyncExitStack
 from datetime import timedelta
+from functools import partial
 from types import TracebackType
 from typing import Any, Self
 
@@ -37,12 +38,12 @@ from reliamq.spi import (
 __all__ = ["LeaseGuard"]
 
 logger = logging.getLogger("reliamq.idempotency")
-COMPLETE_RETRY_SECONDS = 0.2
+STORE_RETRY_SECONDS = 0.2
 HUNG_SECONDS = 3600.0
 """The lease of a thread that outlived its attempt is released after this time, because the thread may hang."""
 
 
-class _Running:
+class Running:
     """A handler that runs under a lease."""
 
     __slots__ = ("grant", "since", "timeout")
@@ -73,7 +74,7 @@ class LeaseGuard:
         self._lease = lease
         self._keep = keep
         self._threads = anyio.CapacityLimiter(threads)
-        self._running: dict[int, _Running] = {}
+        self._running: dict[int, Running] = {}
         self._late = LateThreads(lease)
         self._stack = AsyncExitStack()
 
@@ -124,7 +125,7 @@ class LeaseGuard:
     ) -> None:
         """Run the handler under its lease, then record the effect as complete. A thread is not cancellable."""
         try:
-            await self._run(_Running(grant), effect)
+            await self._run(Running(grant), effect)
         except LeaseLost:
             raise
         except Exception:
@@ -149,7 +150,7 @@ class LeaseGuard:
                 raise
 
         if not completed:
-            raise _lease_lost(grant.identity)
+            raise lease_lost(grant.identity)
 
     async def _retry_complete(self, error: BaseException, grant: LeaseGrant) -> bool:
         """Retry for up to one lease after the first try raised `error`, and then raise the last error.
@@ -162,25 +163,25 @@ class LeaseGuard:
         while True:
             if not isinstance(error, asyncio.CancelledError):
                 logger.warning("cannot record an effect as complete; retrying: %s", error)
-                await anyio.sleep(COMPLETE_RETRY_SECONDS)
+                await anyio.sleep(STORE_RETRY_SECONDS)
 
             try:
                 with anyio.fail_after(deadline - anyio.current_time()):
                     return await self._store.complete(grant, result=None, keep=self._keep)
             except Exception as failure:
-                if anyio.current_time() + COMPLETE_RETRY_SECONDS > deadline:
+                if anyio.current_time() + STORE_RETRY_SECONDS > deadline:
                     raise
                 error = failure
 
-    async def _run(self, running: _Running, effect: Callable[[Any], Awaitable[None]]) -> None:
+    async def _run(self, running: Running, effect: Callable[[Any], Awaitable[None]]) -> None:
         """Run the handler while its lease is renewed. Raises LeaseLost if a renewal is refused."""
         self._running[id(running)] = running
         try:
             async with running.timeout:
-                await effect(_fencing_token(running.grant))
+                await effect(fencing_token(running.grant))
         except TimeoutError as error:
             if running.timeout.expired():
-                raise _lease_lost(running.grant.identity) from error
+                raise lease_lost(running.grant.identity) from error
             raise
         finally:
             del self._running[id(running)]
@@ -194,22 +195,22 @@ class LeaseGuard:
         if grant is None:
             return False
 
-        ended: Future[bool] = Future()
-
-        async def in_thread(token: Any) -> None:
-            try:
-                await anyio.to_thread.run_sync(
-                    run_and_report, effect, token, ended, abandon_on_cancel=True, limiter=self._threads
-                )
-            except asyncio.CancelledError:
-                if ended.cancel():  # the thread has not started, and never will
-                    await self._abandon(grant)
-                else:  # the thread keeps running under its lease, and the next attempt waits for it
-                    self._tasks.start_soon(self._supervise_late_thread, grant, ended, self._late.add(identity))
-                raise
-
-        await self._run_and_complete(grant, in_thread, is_cancellable=False)
+        await self._run_and_complete(grant, partial(self._run_thread, grant, effect), is_cancellable=False)
         return True
+
+    async def _run_thread(self, grant: LeaseGrant, effect: Callable[[Any], None], token: FencingToken) -> None:
+        """Call `effect` in a thread. After a cancellation, the caller must not release the lease."""
+        ended: Future[bool] = Future()
+        try:
+            await anyio.to_thread.run_sync(
+                run_and_report, effect, token, ended, abandon_on_cancel=True, limiter=self._threads
+            )
+        except asyncio.CancelledError:
+            if ended.cancel():  # the thread has not started, and never will
+                await self._abandon(grant)
+            else:  # the thread keeps running under its lease, and the next attempt waits for it
+                self._tasks.start_soon(self._supervise_late_thread, grant, ended, self._late.add(grant.identity))
+            raise
 
     async def _supervise_late_thread(self, grant: LeaseGrant, ended: Future[bool], on_end: Callable[[], None]) -> None:
         """Renew the lease of a thread that outlived its attempt, and record the effect if the thread succeeds."""
@@ -243,9 +244,10 @@ class LeaseGuard:
             await anyio.sleep(interval)
             due = [running for running in self._running.values() if time.monotonic() - running.since > interval]
             for running in due:
-                await self._renew(running)
+                if id(running) in self._running:  # a renewal would otherwise revive a lease that was just released
+                    await self._renew(running)
 
-    async def _renew(self, running: _Running) -> None:
+    async def _renew(self, running: Running) -> None:
         try:
             is_renewed = await self._store.extend(running.grant, lease=self._lease)
         except Exception as error:  # the store is unavailable; `_complete` finds out whether the lease survived
@@ -256,11 +258,11 @@ class LeaseGuard:
             running.timeout.reschedule(0)  # cancels the handler now
 
 
-def _fencing_token(grant: LeaseGrant) -> FencingToken:
+def fencing_token(grant: LeaseGrant) -> FencingToken:
     identity = grant.identity
     name = f"{identity.topic}/{identity.group}/{identity.message_type}/{identity.message_id}"
     return FencingToken(name, grant.token)
 
 
-def _lease_lost(identity: ProcessedId) -> LeaseLost:
+def lease_lost(identity: ProcessedId) -> LeaseLost:
     return LeaseLost(identity.group, identity.message_id, "its effect took longer than the lease could be kept")

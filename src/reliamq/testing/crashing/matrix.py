@@ -16,6 +16,7 @@ from sqlalchemy import Engine, event
 
 from reliamq.app import Reliamq
 from reliamq.handlers import Handler
+from reliamq.handlers.handler import call_of
 from reliamq.spi import ConfigurationError, EffectBusy
 from reliamq.testing.crashing.cuts import Cut, Line, UnsafeToRepeat
 from reliamq.testing.crashing.watching import Crash, Watch, before_statement
@@ -39,7 +40,7 @@ async def crash_matrix(app: Reliamq, story: Story, **options: Unpack[Options]) -
 
     Each run gets a new `Stage`. After the crash the transaction is rolled back, `finally` blocks cannot call anything,
     and the message is redelivered. Unlike in a real crash, the process keeps its memory, and tasks that a handler has
-    started are not interrupted.
+    started are not interrupted. A handler's `call=` is crashed at each of its steps too.
 
     Args:
         app: The application under test.
@@ -131,20 +132,47 @@ class _Trial:
         environment.wrap = partial(self._instrument, environment)
 
     def _instrument(self, environment: StagedSurroundings, handler: Handler) -> Handler:
+        if (call := call_of(handler)) is None:
+            return self._watch(environment, handler)
+
+        # The handler continues the path of its call, so that it is not blamed for a call that is unsafe to repeat
+        call_paths: list[Sequence[Cut]] = []
+        watched_call = replace(call, handler=self._watch(environment, call.handler, on_end=call_paths.append))
+        return replace(self._watch(environment, handler, earlier=lambda: call_paths[-1]), _call=watched_call)
+
+    def _watch(
+        self,
+        environment: StagedSurroundings,
+        handler: Handler,
+        *,
+        earlier: Callable[[], Sequence[Cut]] = tuple,
+        on_end: Callable[[Sequence[Cut]], None] = lambda path: None,
+    ) -> Handler:
+        """Return a handler whose function is traced.
+
+        Args:
+            environment: Has the fakes.
+            handler: The handler, or its call.
+            earlier: Returns the points that were passed before the function starts.
+            on_end: Receives the points that were passed when the function has returned.
+        """
         function = handler.function
 
-        def new_watch() -> Watch:
-            return Watch(function, environment.replaced.values(), partial(self._is_cut, handler.name, []))
-
-        async def call_async(**arguments: Any) -> None:
-            watch = new_watch()
+        @contextmanager
+        def crashing() -> Iterator[Watch]:
+            path = list(earlier())
+            watch = Watch(function, environment.replaced.values(), partial(self._is_cut, handler.name, path))
             with _redeliver_after_crash(watch):
-                await watch.stepping(function(**arguments))
+                yield watch
+            on_end(path)
 
-        def call(**arguments: Any) -> None:
-            watch = new_watch()
-            with _redeliver_after_crash(watch), watch.watching():
-                function(**arguments)
+        async def call_async(**arguments: Any) -> object:
+            with crashing() as watch:
+                return await watch.stepping(function(**arguments))
+
+        def call(**arguments: Any) -> object:
+            with crashing() as watch, watch.watching():
+                return function(**arguments)
 
         return replace(handler, function=call_async if handler.is_async else call)
 

@@ -74,16 +74,16 @@ class Watch:
             _CURRENT.reset(token)
 
     @types.coroutine
-    def stepping(self, coroutine: Coroutine[Any, Any, object]) -> Generator[Any, Any, None]:
-        """Run a coroutine, and suspend tracing whenever it yields to other tasks."""
+    def stepping(self, coroutine: Coroutine[Any, Any, object]) -> Generator[Any, Any, object]:
+        """Run a coroutine for its result, and suspend tracing whenever it yields to other tasks."""
         resume: Callable[[Any], Any] = coroutine.send
         value = None
         while True:
             with self.watching():
                 try:
                     awaited = resume(value)
-                except StopIteration:
-                    return
+                except StopIteration as finished:
+                    return finished.value
 
             try:
                 value = yield awaited
