@@ -24,6 +24,7 @@ if TYPE_CHECKING:
         RetryAfter as RetryAfter,
     )
     from reliamq.parts.credentials import Credentials as Credentials
+    from reliamq.sagas import Saga as Saga, SagaContext as SagaContext, SagaInstance as SagaInstance
     from reliamq.schedules import ScheduledRun as ScheduledRun
     from reliamq.settings import Settings as Settings, Tenant as Tenant
     from reliamq.spi import (
@@ -88,6 +89,9 @@ _MODULE_BY_NAME = {
     "ReliamqError": "reliamq.spi",
     "RetryAfter": "reliamq.handlers",
     "Router": "reliamq.app",
+    "Saga": "reliamq.sagas",
+    "SagaContext": "reliamq.sagas",
+    "SagaInstance": "reliamq.sagas",
     "ScheduledRun": "reliamq.schedules",
     "Settings": "reliamq.settings",
     "StorageFull": "reliamq.spi",
@@ -133,6 +137,9 @@ __all__ = [  # in the order of the table above, which a test compares
     "ReliamqError",
     "RetryAfter",
     "Router",
+    "Saga",
+    "SagaContext",
+    "SagaInstance",
     "ScheduledRun",
     "Settings",
     "StorageFull",

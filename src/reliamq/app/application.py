@@ -86,6 +86,10 @@ from reliamq.topics.binding import TopicBinding
 if TYPE_CHECKING:  # an application without a database starts faster without SQLAlchemy
     from sqlalchemy.ext.asyncio import AsyncSession
 
+    from reliamq.app.saga_extension import SagaExtension
+    from reliamq.sagas import Saga
+    from reliamq.sagas.runner import CurrentTransaction
+
 __all__ = ["Reliamq", "broker_optional", "databases_of", "history_context", "sessions_of"]
 
 C = TypeVar("C")
@@ -168,6 +172,36 @@ class Reliamq(Declarations):
         self._require_closed()
         self._extensions.append(extension)
         self._handler_factory.parameters.update(extension.parameters())
+
+    # --- sagas -----------------------------------------------------------------------------------------------------
+
+    def include_saga(self, saga: Saga[Any]) -> None:
+        """Add a saga, and the topics that it consumes. Call this after all its functions are defined.
+
+        Its handlers form the consumer group `saga.NAME`. It sends messages and timeouts through the outbox, so a relay
+        must be running.
+
+        Raises:
+            ConfigurationError: The saga has no `start` function or is already included, its name is taken, or the
+                application is open or has `transactions=`.
+        """
+        self._require_closed()
+        self._sagas.add(saga, self._handler_factory, self.include)
+
+    @cached_property
+    def _sagas(self) -> SagaExtension:
+        from reliamq.app.saga_extension import SagaExtension
+
+        databases = partial(databases_of, self)
+        extension = SagaExtension(self._registry, databases, lambda: self._sessions, self._saga_transaction())
+        self._add_extension(extension)
+        return extension
+
+    def _saga_transaction(self) -> CurrentTransaction | None:
+        """Return how a saga reaches the transaction of its handler, or None if the handler gets a session."""
+        if self._transactions is not None:
+            raise ConfigurationError("a saga needs reliamq's own transactions or Django's; remove transactions=")
+        return None
 
     # --- environment -----------------------------------------------------------------------------------------------
 

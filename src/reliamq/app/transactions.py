@@ -39,11 +39,12 @@ class Sessions:
     """Opens the user's sessions. It owns `databases`, and closes them in `aclose`.
 
     Attributes:
+        databases: The databases behind the sessions.
         loop: The event loop in which the methods must run.
     """
 
     def __init__(self, databases: Databases) -> None:
-        self._databases = databases
+        self.databases = databases
         self.loop = asyncio.get_running_loop()
 
     @asynccontextmanager
@@ -51,7 +52,7 @@ class Sessions:
         """See `reliamq.Reliamq.transaction`."""
         from sqlalchemy.ext.asyncio import AsyncSession
 
-        source = await self._databases.for_transaction(tenant)
+        source = await self.databases.for_transaction(tenant)
         async with AsyncSession(await source.session_engine(), **SESSION_OPTIONS) as session:
             yield session
             await session.run_sync(_commit)
@@ -61,7 +62,7 @@ class Sessions:
         """Like `transaction`, with a sync session that the block passes to a thread. Cancellation awaits a commit."""
         from sqlalchemy.orm import Session
 
-        source = await self._databases.for_transaction(tenant)
+        source = await self.databases.for_transaction(tenant)
         async with source.reserve_sync_connection():
             session = Session(source.sync_engine(), **SESSION_OPTIONS)
             # Bypass the default thread limiter, whose threads may all be waiting for this session's connection
@@ -88,7 +89,7 @@ class Sessions:
         """Like `transaction_for_threads`, with a `psycopg.Connection`."""
         from reliamq.database.native import NativeTransaction, run_blocking
 
-        source = await self._databases.for_transaction(tenant)
+        source = await self.databases.for_transaction(tenant)
         transaction = NativeTransaction(await source.native_source("psycopg.Connection"))
         limiter = anyio.CapacityLimiter(1)
         lock = threading.Lock()  # a step keeps running in its thread if the task is cancelled
@@ -119,17 +120,17 @@ class Sessions:
 
     async def native_source(self, connection_class: str, tenant: str | None) -> NativeSource:
         """Return the pool for native connections of the named class. Raises the errors of `transaction`."""
-        source = await self._databases.for_transaction(tenant)
+        source = await self.databases.for_transaction(tenant)
         return await source.native_source(connection_class)
 
     async def sync_engine(self, tenant: str | None) -> Engine:
         """Return the engine for `sync_transaction`. Raises the errors of `transaction`."""
-        source = await self._databases.for_transaction(tenant)
+        source = await self.databases.for_transaction(tenant)
         return source.sync_engine()
 
     async def aclose(self) -> None:
         """Close the connections."""
-        await self._databases.aclose()
+        await self.databases.aclose()
 
 
 @contextmanager

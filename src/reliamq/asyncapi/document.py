@@ -27,14 +27,14 @@ def document_of(app: Reliamq, *, title: str, version: str = "1") -> Json:
 
     Each topic is a channel, and each consumer group with handlers is a receive operation. Publishers are not declared,
     so every topic also gets a send operation, except external topics that the application consumes. The topics of
-    schedules are internal, and are omitted.
+    schedules and sagas are internal, and are omitted.
 
     Args:
         app: The application.
         title: The application's title, for the `info` section.
         version: The application's version, for the `info` section.
     """
-    topics = [app.topics[name] for name in sorted(app.topics) if name not in app.schedules]
+    topics = [app.topics[name] for name in sorted(app.topics.keys() - app._registry.internal_topics)]
     json_models = {
         declared.model: declared.json.writes_aliases
         for topic in topics

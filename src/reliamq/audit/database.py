@@ -35,6 +35,8 @@ TABLES = (
     "processed",
     "lease",
     "lock",
+    "saga",
+    "saga_step",
 )
 """reliamq's table names without their prefix. Queries receive them as `:tables`, and their schema as `:schema`."""
 

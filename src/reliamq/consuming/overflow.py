@@ -21,7 +21,7 @@ class Overflow:
     """Turns short waits into non-blocking retries while many messages wait.
 
     Backends keep a message in memory during a short wait, and store it outside its partition during a long one. That
-    breaks the order of its key, so only messages without a key are moved.
+    breaks the order of its key, so a blocking retry is moved only if its message has no key.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -30,7 +30,7 @@ class Overflow:
 
     def place(self, retry: Retry) -> Retry:
         """Return the retry to settle in place of this one. It has the same delay, or a longer one."""
-        if retry.delivery.message.key is not None:
+        if retry.delivery.message.key is not None and retry.keep_order:
             return retry
         if retry.delay > LONG:
             return replace(retry, keep_order=False)

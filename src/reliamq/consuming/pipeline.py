@@ -132,7 +132,7 @@ class Pipeline:
 
         self.has_batches = bool(self._batches)
         self.largest_batch = max((batch.size for batch in self._batches.values()), default=1)
-        self.is_sensitive = topic.sensitive
+        self.is_sensitive = topic.sensitive or any(handler._is_sensitive for handler in handlers)
         self.has_downloads = topic._offloading is not None
 
     def _batch_of(self, handler: Handler) -> Batch | None:
@@ -331,9 +331,9 @@ class Pipeline:
             reason = self._redact(reason)
             self._record_error(self._as_seen(delivery).message, postponed.__cause__)
 
-        retry = Retry(delivery, postponed.delay, keep_order=True, counts=False, reason=reason)
+        retry = Retry(delivery, postponed.delay, keep_order=postponed.keep_order, counts=False, reason=reason)
         has_other_handlers = len(self._invokers) > 1
-        return self._overflow.place(retry) if has_other_handlers else retry
+        return self._overflow.place(retry) if has_other_handlers or not retry.keep_order else retry
 
     def _delay_left(self, message: Message) -> timedelta | None:
         return delay_left(message, self._clock.now()) if DUE_HEADER in message.headers else None

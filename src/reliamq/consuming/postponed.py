@@ -1,4 +1,4 @@
-"""The exception that sends a message back to the broker, to wait for a circuit breaker, a rate limit or its body."""
+"""The exception that sends a message back to the broker, to wait for a circuit breaker, its body or its saga."""
 
 from __future__ import annotations
 
@@ -8,8 +8,9 @@ __all__ = ["Postponed"]
 
 
 class Postponed(Exception):
-    """The message is redelivered after a delay. Later messages with its key wait for it, and no attempt is used up."""
+    """The message is redelivered after a delay, and no attempt is used up. With `keep_order`, its key waits too."""
 
-    def __init__(self, seconds: float, reason: str) -> None:
+    def __init__(self, seconds: float, reason: str, *, keep_order: bool = True) -> None:
+        self.keep_order = keep_order
         self.delay = timedelta(seconds=seconds)
         super().__init__(reason)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Sequence
 from contextlib import AbstractAsyncContextManager
-from typing import Any
+from functools import partial
+from typing import TYPE_CHECKING, Any
 
 import anyio.to_thread
 from django.db import connections
@@ -22,6 +23,9 @@ from reliamq.handlers.functions import label_of
 from reliamq.settings import Settings
 from reliamq.spi import EffectGuard, Finding, HandlerSignatureError
 from reliamq.stores import require_database
+
+if TYPE_CHECKING:
+    from reliamq.sagas.runner import CurrentTransaction
 
 __all__ = ["DjangoReliamq"]
 
@@ -68,12 +72,18 @@ class DjangoReliamq(Reliamq):
         Raises:
             ConfigurationError: A required table is missing. Run `manage.py migrate`.
         """
-        await check_migrated(require_database(self.settings, "a table"), self.settings.tables, self.alias)
+        database = require_database(self.settings, "a table")
+        await check_migrated(database, self.settings.tables, self.alias, has_sagas=bool(self._registry.sagas))
         await super().create_tables(tenant=tenant)  # validates them, and creates newer tables if permitted
 
     async def audit(self) -> Sequence[Finding]:
         """Run `reliamq.Reliamq.audit`, and also check the durability of Django's own SQLite connections."""
         return [*await super().audit(), *await anyio.to_thread.run_sync(audit_connection, self.alias)]
+
+    def _saga_transaction(self) -> CurrentTransaction:
+        from reliamq.django.sagas import current_transaction
+
+        return partial(current_transaction, self.alias)
 
     def _open_guard(self) -> AbstractAsyncContextManager[EffectGuard]:
         max_timeout = max(handler.timeout for handler in self.handlers if handler.effects == "transaction")

@@ -90,7 +90,7 @@ def _check_tables(databases: Sequence[str] | None = None, **_: object) -> Iterat
 
     # `migrate` runs this check first, so it is only a warning, and is skipped until the last migration is applied
     connection = connections[app.alias]
-    is_migrated = ("reliamq", "0003_history") in MigrationRecorder(connection).applied_migrations()
+    is_migrated = ("reliamq", "0004_sagas") in MigrationRecorder(connection).applied_migrations()
     if is_migrated and (missing := missing_tables(connection, app.settings.tables)):
         names = ", ".join(table.fullname for table in missing)
         text = f"The migrations have been applied, but the database lacks {names}."

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from functools import cache
 from typing import Any
 
 from sqlalchemy import ClauseElement, Dialect, make_url
 
-__all__ = ["count_changed_rows", "dialect_of", "execute"]
+__all__ = ["count_changed_rows", "dialect_of", "execute", "fetch_row"]
 
 
 @cache
@@ -21,10 +22,15 @@ def execute(connection: Any, statement: ClauseElement, **values: object) -> bool
 
     `values` are the statement's bind parameters; unused values are ignored. Failures raise Django's database errors.
     """
+    return fetch_row(connection, statement, values) is not None
+
+
+def fetch_row(connection: Any, statement: ClauseElement, values: Mapping[str, object]) -> Sequence[Any] | None:
+    """Execute a statement like `execute`, and return its first row if it has one."""
     compiled = _compile(statement, connection.vendor, tuple(values))
     with connection.cursor() as cursor:
         cursor.execute(compiled.string, compiled.construct_params(values))
-        return cursor.description is not None and cursor.fetchone() is not None
+        return None if cursor.description is None else cursor.fetchone()
 
 
 def count_changed_rows(connection: Any, statement: ClauseElement, **values: object) -> int:

@@ -96,6 +96,7 @@ class Handler:
     takes_list: bool = False
     _resolvers: tuple[tuple[str, Resolver], ...] = field(default=(), repr=False)  # for parameters without a slot
     _connection_class: str | None = field(default=None, repr=False)
+    _is_sensitive: bool = field(default=False, repr=False, kw_only=True)  # as if its topic were sensitive
     _call: ExternalCall | None = field(default=None, repr=False)
 
     @property

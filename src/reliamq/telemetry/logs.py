@@ -43,6 +43,7 @@ LOGGER_NAMES = (
     "reliamq.redis",
     "reliamq.relay",
     "reliamq.run",
+    "reliamq.sagas",
     "reliamq.schedules",
     "reliamq.status",
     "reliamq.sync",

@@ -1,0 +1,171 @@
+"""Turns a saga into transactional handlers, each of which locks an instance, decides a step and writes it."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
+from datetime import timedelta
+from functools import partial
+from typing import Any
+
+from sqlalchemy.ext.asyncio import AsyncSession
+
+from reliamq.consuming.postponed import Postponed
+from reliamq.runtime.clock import Clock
+from reliamq.runtime.outage_log import OutageLog
+from reliamq.sagas.decision import Decider, NeedsNewerCode, NotStarted, dead_letter, instance_id_of
+from reliamq.sagas.definition import Definition, Route
+from reliamq.sagas.records import SagaTimeout
+from reliamq.sagas.storage import InstanceStore, SagaTransaction, SessionTransaction
+from reliamq.sagas.tables import saga_tables
+from reliamq.sagas.waiting import WaitTimers
+from reliamq.settings import Settings
+from reliamq.spi import Delivery, Message
+from reliamq.topics import Topic, type_name
+from reliamq.topics.tenant import TENANT_HEADER
+
+__all__ = ["CurrentTransaction", "SagaRunner", "handler_functions"]
+
+logger = logging.getLogger("reliamq.sagas")
+
+CurrentTransaction = Callable[[], AbstractContextManager[SagaTransaction]]
+"""Yields the transaction that a guard without sessions, such as Django's, has opened in this thread."""
+Handle = Callable[[SagaTransaction, Any, Message], None]
+
+EARLY_LIMIT = timedelta(hours=1)
+MAX_EARLY_DELAY_SECONDS = 60.0
+MAX_BLOCKING_DELAY_SECONDS = 15.0
+
+
+class SagaRunner:
+    """Runs the steps of one saga while its application is open."""
+
+    def __init__(self, definition: Definition, settings: Settings, clock: Clock) -> None:
+        self._definition = definition
+        self._tables = saga_tables(settings.tables)
+        self._clock = clock
+        self._early = WaitTimers(EARLY_LIMIT, MAX_EARLY_DELAY_SECONDS)
+        self._newer = WaitTimers(settings.worker.unknown_patience, MAX_BLOCKING_DELAY_SECONDS)
+        self._early_log = OutageLog(logger)
+        self._newer_log = OutageLog(logger)
+
+    def handle_message(self, route: Route, transaction: SagaTransaction, model: object, message: Message) -> None:
+        """Apply a message to its instance. The caller commits, or rolls back after an exception."""
+        saga_id = instance_id_of(self._definition, route, model)
+        store = InstanceStore(transaction, self._tables, self._definition, saga_id)
+        record, now = store.lock(may_start="start" in route.functions)
+
+        try:
+            step = Decider(self._definition, saga_id, record, self._clock.shared(now)).on_message(route, model)
+        except NotStarted:
+            raise self._wait_for_start(saga_id, message) from None
+        except NeedsNewerCode as error:
+            raise self._wait_for_newer_code(error, message) from None
+
+        store.write(step, topic=message.topic, message_type=message.type, message_id=message.id)
+        self._stop_timers(message)
+
+    def handle_timeout(self, transaction: SagaTransaction, due: SagaTimeout, message: Message) -> None:
+        """Apply a due timeout to its instance. The caller commits, or rolls back after an exception."""
+        store = InstanceStore(transaction, self._tables, self._definition, due.saga_id)
+        record, now = store.lock(may_start=False)
+
+        try:
+            step = Decider(self._definition, due.saga_id, record, self._clock.shared(now)).on_timeout(due)
+        except NeedsNewerCode as error:
+            raise self._wait_for_newer_code(error, message) from None
+
+        if step is None:
+            text = "saga '%s': skipping timeout %r, because instance %r has expired or was deleted"
+            logger.warning(text, self._definition.name, due.type, due.saga_id)
+            return
+
+        store.write(step, topic=message.topic, message_type=due.type, message_id=message.id)
+        self._stop_timers(message)
+
+    def _wait_for_start(self, saga_id: str, message: Message) -> Exception:
+        """Return the error that postpones an early message, or dead-letters it after an hour (G3)."""
+        name = self._definition.name
+        seconds = self._early.next_delay(_timer_key(message), self._clock.monotonic())
+        if seconds is None:
+            starts = [route for route in self._definition.routes.values() if "start" in route.functions]
+            choices = " or ".join(f"{route.model.__name__} on topic '{route.topic.name}'" for route in starts)
+            return dead_letter(
+                f"saga '{name}' has no instance with id '{saga_id}', and none was started within an hour. Check the "
+                f"id, and look for the message that starts it ({choices}) in the backlog and the dead letters; then "
+                "replay this message. If the instance has expired, drop this message"
+            )
+
+        if seconds >= MAX_EARLY_DELAY_SECONDS:  # a short wait is normal
+            text = "saga '%s': message %s (%s) is still waiting for instance %r to start"
+            self._early_log.warning(text, name, message.id, message.type, saga_id)
+
+        # Non-blocking, because the start may be behind this message, with the same key
+        return Postponed(seconds, f"its instance of saga '{name}' has not started yet", keep_order=False)
+
+    def _wait_for_newer_code(self, error: NeedsNewerCode, message: Message) -> Exception:
+        """Return the error that postpones a message during a rolling deploy, or finally dead-letters it (G5)."""
+        seconds = self._newer.next_delay(_timer_key(message), self._clock.monotonic())
+        if seconds is None:
+            return dead_letter(
+                f"{error}. No newer worker came in {self._newer.limit}; replay the message after the fix"
+            )
+
+        self._newer_log.warning("message %s waits for a newer worker: %s", message.id, str(error))
+        return Postponed(seconds, f"newer code has written its instance of saga '{self._definition.name}'")
+
+    def _stop_timers(self, message: Message) -> None:
+        key = _timer_key(message)
+        self._early.forget(key)
+        self._newer.forget(key)
+
+
+def handler_functions(
+    definition: Definition, get_runner: Callable[[], SagaRunner], current_transaction: CurrentTransaction | None
+) -> Iterator[tuple[Topic[Any], Callable[..., Any]]]:
+    """Yield the topic and the function of each handler of a saga.
+
+    Args:
+        definition: The saga.
+        get_runner: Returns its runner.
+        current_transaction: None if the application's handlers get a SQLAlchemy session.
+    """
+
+    def handle_message(route: Route, transaction: SagaTransaction, model: object, message: Message) -> None:
+        get_runner().handle_message(route, transaction, model, message)
+
+    def handle_timeout(transaction: SagaTransaction, due: SagaTimeout, message: Message) -> None:
+        get_runner().handle_timeout(transaction, due, message)
+
+    entries: list[tuple[Topic[Any], type, Handle]] = [
+        (route.topic, route.model, partial(handle_message, route)) for route in definition.routes.values()
+    ]
+    entries.append((definition.timeout_topic, SagaTimeout, handle_timeout))
+
+    for topic, model, handle in entries:
+        function = _in_session(handle) if current_transaction is None else _in_thread(handle, current_transaction)
+        function.__annotations__["model"] = model
+        # Dead letters and the dashboard then name the handler `saga.NAME.TYPE`
+        function.__module__ = definition.group
+        function.__qualname__ = type_name(model)
+        yield topic, function
+
+
+def _in_session(handle: Handle) -> Callable[..., Any]:
+    async def handler(model: Any, delivery: Delivery, session: AsyncSession) -> None:
+        await session.run_sync(lambda sync_session: handle(SessionTransaction(sync_session), model, delivery.message))
+
+    return handler
+
+
+def _in_thread(handle: Handle, current_transaction: CurrentTransaction) -> Callable[..., Any]:
+    def handler(model: Any, delivery: Delivery) -> None:
+        with current_transaction() as transaction:
+            handle(transaction, model, delivery.message)
+
+    return handler
+
+
+def _timer_key(message: Message) -> tuple[str | None, str, str, str]:
+    return message.headers.get(TENANT_HEADER), message.topic, message.type, message.id

@@ -1,0 +1,192 @@
+"""Locks, reads and writes the rows of saga instances, in the transaction of a handler."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from functools import cache
+from typing import Any, Protocol
+
+from sqlalchemy import Insert, Select, Update, bindparam, insert, select, update
+from sqlalchemy.dialects import mysql, postgresql, sqlite
+from sqlalchemy.ext.asyncio import AsyncEngine
+from sqlalchemy.orm import Session
+
+from reliamq import outbox
+from reliamq.database import MYSQL, READING, now_seconds
+from reliamq.sagas.context import Outgoing
+from reliamq.sagas.decision import Step
+from reliamq.sagas.definition import Definition
+from reliamq.sagas.records import InstanceRecord, dump_timeouts, load_timeouts
+from reliamq.sagas.tables import SagaTables
+from reliamq.topics import Topic, type_name
+
+__all__ = ["InstanceStore", "SagaTransaction", "SessionTransaction", "Statement", "read_instance"]
+
+Statement = Insert | Update | Select[Any]
+RECORD_COLUMNS = ("state", "version", "timeouts", "steps", "started_at", "updated_at", "completed_at")
+PLACEHOLDER = {
+    "state": "",
+    "version": 0,
+    "timeouts": "",
+    "steps": 0,
+    "is_completed": False,
+    "started_at": 0.0,
+    "updated_at": 0.0,
+}
+"""The row that reserves an id. It is overwritten or rolled back, so no other transaction ever sees it."""
+
+
+class SagaTransaction(Protocol):
+    """The open transaction of a handler, which has inserted the inbox row. Database errors propagate."""
+
+    @property
+    def dialect(self) -> str:
+        """SQLAlchemy's name for the database."""
+
+    def execute(self, statement: Statement, values: Mapping[str, object]) -> Sequence[Any] | None:
+        """Execute a statement, and return its first row if it has one."""
+
+    def add(self, message: Outgoing) -> str:
+        """Add a message to the outbox, and return its id."""
+
+    def cancel(self, topic: Topic[Any], message_id: str) -> None:
+        """Cancel a delayed message, unless a relay has already picked it up."""
+
+
+class SessionTransaction:
+    """A `SagaTransaction` in a SQLAlchemy session."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+
+    @property
+    def dialect(self) -> str:
+        return self._session.get_bind().dialect.name
+
+    def execute(self, statement: Statement, values: Mapping[str, object]) -> Sequence[Any] | None:
+        result = self._session.connection().execute(statement, values)
+        return result.first() if result.returns_rows else None
+
+    def add(self, message: Outgoing) -> str:
+        topic, model, message_id, headers, delay = message
+        return outbox.add(self._session, topic, model, id=message_id, headers=headers, delay=delay)
+
+    def cancel(self, topic: Topic[Any], message_id: str) -> None:
+        outbox.cancel(self._session, topic, message_id)
+
+
+class InstanceStore:
+    """The rows of one instance, within one transaction."""
+
+    def __init__(self, transaction: SagaTransaction, tables: SagaTables, definition: Definition, saga_id: str) -> None:
+        self._transaction = transaction
+        self._tables = tables
+        self._definition = definition
+        self._key = {"name": definition.name, "id": saga_id}
+        self._where = {"saga_name": definition.name, "saga_id": saga_id}
+
+    def lock(self, *, may_start: bool) -> tuple[InstanceRecord | None, float]:
+        """Lock the instance until the transaction ends (G2).
+
+        Args:
+            may_start: Whether to reserve the id if there is no instance. The caller must then `write` or roll back.
+
+        Returns:
+            The instance or None, and the database's time. The time is 0 if no row was locked.
+        """
+        transaction = self._transaction
+        if may_start:
+            # Inserting first makes a concurrent start wait for the primary key. If a locking read came first, MySQL
+            # would lock the gap around the missing row, and even the starts of different instances would deadlock
+            transaction.execute(_reserve(self._tables, transaction.dialect), {**self._key, **PLACEHOLDER})
+
+        row = transaction.execute(_lock(self._tables), self._where)
+        if row is None:
+            return None, 0.0
+
+        *columns, now = row
+        return _to_record(columns), float(now)
+
+    def write(self, step: Step, *, topic: str, message_type: str, message_id: str) -> None:
+        """Write the locked instance, its history, its messages and its timeouts. The keywords describe the cause."""
+        transaction = self._transaction
+        record = step.record
+
+        values = {name: getattr(record, name) for name in RECORD_COLUMNS}
+        values |= {"timeouts": dump_timeouts(record.timeouts), "is_completed": record.completed_at is not None}
+        transaction.execute(_update(self._tables), {**self._where, **values})
+
+        sent = [
+            {"topic": message.topic.name, "type": type_name(type(message.model)), "id": transaction.add(message)}
+            for message in step.messages
+        ]
+        for timeout in step.timeouts:
+            transaction.add(timeout)
+
+        entry = {
+            "step": record.steps,
+            "happened_at": record.updated_at,
+            "outcome": step.outcome.value,
+            "function_name": step.function_name,
+            "topic": topic,
+            "message_type": message_type,
+            "message_id": message_id,
+            "sent": json.dumps(sent),
+            "detail": step.detail,
+        }
+        transaction.execute(_append(self._tables), {**self._key, **entry})
+
+        # Last, because MySQL locks a gap if a relay has taken the row, and inserting into that gap could deadlock
+        for timeout_id in step.cancelled:
+            transaction.cancel(self._definition.timeout_topic, timeout_id)
+
+
+async def read_instance(engine: AsyncEngine, tables: SagaTables, name: str, saga_id: str) -> InstanceRecord | None:
+    """Return the committed row of an instance without locking it, or None if there is none."""
+    async with engine.connect() as connection:
+        await connection.execution_options(**{READING: True})
+        row = (await connection.execute(_select(tables), {"saga_name": name, "saga_id": saga_id})).first()
+    return None if row is None else _to_record(row)
+
+
+def _to_record(row: Sequence[Any]) -> InstanceRecord | None:
+    state, version, timeouts, steps, started_at, updated_at, completed_at = row
+    if not steps:  # the placeholder
+        return None
+    return InstanceRecord(state, version, load_timeouts(timeouts), steps, started_at, updated_at, completed_at)
+
+
+@cache
+def _reserve(tables: SagaTables, dialect: str) -> Insert:
+    """Return the INSERT that locks an existing row instead of failing, so that it cannot expire before it is read."""
+    table = tables.instance
+    if dialect in MYSQL:
+        return mysql.insert(table).on_duplicate_key_update(steps=table.c.steps)
+
+    statement = postgresql.insert(table) if dialect == "postgresql" else sqlite.insert(table)
+    return statement.on_conflict_do_update(index_elements=["name", "id"], set_={"steps": table.c.steps})
+
+
+@cache
+def _select(tables: SagaTables) -> Select[Any]:
+    row = tables.instance.c
+    query = select(*[row[name] for name in RECORD_COLUMNS])
+    return query.where(row.name == bindparam("saga_name"), row.id == bindparam("saga_id"))
+
+
+@cache
+def _lock(tables: SagaTables) -> Select[Any]:
+    # SQLite has no row locks. The inbox row has already taken its write lock
+    return _select(tables).add_columns(now_seconds()).with_for_update()
+
+
+@cache
+def _update(tables: SagaTables) -> Update:
+    row = tables.instance.c
+    return update(tables.instance).where(row.name == bindparam("saga_name"), row.id == bindparam("saga_id"))
+
+
+@cache
+def _append(tables: SagaTables) -> Insert:
+    return insert(tables.step)
