@@ -52,5 +52,5 @@ def test_a_parameter_can_require_effects() -> None:
 def test_the_error_for_an_unknown_type_lists_the_added_types() -> None:
     def misspelled(order: Order, account: str) -> None: ...
 
-    with pytest.raises(HandlerSignatureError, match="FencingToken, Account nor provided"):
+    with pytest.raises(HandlerSignatureError, match="FencingToken, IdempotencyKey, Account nor provided"):
         create(misspelled, Parameter(lambda _: Account()))
