@@ -300,7 +300,9 @@ class Reliamq(Declarations):
             enable_loggers()
             otel.find_metrics()
 
-            for topic in list(self.topics.values()):
+            # Not `self.topics`: the Django admin's application lists another one's topics, and must not open them
+            own_topics = self._registry.topics
+            for topic in list(own_topics.values()):
                 await stack.enter_async_context(topic._opened())
             if not self._is_relay_only:
                 await self._load_schema_ids()
@@ -324,7 +326,7 @@ class Reliamq(Declarations):
                     publisher = await retry(lambda: stack.enter_async_context(open_publisher()))
                     self._deferred = publisher if isinstance(publisher, DeferredPublisher) else None
                     self._publisher = await stack.enter_async_context(
-                        publisher_with_uploads(publisher, self.topics, self.settings)
+                        publisher_with_uploads(publisher, own_topics, self.settings)
                     )
 
                     for extension in self._extensions:
@@ -335,7 +337,7 @@ class Reliamq(Declarations):
     async def _load_schema_ids(self) -> None:
         """Look up the schema ids for publishing. A topic with handlers may lack one, as it may only be consumed."""
         consumed = {name for name, _ in self._registry.handlers}
-        for topic in list(self.topics.values()):
+        for topic in list(self._registry.topics.values()):
             await topic.reader.format.load_ids(self.settings, required=topic.name not in consumed)
 
     async def __aexit__(
@@ -417,10 +419,13 @@ class Reliamq(Declarations):
     async def publish(self, message: Message, *, deadline: timedelta = DEFAULT_DEADLINE) -> Confirmation:
         """Publish a message from `Topic.message`. See `Topic.publish` for the deadline and the errors."""
         topic = self._registry.topics.get(message.topic)
-        # A replay resends what was stored, which may be from before the topic was encrypted
-        if topic is not None and topic._decrypting is not None and message.only_group is None:
+        if topic is not None and topic._decrypting is not None:
             topic._decrypting.check_encrypted(message)
 
+        return await self._publish_stored(message, deadline=deadline)
+
+    async def _publish_stored(self, message: Message, *, deadline: timedelta = DEFAULT_DEADLINE) -> Confirmation:
+        """Publish a message as it is. A dead letter or a sent row may be from before its topic was encrypted."""
         # The trace goes into a copy, because the caller may publish the message again
         return await self._publish(message if otel.spans is None else replace(message), deadline=deadline)
 
@@ -601,7 +606,7 @@ class Reliamq(Declarations):
     async def dead_letters(self) -> AsyncIterator[DeadLetterDesk]:
         """Open the dead-letter queue, to list, replay or drop messages. Replaying needs an open application."""
         async with self.backend.dead_letters() as dead_letters, self._recording_removals() as before_removal:
-            yield DeadLetterDesk(dead_letters, self.publish, before_removal)
+            yield DeadLetterDesk(dead_letters, self._publish_stored, before_removal)
 
     def _recording_removals(self) -> AbstractAsyncContextManager[BeforeRemoval]:
         return self._history.recording_removals()
@@ -768,7 +773,7 @@ def history_context(app: Reliamq) -> HistoryContext:
         has_tenants=app.tenants is not None,
         databases=partial(databases_of, app),
         opened=lambda: nullcontext() if app.is_open else app,
-        publish=app.publish,
+        publish=app._publish_stored,
     )
 
 

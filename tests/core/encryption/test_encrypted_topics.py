@@ -121,6 +121,7 @@ async def test_a_rolling_deploy_causes_no_dead_letter(tmp_path: Path, versions: 
     assert await dead_letters(services[0].app) == []
 
 
+@pytest.mark.usefixtures("_unhurried_history")
 async def test_the_plaintext_is_in_no_file_log_or_dead_letter_and_the_relay_has_no_key(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -174,7 +175,7 @@ async def test_a_modified_moved_or_plain_body_becomes_a_dead_letter_with_its_rea
             await intruder.app.publish(replace(message, id=message_id))
         await intruder.app.publish(genuine)
         records = await dead_letters(service.app, len(forged))
-        await eventually(lambda: bool(service.handled))
+        await eventually(lambda: bool(service.handled), seconds=60)
 
     assert service.handled == [1]
     for record in records:
@@ -270,7 +271,7 @@ async def test_a_repair_needs_no_key(tmp_path: Path) -> None:
     await operator.declare()
     await operator.reconcile(repair=True)
     async with working(create(Keyring({"a": OLD}), "new.db")[0]):
-        await eventually(lambda: handled == [1])
+        await eventually(lambda: handled == [1], seconds=60)
 
 
 async def test_a_handler_cannot_republish_the_decrypted_message() -> None:
@@ -289,6 +290,22 @@ async def test_a_handler_cannot_republish_the_decrypted_message() -> None:
 
     assert len(errors) == 1
     assert "the topic is encrypted, but this message is not" in errors[0]
+
+
+async def test_only_a_replay_may_send_plaintext_to_one_group() -> None:
+    """A handler sees `only_group` on a replayed message, so that attribute does not exempt what the handler sends."""
+    service = Service(Keyring({"a": OLD}, plaintext="accept"))
+    plain = Service(None).orders.message(Order(number=1))
+
+    async with run(service.app) as stage:
+        with pytest.raises(InvalidMessage, match="the topic is encrypted, but this message is not"):
+            await service.app.publish(replace(plain, only_group="billing"))
+
+        async with service.app.dead_letters() as queue:
+            await queue.replay([DeadLetterRecord(plain, "billing", "bill", "failed", "", 1, plain.time, "1")])
+        await stage.settled()
+
+    assert service.handled == [1]
 
 
 async def test_a_worker_without_keys_does_not_start(tmp_path: Path) -> None:

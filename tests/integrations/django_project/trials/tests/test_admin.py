@@ -20,6 +20,7 @@ from trials.tests.case import TABLES, Case, dead_letters, notes, sql, work_until
 from reliamq import BrokerUnavailable, Topic
 from reliamq.consuming import DeadLetterDesk
 from reliamq.django import app, failures, outbox
+from reliamq.serializers import JsonSchema
 from reliamq.spi import DeadLetterRecord
 from shop.models import Account
 from shop.topics import OrderPlaced, orders
@@ -147,6 +148,16 @@ class AdminTests(Case):
         assert events() == [("replayed", "m1")]
         groups = sql(select(TABLES["history_group"]).filter_by(topic="orders", group_name="accounting"))
         assert {row.evidence for row in groups if row.message_type} == {"inbox"}
+
+    def test_a_replay_needs_neither_schema_ids_nor_the_clients_of_topics(self) -> None:
+        documents = Topic("documents", OrderPlaced, groups=["archive"], serializer=JsonSchema())
+        self.enterContext(mock.patch.dict(app.topics, documents=documents))
+        opened = self.enterContext(mock.patch.object(documents, "_opened", wraps=documents._opened))
+        bury("m1")
+        self.sign_in("view_deadletter", "replay_deadletter")
+
+        assert "1 replayed." in self.text(DEAD, action="replay", chosen=self.keys(DEAD)[0])
+        opened.assert_not_called()
 
     def test_a_page_has_the_oldest_of_this_application_and_says_that_there_are_more(self) -> None:
         bury(*(f"other {number}" for number in range(101)), group="another-application")
