@@ -192,5 +192,5 @@ class Supervisor:
 
 def _describe_exit(code: int) -> str:
     if code == EXIT_TEMPFAIL:
-        return "could not reach the broker or the database"
+        return "could not reach the broker, the database or the schema registry"
     return f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"

@@ -47,7 +47,7 @@ def main(
     topic: list[str] | None = None,
     relay: bool = False,
 ) -> None:
-    """Run the handlers until a signal stops them. Exit code 75: the broker or the database is unavailable.
+    """Run the handlers until a signal stops them. Exit code 75: a server that the application needs is unavailable.
 
     Args:
         target: The application, as `MODULE:APP`.
@@ -83,6 +83,7 @@ def main(
     if relay:
         from reliamq.cli.relay import relay_health, run_relay  # loads SQLAlchemy, which a worker may not need
 
+        app._is_relay_only = True
         service = partial(run_relay, app)
         health = partial(relay_health, app)
         role = "relay"

@@ -21,6 +21,8 @@ from tests.integrations.cli.conftest import Run
 from tests.support.forked_cli import RunningCommand
 from tests.support.servers.nowhere import NOWHERE
 
+RESTARTING = "could not reach the broker, the database or the schema registry; restarting"
+
 
 @contextmanager
 def running_worker(folder: Path, *options: str, workers: int = 1, command: str = "run") -> Iterator[RunningCommand]:
@@ -201,7 +203,7 @@ def test_a_broker_that_is_away_at_the_start_is_tried_again_until_it_is_there(run
     (folder / "reliamq.toml").write_text('broker = "embedded:///later/broker.db"\ndatabase = "sqlite:///database.db"\n')
     (folder / "one.ndjson").write_text('{"number": 7}\n')
     with running_worker(folder):
-        wait_until(lambda: log_of(folder).count("could not reach the broker or the database; restarting") >= 2)
+        wait_until(lambda: log_of(folder).count(RESTARTING) >= 2)
         (folder / "later").mkdir()
         assert run("publish", "orders", "--app", "orders:app", "--file", "one.ndjson").returncode == 0
         wait_until(lambda: handled(folder) == [7])
@@ -213,7 +215,7 @@ def test_a_database_that_is_away_at_the_start_is_tried_again(folder: Path) -> No
         f'broker = "embedded:///broker.db"\ndatabase = "postgresql://{NOWHERE}/nobody"\n'
     )
     with running_worker(folder):
-        wait_until(lambda: log_of(folder).count("could not reach the broker or the database; restarting") >= 2)
+        wait_until(lambda: log_of(folder).count(RESTARTING) >= 2)
 
 
 @pytest.mark.slow

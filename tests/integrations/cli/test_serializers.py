@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.broker_app import wait_until
 from tests.support.docs import reliamq, running
+from tests.support.servers.nowhere import NOWHERE
 
 FILES = """
 from google.protobuf.source_context_pb2 import SourceContext
@@ -29,6 +30,10 @@ class Order(BaseModel): ...
 
 app = Reliamq()
 app.topic("orders", Order, groups=["g"], serializer=Avro({"type": "record", "name": "Order", "fields": []}))
+"""
+HANDLER = """
+@app.handler(app.topics["orders"], group="g", effects="repeatable")
+async def ship(order: Order) -> None: ...
 """
 
 
@@ -57,3 +62,13 @@ def test_a_relay_needs_no_registry(project: Path) -> None:
         wait_until(lambda: "relaying from" in log.read_text())
 
     assert "registry" not in log.read_text().replace(str(project), "")
+
+
+def test_a_supervised_relay_runs_while_the_workers_cannot_reach_the_registry(project: Path) -> None:
+    with (project / "reliamq.toml").open("a") as settings:
+        settings.write(f'start_deadline = 0\n[registry]\nurl = "http://{NOWHERE}"\n')
+    (project / "orders.py").write_text(ORDERS + HANDLER)
+
+    with running(project, "run", "orders:app", "--workers", "1", "--relay") as log:
+        wait_until(lambda: "or the schema registry; restarting" in log.read_text())
+        wait_until(lambda: "relaying from" in log.read_text())
