@@ -14,7 +14,7 @@ from pydantic import BaseModel
 from reliamq.runtime.errors import summarize_error
 from reliamq.spi import EffectBusy, Message, Undecodable
 from reliamq.topics import Topic
-from reliamq.topics.codecs import CLAIM_CHECK_TYPE
+from reliamq.topics.codecs import CLAIM_CHECK_TYPE, OmittedBody
 from reliamq.topics.exact_json import dump_exact
 from reliamq.topics.formats import JSON_FORMAT
 
@@ -63,6 +63,8 @@ def show_body_offline(message: Message, topic: Topic[Any] | None) -> ShownBody:
     """Return a body as text, without the network. Any thread may call this."""
     if topic is None or not has_codec(topic):
         return _as_it_is(message)
+    if isinstance(message.body, OmittedBody):
+        return ShownBody("", f"The body is too large for a list; {USE_COMMAND}.")
     if message.content_type == CLAIM_CHECK_TYPE:
         return _as_stored(message, f"it is in the object store; {USE_COMMAND}")
 

@@ -18,6 +18,7 @@ from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from reliamq.app import Reliamq, databases_of
+from reliamq.app.claim_checks import with_claim_check
 from reliamq.parts.paging import pages_of
 from reliamq.spi import DeadLetterRecord, Message, ParkedRow
 
@@ -144,13 +145,17 @@ class ParkedMessages:
         self._tenant = tenant
 
     async def oldest(self, limit: int, *, own_topics_only: bool = False) -> Sequence[ParkedRow]:
-        """Return up to `limit` rows, oldest first. By default, the rows of other applications are included."""
+        """Return up to `limit` rows, oldest first. By default, the rows of other applications are included.
+
+        On a topic with a claim check, a large body is omitted. `find` returns it.
+        """
 
         def is_wanted(parked: ParkedRow) -> bool:
             return not own_topics_only or parked.row.message.topic in self._app.topics
 
-        async with self._app.outbox_store(tenant=self._tenant) as store:
-            rows = await _fetch_enough(store.parked, is_wanted, limit)
+        large_topics = [topic.name for topic in with_claim_check(self._app.topics.values())]
+        async with self._open_rows() as table:
+            rows = await _fetch_enough(partial(table.oldest, large_topics=large_topics), is_wanted, limit)
 
         return [parked for parked in rows if is_wanted(parked)][:limit]
 

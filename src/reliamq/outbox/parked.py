@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
+from typing import Any
 
-from sqlalchemy import ColumnElement, Table, delete, func, select
+from sqlalchemy import ColumnElement, Select, Table, case, delete, func, null, select, type_coerce
 from sqlalchemy.ext.asyncio import AsyncEngine
 
 from reliamq.database import READING
@@ -17,8 +18,12 @@ from reliamq.outbox.table import outbox_tables
 from reliamq.outbox.transaction_settings import set_idle_timeout
 from reliamq.settings import TableSettings
 from reliamq.spi import ParkedRow
+from reliamq.topics.codecs import OmittedBody
 
 __all__ = ["ParkedRows", "Selection"]
+
+MAX_LISTED_BODY_BYTES = 256 * 1024
+BODY_INDEX = COLUMNS.index("body")
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,14 +55,32 @@ class ParkedRows:
         """Return the rows of all topics that have this id, oldest first."""
         row = self._table.c
         (condition,) = self._conditions([message_id])
-        query = select(row.error, row.parked_at, *[row[name] for name in COLUMNS]).where(condition)
-        async with self._reading.connect() as connection:
-            found = (await connection.execute(query.order_by(row.position))).all()
+        return await self._read(self._select(row.body).where(condition))
 
-        return [
-            ParkedRow(outbox_row(values), error or "", datetime.fromtimestamp(parked_at, UTC))
-            for error, parked_at, *values in found
-        ]
+    async def oldest(self, limit: int, *, large_topics: Collection[str]) -> Sequence[ParkedRow]:
+        """Return the oldest rows for a list.
+
+        Args:
+            limit: The maximum number of rows.
+            large_topics: The topics whose bodies may exceed the broker's limit. Each large one is an `OmittedBody`,
+                because a few hundred of them would exhaust the memory.
+        """
+        row = self._table.c
+        is_large = row.topic.in_(large_topics) & (func.length(row.body) > MAX_LISTED_BODY_BYTES)
+        body = type_coerce(case((is_large, null()), else_=row.body), row.body.type)
+
+        (condition,) = self._conditions(None)
+        return await self._read(self._select(body).where(condition).limit(limit))
+
+    def _select(self, body: ColumnElement[Any]) -> Select[Any]:
+        row = self._table.c
+        columns = [body if name == "body" else row[name] for name in COLUMNS]
+        return select(row.error, row.parked_at, *columns).order_by(row.position)
+
+    async def _read(self, query: Select[Any]) -> Sequence[ParkedRow]:
+        async with self._reading.connect() as connection:
+            found: Sequence[Any] = (await connection.execute(query)).all()
+        return [_parked_row(error, parked_at, values) for error, parked_at, *values in found]
 
     async def summarize(self, message_ids: Sequence[str] | None) -> Selection:
         """Count the rows with these ids."""
@@ -98,3 +121,14 @@ class ParkedRows:
         unique = list(dict.fromkeys(message_ids))
         for start in range(0, len(unique), CHUNK):
             yield is_parked & self._table.c.message_id.in_(unique[start : start + CHUNK])
+
+
+def _parked_row(error: str | None, parked_at: float, values: list[Any]) -> ParkedRow:
+    is_omitted = values[BODY_INDEX] is None
+    if is_omitted:
+        values[BODY_INDEX] = b""
+
+    row = outbox_row(values)
+    if is_omitted:
+        row = replace(row, message=replace(row.message, body=OmittedBody()))
+    return ParkedRow(row, error or "", datetime.fromtimestamp(parked_at, UTC))

@@ -27,6 +27,7 @@ __all__ = [
     "EncryptionOption",
     "ModelSerializer",
     "Offloading",
+    "OmittedBody",
     "Preparing",
     "Serializer",
     "SerializerFactory",
@@ -200,6 +201,12 @@ class UnknownKey(Undecodable):
     """A message is encrypted with a key that this process lacks. It waits as long as one of an unknown type (C14)."""
 
     key_id = ""
+
+
+class OmittedBody(bytes):
+    """An empty value in place of a large body that was not loaded from the outbox. It must never be published."""
+
+    __slots__ = ()
 
 
 def with_payload(message: Message, transformed: Message) -> Message:

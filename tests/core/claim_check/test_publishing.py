@@ -9,11 +9,13 @@ from hashlib import sha256
 
 import anyio
 import pytest
-from sqlalchemy import create_engine
+from sqlalchemy import NullPool, create_engine, text
 from sqlalchemy.orm import Session
 
 from reliamq import Batch, Delivery, Reliamq, Settings, Tenant, TooLarge, outbox
 from reliamq.claim_check import ClaimCheck
+from reliamq.operations.bodies import show_body_offline
+from reliamq.operations.failures import ParkedMessages
 from reliamq.spi import Undecodable
 from reliamq.testing import run
 from tests.core.claim_check.support import LARGE, THRESHOLD, Billing, Invoice, invoice, objects_in, until
@@ -139,7 +141,7 @@ async def test_headers_still_count_toward_the_limit_of_the_topic(billing):
 @pytest.mark.parametrize("url", ["nats://127.0.0.1:1", "kafka://127.0.0.1:1"], ids=["first", "second"])
 def test_the_limits_of_the_broker_apply_to_the_reference(tmp_path, bodies, url):
     billing = Billing(tmp_path, {"url": bodies}, broker=url)  # never opened
-    with Session(create_engine("sqlite://")) as session:
+    with Session(create_engine("sqlite://", poolclass=NullPool)) as session:
         outbox.add(session, billing.invoices, invoice(1, size=3_000_000))
         assert len(session.new) == 1
 
@@ -155,6 +157,34 @@ async def test_a_relay_without_the_claim_check_parks_what_the_broker_cannot_take
 
     async with billing.app, billing.running():
         await until(lambda: len(billing.handled) == 2)
+
+
+@pytest.fixture(params=["sqlite", "postgresql", pytest.param("mariadb", marks=pytest.mark.xdist_group("mariadb"))])
+def database(request, tmp_path):
+    if request.param == "sqlite":
+        return f"sqlite:///{tmp_path}/database.db"
+    return request.getfixturevalue(f"{request.param}_url")
+
+
+async def test_a_list_of_parked_rows_does_not_load_large_bodies(tmp_path, bodies, database):
+    billing = Billing(tmp_path, {"url": bodies}, database=database)
+    large = invoice(1, size=300_000)
+    async with billing.app, billing.app.transaction() as session:
+        outbox.add(session, billing.invoices, large, id="large")
+        outbox.add(session, billing.invoices, invoice(2), id="small")
+        outbox.add(session, billing.notes, large, id="note")
+        await session.flush()
+        await session.execute(text("UPDATE reliamq_outbox SET parked_at = 1"))
+
+    parked = ParkedMessages(billing.app)
+    omitted, small, note = [found.row.message for found in await parked.oldest(10)]
+    (complete,) = await parked.find("large")
+
+    assert (omitted.id, len(omitted.body)) == ("large", 0)
+    assert "too large for a list" in show_body_offline(omitted, billing.invoices).note
+    assert (billing.invoices.decode(small), billing.notes.decode(note)) == (invoice(2), large)
+    assert billing.invoices.decode(complete.row.message) == large
+    assert await parked.requeue([omitted]) == 1
 
 
 async def test_each_of_several_brokers_gets_references(tmp_path, bodies):
