@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TypeAlias
 
 from reliamq.runtime.outage_log import OutageLog
+from reliamq.runtime.text import decode_file
 from reliamq.spi import ConfigurationError
 
 __all__ = ["KEY_BYTES", "KEY_ID", "Entries", "Key", "KeyCache", "entries_of", "read_file", "read_variable"]
@@ -122,7 +123,7 @@ def read_file(path: Path) -> Entries:
 
     if len(data) > MAX_FILE_BYTES:
         raise _InvalidKeys(f"it is larger than {MAX_FILE_BYTES} bytes")
-    return _parse(data.decode("utf-8-sig", errors="replace"))
+    return _parse(decode_file(data, errors="replace"))
 
 
 def _parse(text: str) -> Entries:

@@ -7,7 +7,6 @@ A client asks its `CredentialSource` for each new connection, and reports the se
 from __future__ import annotations
 
 import asyncio
-import codecs
 import importlib
 import inspect
 import logging
@@ -22,6 +21,7 @@ from dataclasses import dataclass, field
 from functools import partial, reduce
 
 from reliamq.runtime.masking import masked
+from reliamq.runtime.text import decode_file
 from reliamq.spi.errors import BrokerUnavailable, ConfigurationError
 
 __all__ = [
@@ -312,17 +312,27 @@ def _call_provider(provider: Provider, loop: asyncio.AbstractEventLoop | None) -
     """Call a provider from a thread, and validate its result. An awaitable result is awaited in `loop`."""
     result: object = provider()
     if inspect.isawaitable(result):
-        awaiting = asyncio.wait_for(result, TIMEOUT_SECONDS)
-        if loop is None:
-            result = asyncio.run(awaiting)
-        else:  # the timeout ends this thread if the loop has stopped
-            result = asyncio.run_coroutine_threadsafe(awaiting, loop).result(2 * TIMEOUT_SECONDS)
+        result = _await_from_thread(result, loop)
 
     if isinstance(result, str):
         return Credentials(result)
     if not isinstance(result, Credentials):
         raise ConfigurationError(f"it returned {type(result).__name__}; return a string or reliamq.Credentials")
     return result
+
+
+def _await_from_thread(awaitable: Awaitable[object], loop: asyncio.AbstractEventLoop | None) -> object:
+    limited = asyncio.wait_for(awaitable, TIMEOUT_SECONDS)
+    try:
+        if loop is None:
+            return asyncio.run(limited)
+        # The timeout ends this thread if the loop has stopped
+        return asyncio.run_coroutine_threadsafe(limited, loop).result(2 * TIMEOUT_SECONDS)
+    finally:
+        # If the loop was closed first, Python would warn that these were never awaited
+        for coroutine in (limited, awaitable):
+            if inspect.iscoroutine(coroutine) and inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
+                coroutine.close()
 
 
 def _import_function(path: str) -> Provider:
@@ -347,7 +357,7 @@ def _name_of(provider: str | Provider) -> str:
 
 
 def _read_password(path: str) -> str:
-    """Return the only line of a file, without a byte order mark and line breaks."""
+    """Return the only line of a file, without a byte order mark, line breaks and blank lines."""
     try:
         with open(path, "rb") as file:
             content = file.read(MAX_FILE_BYTES + 1)
@@ -356,17 +366,16 @@ def _read_password(path: str) -> str:
     if len(content) > MAX_FILE_BYTES:
         raise ConfigurationError(f"the file exceeds {MAX_FILE_BYTES // 1024} KiB; it must hold only the password")
 
-    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))  # as Windows PowerShell writes it
     try:
-        password = content.decode("utf-16" if is_utf16 else "utf-8-sig").strip("\r\n")
+        lines = [line for line in decode_file(content).split("\n") if line.strip()]
     except UnicodeDecodeError:  # its message quotes a part of the password
         raise ConfigurationError("the file is not UTF-8; save it as UTF-8") from None
 
-    if not password.strip():
+    if not lines:
         raise ConfigurationError("the file is empty; write the password into it")
-    if "\n" in password or "\r" in password:
+    if len(lines) > 1:
         raise ConfigurationError("the file has several lines; it must hold only the password")
-    return password
+    return lines[0]
 
 
 def _is_text(value: object) -> bool:

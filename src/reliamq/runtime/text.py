@@ -1,8 +1,16 @@
-"""Makes untrusted text safe to show on a web page, on a terminal or in a log."""
+"""Decodes users' text files, and makes untrusted text safe to show on a web page, on a terminal or in a log."""
 
 from __future__ import annotations
 
-__all__ = ["visible"]
+import codecs
+
+__all__ = ["decode_file", "visible"]
+
+
+def decode_file(content: bytes, errors: str = "strict") -> str:
+    """Decode UTF-8, or UTF-16 as Windows PowerShell writes it. Drop a byte order mark, and end each line with LF."""
+    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+    return content.decode("utf-16" if is_utf16 else "utf-8-sig", errors).replace("\r\n", "\n").replace("\r", "\n")
 
 
 def visible(text: str, keep: str = "") -> str:

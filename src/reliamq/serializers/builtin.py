@@ -10,6 +10,7 @@ from typing import Any, TypeAlias, get_args
 
 from pydantic import BaseModel
 
+from reliamq.runtime.text import decode_file
 from reliamq.schema_registry import Schema
 from reliamq.serializers import json_schema
 from reliamq.serializers.subjects import Strategy
@@ -196,7 +197,7 @@ def _read_schemas(
 def _text_of(what: str, source: object) -> str:
     if isinstance(source, Path):
         try:
-            return source.read_text("utf-8-sig").strip()
+            return decode_file(source.read_bytes()).strip()
         except OSError as error:
             raise ConfigurationError(f"{what} cannot be read from {source}: {error.strerror}") from error
 

@@ -35,11 +35,13 @@ def test_all_sources_give_the_same_keys_and_the_first_one_encrypts(
     (tmp_path / "keys").write_bytes(
         f"\ufeff# rotated, twice\r\nnew: {TEXT}  # current\r\n\r\nold:{OTHER_TEXT}\r\n".encode()
     )
+    (tmp_path / "from-powershell").write_text(f"new:{TEXT}\n", encoding="utf-16")
     keyrings = [
         Keyring({"new": KEY, "old": OTHER_TEXT}),
         Keyring(lambda: {"new": base64.urlsafe_b64encode(KEY).decode().rstrip("=")}),
         Keyring.from_env("ORDERS_KEYS"),
         Keyring.from_file(tmp_path / "keys"),
+        Keyring.from_file(tmp_path / "from-powershell"),
     ]
 
     for keyring in keyrings:

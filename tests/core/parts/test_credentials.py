@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import ssl
 import threading
 import time
@@ -26,7 +27,7 @@ pytestmark = pytest.mark.anyio
 
 
 @pytest.mark.parametrize(
-    "content", [b"p w\xc3\xb6", b"p w\xc3\xb6\n\n", b"\xef\xbb\xbfp w\xc3\xb6\r\n", "p wö\r\n".encode("utf-16")]
+    "content", [b"p w\xc3\xb6", b"p w\xc3\xb6\n \n", b"\xef\xbb\xbfp w\xc3\xb6\r\n", "p wö\r\n".encode("utf-16")]
 )
 async def test_a_password_file_is_read_as_editors_and_shells_write_it(tmp_path: Path, content: bytes) -> None:
     (tmp_path / "password").write_bytes(content)
@@ -127,6 +128,28 @@ async def test_concurrent_connections_share_a_call_which_a_cancelled_one_does_no
 
     assert await asyncio.gather(*waiting) == [Credentials("token 1")] * 4
     assert await anyio.to_thread.run_sync(source.get_blocking) == Credentials("token 2")
+
+
+def test_a_call_that_outlives_its_event_loop_leaves_no_coroutine_unawaited() -> None:
+    loop_is_closed = threading.Event()
+    coroutine = asyncio.sleep(0, "token")
+
+    def provide() -> Any:
+        loop_is_closed.wait()
+        return coroutine
+
+    source = CredentialSource(credentials=provide)
+
+    async def give_up() -> None:
+        with anyio.move_on_after(0):
+            await source.get()
+
+    asyncio.run(give_up())
+    loop_is_closed.set()
+
+    assert source._call is not None
+    assert isinstance(source._call.result.exception(60), CredentialsUnavailable)
+    assert inspect.getcoroutinestate(coroutine) == inspect.CORO_CLOSED
 
 
 async def test_a_function_that_hangs_is_abandoned(monkeypatch: pytest.MonkeyPatch) -> None:

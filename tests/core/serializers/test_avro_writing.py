@@ -226,6 +226,16 @@ def test_references_are_those_that_each_schema_uses(tmp_path: Path) -> None:
     assert topic.decode(topic.message(Payment(card=Card(number="RED")))).card.number == "RED"
 
 
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_schema_file_from_windows_has_the_same_text(tmp_path: Path, encoding: str) -> None:
+    text = json.dumps(ORDER, indent=1)
+    (tmp_path / "order.avsc").write_text(f"{text}\n", encoding, newline="\r\n")
+
+    ((_, schema),) = subjects_of(Topic("orders", Order, serializer=Avro(tmp_path / "order.avsc")))
+
+    assert schema.text == text
+
+
 @pytest.mark.parametrize(
     ("strategy", "subjects"),
     [("record", ["shop.Order", "shop.Cancelled"]), ("topic-record", ["orders-shop.Order", "orders-shop.Cancelled"])],
