@@ -1,6 +1,7 @@
 """What every test may use."""
 
 import gc
+import os
 import timeit
 from collections.abc import Iterator
 from statistics import median
@@ -24,6 +25,14 @@ settings.load_profile("busy")  # other processes may have most of the machine
 LONGEST = ("kafka", "rabbitmq", "valkey", "redis", "nats", "postgresql", "prove")
 SLOW_SECONDS = 0.06
 """For a million additions; 0.035 are usual."""
+
+
+def pytest_configure() -> None:
+    """Keep cloud clients away from the developer's accounts and endpoints, and from metadata services."""
+    for name in [name for name in os.environ if name.startswith(("AWS_", "AZURE_", "GOOGLE_"))]:
+        del os.environ[name]
+    os.environ.update(AWS_CONFIG_FILE=os.devnull, AWS_SHARED_CREDENTIALS_FILE=os.devnull)
+    os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
 
 
 def pytest_xdist_auto_num_workers() -> int:

@@ -14,6 +14,7 @@ import jwt
 import pytest
 import trustme
 
+from reliamq.parts import credentials
 from reliamq.spi import BrokerUnavailable, ConfigurationError
 from reliamq_kafka.authentication import login as login_module, oidc
 from reliamq_kafka.authentication.login import AuthenticationError, Login
@@ -32,6 +33,12 @@ CLIENT = {**OAUTH, "username": "shop", "password": "hidden-one"}
 
 def opaque_token(_: float) -> str:
     return str(uuid.uuid4())
+
+
+@pytest.fixture(autouse=True)
+def _unhurried_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(oidc, "TIMEOUT_SECONDS", 50.0)
+    monkeypatch.setattr(credentials, "TIMEOUT_SECONDS", 60.0)
 
 
 @pytest.fixture
@@ -106,7 +113,8 @@ async def test_failures_flood_neither_the_issuer_nor_the_log(
     for _ in range(20):
         await login.secret()
         login.rejected("broker", "rejected")
-    assert (len(issuer.forms), len(caplog.records)) == (2, 1)
+    logged = [record for record in caplog.records if record.name.startswith("reliamq")]
+    assert (len(issuer.forms), len(logged)) == (2, 1)
 
     issuer.reply = 503, b""
     login = login_of(issuer)

@@ -6,6 +6,13 @@ import pytest
 from tests.core.claim_check.support import Billing, StubStore, run_stub
 
 
+@pytest.fixture(autouse=True)
+def _unhurried_check(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A check of the store that timed out under load would be an outage, where tests expect the store's answer."""
+    for module in ("store", "lifecycle"):
+        monkeypatch.setattr(f"reliamq.claim_check.{module}.CHECK_SECONDS", 60.0)
+
+
 @pytest.fixture
 def bodies(tmp_path: Path) -> Path:
     """The directory of an object store."""

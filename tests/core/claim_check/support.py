@@ -157,17 +157,22 @@ class StubStore(ThreadingHTTPServer):
 
 class _StubHandler(BaseHTTPRequestHandler):
     server: StubStore
+    _error: tuple[int, str] | None  # read once, because an upload that was not stored must not be confirmed
 
     def do_PUT(self) -> None:
-        body = self.rfile.read(int(self.headers["Content-Length"]))
+        size = int(self.headers["Content-Length"])
+        body = self.rfile.read(size)
         self.server.requests.append(("PUT", self.path))
         self.server.accepts_uploads.wait()
-        if self.server.error is None:
+
+        self._error = self.server.error
+        if self._error is None and len(body) == size:
             self.server.objects[self.path] = body
         self._respond(200, b"")
 
     def do_GET(self) -> None:
         self.server.requests.append(("GET", self.path))
+        self._error = self.server.error
         if self.path.endswith("?lifecycle"):
             self._respond_with_rules(self.server.lifecycle)
         elif "?" in self.path:
@@ -184,7 +189,7 @@ class _StubHandler(BaseHTTPRequestHandler):
             self._respond(200, f"<LifecycleConfiguration>{rules}</LifecycleConfiguration>".encode())
 
     def _respond(self, status: int, body: bytes) -> None:
-        if (error := self.server.error) is not None:
+        if (error := self._error) is not None:
             status = error[0]
             body = error[1].encode()
 

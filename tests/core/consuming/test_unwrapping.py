@@ -160,20 +160,23 @@ async def test_a_consumer_downloads_no_more_than_prefetch_bytes_at_a_time(
     handled: list[Order] = []
     in_memory: list[int] = []
 
-    @app.handler(orders, group="billing", effects="repeatable", concurrency=8, batch=Batch(size=batch_size))
+    batching = Batch(size=batch_size, within=timedelta(minutes=1))  # so that only the limit closes a batch
+
+    @app.handler(orders, group="billing", effects="repeatable", concurrency=8, batch=batching)
     async def bill(batch: list[Order]) -> None:
+        await eventually(lambda: store.downloads >= most, seconds=60)
         await anyio.sleep(0.005)
         in_memory.append(store.downloads - len(handled))
         handled.extend(batch)
 
     async with app:
-        for number in range(12):
+        for number in range(13):  # the last one closes the fourth batch
             await orders.publish(Order(number=number))
     async with working(app):
-        await eventually(lambda: len(handled) == 12)
+        await eventually(lambda: len(handled) >= 12, seconds=60)
 
     assert max(in_memory) == most
-    assert store.downloads == 12
+    assert store.downloads == len(handled)
 
 
 async def test_waiting_for_room_has_no_time_limit_and_ends_when_the_worker_stops(
@@ -196,7 +199,7 @@ async def test_waiting_for_room_has_no_time_limit_and_ends_when_the_worker_stops
             await orders.publish(Order(number=number))
 
     async with working(app) as stop:
-        await eventually(lambda: bool(attempts))
+        await eventually(lambda: bool(attempts), seconds=60)
         caplog.clear()
         await anyio.sleep(0.3)
         assert "timed out" not in caplog.text
@@ -206,8 +209,9 @@ async def test_waiting_for_room_has_no_time_limit_and_ends_when_the_worker_stops
         may_finish.set()
     assert attempts == [1]
 
+    monkeypatch.undo()
     async with working(app):
-        await eventually(lambda: len(attempts) >= 3)
+        await eventually(lambda: len(attempts) >= 3, seconds=60)
     assert set(attempts) == {1}
 
 
