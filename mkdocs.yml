@@ -62,6 +62,7 @@ nav:
           - guides/native-connections.md
           - guides/delayed-messages.md
           - guides/cron.md
+          - guides/sagas.md
           - guides/publishing-a-file.md
           - guides/large-messages.md
       - Call other systems:

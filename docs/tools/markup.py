@@ -9,7 +9,7 @@ from datetime import timedelta
 
 from griffe import Docstring, DocstringSectionAttributes, DocstringSectionParameters
 
-PROMISE = re.compile(r"(?<!Amazon )\b[PSCOI]\d{1,2}\b")
+PROMISE = re.compile(r"(?<!Amazon )\b[PSCOIG]\d{1,2}\b")
 """The number of a promise, such as C4."""
 UNITS = (
     ("days", "d", timedelta(days=1)),

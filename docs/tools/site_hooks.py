@@ -8,7 +8,7 @@ from typing import Any
 from mkdocs.structure.pages import Page
 from mkdocs.utils import get_relative_url
 
-PROMISE_OR_MARKUP = re.compile(r"<(a|code)\b.*?</\1>|<[^>]*>|\b(?P<number>[PSCOI]\d{1,2})\b", re.DOTALL)
+PROMISE_OR_MARKUP = re.compile(r"<(a|code)\b.*?</\1>|<[^>]*>|\b(?P<number>[PSCOIG]\d{1,2})\b", re.DOTALL)
 
 
 def on_page_content(html: str, page: Page, **_: Any) -> str:

@@ -23,7 +23,7 @@ from reliamq.sagas import Saga
 from reliamq.sagas.cleaning import cleaning
 from reliamq.sagas.records import InstanceRecord
 from reliamq.sagas.runner import CurrentTransaction, SagaRunner, handler_functions
-from reliamq.sagas.storage import read_instance
+from reliamq.sagas.storage import check_writable, read_instance
 from reliamq.sagas.tables import saga_tables
 from reliamq.settings import Settings, TableSettings
 from reliamq.spi import ConfigurationError
@@ -113,6 +113,11 @@ class SagaExtension(Extension):
     async def opened(self, brokers: Brokers, databases: Databases) -> None:
         for saga in self._registry.sagas.values():
             _retention_of(saga, databases.settings)
+
+        if self._registry.sagas and not databases.has_tenants:  # one tenant's permissions must not stop the others
+            engine = await databases.engine(None)
+            if engine.dialect.name != "sqlite":
+                await check_writable(engine, saga_tables(databases.settings.tables))
 
     def running(self, worker: WorkerContext) -> AbstractAsyncContextManager[object]:
         sagas = [saga for saga in self._registry.sagas.values() if saga._definition.group in worker.pause_states]

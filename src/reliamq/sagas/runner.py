@@ -39,7 +39,7 @@ MAX_BLOCKING_DELAY_SECONDS = 15.0
 
 
 class SagaRunner:
-    """Runs the steps of one saga while its application is open."""
+    """Runs the steps of one saga in a worker."""
 
     def __init__(self, definition: Definition, settings: Settings, clock: Clock) -> None:
         self._definition = definition

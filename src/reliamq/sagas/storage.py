@@ -7,13 +7,13 @@ from collections.abc import Mapping, Sequence
 from functools import cache
 from typing import Any, Protocol
 
-from sqlalchemy import Insert, Select, Update, bindparam, insert, select, update
+from sqlalchemy import Insert, Select, Update, bindparam, false, insert, select, update
 from sqlalchemy.dialects import mysql, postgresql, sqlite
 from sqlalchemy.ext.asyncio import AsyncEngine
 from sqlalchemy.orm import Session
 
 from reliamq import outbox
-from reliamq.database import MYSQL, READING, now_seconds
+from reliamq.database import MYSQL, READING, now_seconds, permanent_errors
 from reliamq.sagas.context import Outgoing
 from reliamq.sagas.decision import Step
 from reliamq.sagas.definition import Definition
@@ -21,7 +21,7 @@ from reliamq.sagas.records import InstanceRecord, dump_timeouts, load_timeouts
 from reliamq.sagas.tables import SagaTables
 from reliamq.topics import Topic, type_name
 
-__all__ = ["InstanceStore", "SagaTransaction", "SessionTransaction", "Statement", "read_instance"]
+__all__ = ["InstanceStore", "SagaTransaction", "SessionTransaction", "Statement", "check_writable", "read_instance"]
 
 Statement = Insert | Update | Select[Any]
 RECORD_COLUMNS = ("state", "version", "timeouts", "steps", "started_at", "updated_at", "completed_at")
@@ -148,6 +148,15 @@ async def read_instance(engine: AsyncEngine, tables: SagaTables, name: str, saga
         await connection.execution_options(**{READING: True})
         row = (await connection.execute(_select(tables), {"saga_name": name, "saga_id": saga_id})).first()
     return None if row is None else _to_record(row)
+
+
+async def check_writable(engine: AsyncEngine, tables: SagaTables) -> None:
+    """Raise NotPermitted if the database user could not store a step, which would dead-letter every message."""
+    with permanent_errors(engine.url):
+        async with engine.begin() as connection:
+            await connection.execute(update(tables.instance).where(false()).values(steps=0))
+            for table in (tables.instance, tables.step):
+                await connection.execute(insert(table).from_select(table.columns.keys(), select(table).where(false())))
 
 
 def _to_record(row: Sequence[Any]) -> InstanceRecord | None:

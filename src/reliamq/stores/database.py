@@ -15,7 +15,7 @@ from reliamq import idempotency, outbox
 from reliamq.database import create_alone, create_missing_tables, lasting_faults, open_engine, open_sync_engine
 from reliamq.database.native import NativePool, NativeSource
 from reliamq.settings import Settings
-from reliamq.spi import ConfigurationError
+from reliamq.spi import ConfigurationError, NotPermitted
 from reliamq.stores.optional_tables import create_optional_tables, is_optional
 
 __all__ = ["Database", "create_tables_in"]
@@ -134,9 +134,14 @@ async def create_tables_in(engine: AsyncEngine, settings: Settings, extra_tables
     await idempotency.create_tables_async(engine, tables=settings.tables)
 
     if required := [table for table in extra_tables if not is_optional(table)]:
-        with lasting_faults(engine.url):
-            async with engine.begin() as connection:
-                await connection.run_sync(_create_extra_tables, required)
+        try:
+            with lasting_faults(engine.url):
+                async with engine.begin() as connection:
+                    await connection.run_sync(_create_extra_tables, required)
+        except NotPermitted as error:
+            names = " and ".join(table.fullname for table in required)
+            remedy = f"add {names} with a migration (Alembic detects them from reliamq.metadata), and {error.remedy}"
+            raise NotPermitted(error.url, error.right, remedy) from error
 
     await create_optional_tables(engine, [table for table in extra_tables if is_optional(table)])
 

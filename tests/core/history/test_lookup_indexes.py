@@ -26,6 +26,7 @@ import reliamq
 from reliamq import Reliamq, Settings, Topic, outbox
 from reliamq.database import open_sync_engine
 from reliamq.outbox.table import outbox_tables
+from reliamq.sagas.tables import saga_tables
 from reliamq.settings import DEFAULT_TABLES
 from tests.support.docs import reliamq as run_cli
 from tests.support.outbox import Order, database as database
@@ -100,6 +101,7 @@ def columns_for(connection: Connection) -> str:
 
 
 def differences(engine: Engine) -> list[Any]:
+    saga_tables(DEFAULT_TABLES).metadata.create_all(engine)  # only an application with a saga creates them
     with engine.connect() as connection:
         return list(compare_metadata(MigrationContext.configure(connection), reliamq.metadata))
 

@@ -16,6 +16,7 @@ import reliamq
 from reliamq import ConfigurationError, idempotency, outbox
 from reliamq.database import open_sync_engine
 from reliamq.history.tables import history_tables
+from reliamq.sagas.tables import saga_tables
 from reliamq.settings import DEFAULT_TABLES
 from tests.support.outbox import Order, orders, unordered
 
@@ -53,8 +54,9 @@ def test_processes_that_start_at_once_create_the_tables_once(database: str) -> N
     "named", [[reliamq.metadata], [outbox.metadata, idempotency.metadata]], ids=["whole", "in two parts"]
 )
 def test_a_migration_that_alembic_writes_leaves_the_tables_alone(made: Engine, named: list[MetaData]) -> None:
-    if reliamq.metadata in named:  # an application also creates the history tables, which are in neither part
+    if reliamq.metadata in named:  # an application also creates these tables, which are in neither part
         history_tables(DEFAULT_TABLES).metadata.create_all(made)
+        saga_tables(DEFAULT_TABLES).metadata.create_all(made)
 
     with made.connect() as connection:
         context = MigrationContext.configure(connection, opts={"compare_type": True})

@@ -13,6 +13,7 @@ from reliamq import idempotency, outbox
 from reliamq.app.metadata import metadata_for
 from reliamq.database import open_sync_engine
 from reliamq.history.tables import history_tables
+from reliamq.sagas.tables import saga_tables
 from reliamq.settings import TableSettings
 from tests.integrations.django_project.project import Project
 from tests.support.django_fixtures import matrix
@@ -23,6 +24,7 @@ def create_tables(url: str, names: TableSettings, *, keep: bool) -> None:
         outbox.create_tables(engine, keep=keep, tables=names)
         idempotency.create_tables(engine, tables=names)
         history_tables(names).metadata.create_all(engine)
+        saga_tables(names).metadata.create_all(engine)
 
 
 def take_tables(url: str, names: TableSettings) -> dict[str, Any]:
@@ -91,7 +93,7 @@ def test_the_tables_are_those_for_which_there_are_migrations() -> None:
     statements = [*map(CreateTable, tables), *(CreateIndex(index) for table in tables for index in table.indexes)]
     words = " ".join(sorted(map(str, statements))).split()
 
-    assert hashlib.sha256(" ".join(words).encode()).hexdigest()[:12] == "834ced6c7f04"
+    assert hashlib.sha256(" ".join(words).encode()).hexdigest()[:12] == "73ca75020e9a"
 
 
 @pytest.mark.slow

@@ -1,0 +1,45 @@
+"""The saga of the guide works as written."""
+
+from __future__ import annotations
+
+import sys
+from types import ModuleType
+from typing import Any
+
+import pytest
+
+from reliamq import Saga
+from reliamq.testing import run
+from tests.support.docs import titled, untitled
+
+PAGE = "guides/sagas.md"
+
+
+@pytest.fixture
+def guide(monkeypatch: pytest.MonkeyPatch) -> Any:
+    module = ModuleType("checkout_saga")
+    monkeypatch.setitem(sys.modules, module.__name__, module)
+    exec(titled(PAGE, "checkout_saga.py"), vars(module))  # noqa: S102  # our own manual
+    return module
+
+
+@pytest.mark.anyio
+async def test_a_payment_after_the_timeout_is_refunded(guide: Any) -> None:
+    async with run(guide.app) as stage:
+        for order in ("punctual", "late"):
+            await stage.publish(guide.orders, guide.OrderPlaced(order=order, cents=500))
+        await stage.publish(guide.payments, guide.Paid(order="punctual", charge="a"))
+        await stage.advance(minutes=15)
+        await stage.publish(guide.payments, guide.Paid(order="late", charge="b"))
+        await stage.settled()
+
+        assert stage.published(guide.commands)[2:] == [guide.Refund(charge="b")]
+        assert (await guide.checkout.load("punctual")).state.charge == "a"
+        assert stage.dead_letters == []
+
+
+def test_the_upcast_converts_euros(guide: Any) -> None:
+    names: dict[str, Any] = {"Saga": Saga, "Checkout": guide.Checkout, "Any": Any}
+    exec(untitled(PAGE, "python", "checkout = Saga"), names)  # noqa: S102  # our own manual
+
+    assert names["to_cents"]({"euros": 5}) == {"cents": 500}
