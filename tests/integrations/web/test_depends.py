@@ -226,3 +226,38 @@ def test_what_a_handler_cannot_have_is_refused_when_it_is_registered(
 ) -> None:
     with pytest.raises(HandlerSignatureError, match=f"{handler.__name__}: .*{why}"):
         app.handler(orders, group="billing", effects="repeatable")(web.inject(handler))
+
+
+# --- call= -----------------------------------------------------------------------------------------------------------
+
+
+async def test_a_call_and_its_handler_both_get_dependencies(
+    app: Reliamq, web: Attachment, orders: Topic[Placed]
+) -> None:
+    prices: list[int] = []
+
+    @web.inject
+    async def ask_for_price(placed: Placed, count: Annotated[int, Depends(counted)]) -> int:
+        return placed.number * count
+
+    @app.handler(orders, group="billing", effects="transaction", call=ask_for_price)
+    @web.inject
+    async def bill(placed: Placed, price: int, session: Session) -> None:
+        events.append("bill")
+        prices.append(price)
+
+    async with run(app) as stage:
+        await deliver(stage, orders, 2)
+
+    assert prices == [42]
+    assert events == ["count", "counted", "bill"]
+
+
+def test_a_call_cannot_depend_on_the_session(app: Reliamq, web: Attachment, orders: Topic[Placed]) -> None:
+    @web.inject
+    async def call(session: Session) -> None: ...
+
+    async def bill(placed: Placed, session: AsyncSession) -> None: ...
+
+    with pytest.raises(HandlerSignatureError, match="none is open during the call"):
+        app.handler(orders, group="billing", effects="transaction", call=call)(bill)

@@ -1,0 +1,331 @@
+"""The lease of `call=` excludes other workers, and a worker that has lost it commits nothing (I6)."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import anyio
+import pytest
+
+from reliamq import Backoff, FencingToken, IdempotencyKey, Settings, outbox
+from reliamq.idempotency import MemoryLeaseStore
+from reliamq.settings import OutboxSettings, WorkerSettings
+from reliamq.spi import EffectBusy, LeaseGrant, LeaseLost, ProcessedId, StoreUnavailable
+from reliamq.stores.leases import open_lease_store
+from reliamq.topics import type_name
+from tests.core.calls.payments import (
+    AT_ONCE,
+    Charge,
+    Payments,
+    Provider,
+    Receipt,
+    charge_card,
+    local_settings,
+)
+from tests.support.databases import MARIADB, database_url
+from tests.support.tenants import sql, until
+
+pytestmark = pytest.mark.anyio
+LONG = timedelta(minutes=5)
+SHORT_LEASE = WorkerSettings(lease=timedelta(seconds=0.6))
+IDENTITY = ProcessedId("charges", "payments", type_name(Charge), "charge-1")
+BROKEN_INBOX = "CREATE TRIGGER broken BEFORE INSERT ON reliamq_processed BEGIN SELECT * FROM no_such_table; END"
+REDIS = pytest.param("redis", marks=pytest.mark.xdist_group("redis"))
+
+
+class ScriptedLeases(MemoryLeaseStore):
+    """Leases that expire only when a test says so. `on_extend` may raise, or return False to refuse a renewal."""
+
+    def __init__(self) -> None:
+        super().__init__(clock=lambda: 0.0)
+        self.on_extend: Callable[[], bool] = lambda: True
+
+    async def extend(self, grant: LeaseGrant, *, lease: timedelta) -> bool:
+        return self.on_extend() and await super().extend(grant, lease=lease)
+
+    async def is_free(self) -> bool:
+        grant = await self.acquire(IDENTITY, lease=LONG)
+        if isinstance(grant, LeaseGrant):
+            await self.abandon(grant)
+        return isinstance(grant, LeaseGrant)
+
+
+@pytest.fixture(params=["sqlite", "psycopg", MARIADB, REDIS])
+def settings(request: pytest.FixtureRequest, tmp_path: Path) -> Settings:
+    """Settings for each kind of lease store."""
+    if request.param == "redis":
+        return local_settings(tmp_path, leases=request.getfixturevalue("redis").url)
+    return local_settings(tmp_path, database=database_url(request, request.param, tmp_path))
+
+
+async def test_a_worker_whose_lease_was_taken_during_the_call_commits_nothing(settings: Settings) -> None:
+    payments = Payments(settings)
+    attempts = payments.record_attempts()
+    identity = ProcessedId("charges", "payments", type_name(Charge), str(uuid4()))  # Redis outlives the test
+
+    async def lose_the_lease(provider: Provider, key: IdempotencyKey, token: FencingToken) -> Receipt:
+        async with open_lease_store(settings) as leases:
+            await leases.abandon(LeaseGrant(identity, token.value, 0))
+            assert isinstance(await leases.acquire(identity, lease=LONG), LeaseGrant)
+        return provider.charge(key)
+
+    payments.register(lose_the_lease, retry=AT_ONCE)
+
+    async with payments.working():
+        await payments.charges.publish(Charge(), id=identity.message_id)
+        await until(lambda: len(attempts) == 2)
+
+    assert [type(error) for error in attempts] == [LeaseLost, EffectBusy]
+    assert len(payments.provider.keys) == 1
+    for table in ("receipts", "reliamq_processed", "reliamq_outbox"):
+        assert await sql(str(settings.database), f"SELECT count(*) FROM {table}") == [0]
+
+
+async def test_a_second_worker_makes_no_call_while_the_first_one_runs_or_after_its_commit(settings: Settings) -> None:
+    """The workers have brokers of their own, so that both get the message at once."""
+    first, second = [Payments(settings.model_copy(update={"broker": f"memory://{uuid4()}"})) for _ in range(2)]
+    first_attempts = first.record_attempts()
+    second_attempts = second.record_attempts()
+    message_id = str(uuid4())
+
+    async def wait_for_the_second_worker(provider: Provider, key: IdempotencyKey) -> Receipt:
+        await second.charges.publish(Charge(), id=message_id)
+        await until(lambda: second_attempts)
+        return provider.charge(key)
+
+    first.register(wait_for_the_second_worker)
+    second.register(charge_card)
+
+    async with first.working(), second.working():
+        await first.charges.publish(Charge(), id=message_id)
+        await until(lambda: first_attempts)
+        assert isinstance(second_attempts[0], EffectBusy)
+
+    third = Payments(settings.model_copy(update={"broker": f"memory://{uuid4()}"}))
+    third_attempts = third.record_attempts()
+    third.register(charge_card)
+
+    async with third.working():
+        await third.charges.publish(Charge(), id=message_id)
+        await until(lambda: third_attempts)
+
+        assert await third.stored() == ["request 1"]
+    assert first_attempts == third_attempts == [None]
+    assert second.provider.keys == third.provider.keys == []
+
+
+async def test_of_two_workers_that_both_believe_they_hold_the_lease_one_result_commits(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Each worker has its own lease store, as after a failover of Redis."""
+    slow, fast = [Payments(local_settings(tmp_path), lease_store=MemoryLeaseStore()) for _ in range(2)]
+    attempts = slow.record_attempts()
+
+    async def let_the_other_worker_win(provider: Provider, key: IdempotencyKey) -> Receipt:
+        provider.charge(key)
+        await fast.charges.publish(Charge(), id="charge-1")
+        await fast.until_stored(1)
+        return Receipt("too late")
+
+    slow.register(let_the_other_worker_win)
+    fast.register(charge_card)
+
+    async with slow.working(), fast.working():
+        await slow.charges.publish(Charge(), id="charge-1")
+        await until(lambda: attempts)
+
+        assert await slow.stored() == ["request 1"]
+
+    assert attempts == [None]
+    assert slow.provider.keys == fast.provider.keys
+    assert await sql(str(slow.app.settings.database), "SELECT count(*) FROM reliamq_outbox") == [1]
+    assert "another worker has committed its result first" in caplog.text
+
+
+async def test_the_call_is_cancelled_when_a_renewal_is_refused(tmp_path: Path) -> None:
+    leases = ScriptedLeases()
+    payments = Payments(local_settings(tmp_path, worker=SHORT_LEASE), lease_store=leases)
+    cancelled = []
+
+    async def hang() -> Receipt:
+        leases.on_extend = lambda: False
+        try:
+            await anyio.sleep_forever()
+        finally:
+            cancelled.append(True)
+        raise AssertionError
+
+    payments.register(hang, retry=Backoff(first=LONG))
+    attempts = payments.record_attempts()
+
+    async with payments.working():
+        await payments.charges.publish(Charge(), id="charge-1")
+        await until(lambda: attempts)
+
+        assert isinstance(attempts[0], LeaseLost)
+        assert cancelled
+        assert await payments.stored() == []
+
+
+def fail(times: float) -> Callable[[], bool]:
+    """Return a function that raises as an unreachable store does, the first `times` times."""
+    failures = []
+
+    def answer() -> bool:
+        if len(failures) < times:
+            failures.append(True)
+            raise StoreUnavailable("redis://leases", "connection refused")
+        return True
+
+    return answer
+
+
+async def test_a_short_outage_of_the_lease_store_does_not_repeat_the_call(tmp_path: Path) -> None:
+    leases = ScriptedLeases()
+    leases.on_extend = fail(2)
+    payments = Payments(local_settings(tmp_path), lease_store=leases)
+    payments.register(charge_card)
+
+    async with payments.working():
+        await payments.charges.publish(Charge())
+
+        assert await payments.until_stored(1) == ["request 1"]
+
+
+async def test_nothing_commits_while_the_store_cannot_confirm_the_lease_and_no_attempt_counts(tmp_path: Path) -> None:
+    leases = ScriptedLeases()
+    leases.on_extend = fail(float("inf"))
+    payments = Payments(local_settings(tmp_path, worker=SHORT_LEASE), lease_store=leases)
+    payments.register(charge_card, retry=Backoff(attempts=1))
+    attempts = payments.record_attempts()
+
+    async with payments.working():
+        await payments.charges.publish(Charge())
+        await until(lambda: attempts)
+
+        assert isinstance(attempts[0], EffectBusy)
+        assert "cannot confirm the lease" in str(attempts[0])
+        assert await payments.stored() == []
+
+
+async def test_no_call_is_made_while_the_database_could_not_store_its_result(tmp_path: Path) -> None:
+    settings = local_settings(tmp_path)
+    payments = Payments(settings, lease_store=MemoryLeaseStore())
+    payments.register(charge_card)
+    attempts = payments.record_attempts()
+
+    async with payments.working():
+        await payments.charges.publish(Charge(number=1))
+        await until(lambda: attempts)
+        await sql(str(settings.database), BROKEN_INBOX)
+        await payments.charges.publish(Charge(number=2))
+        await until(lambda: len(attempts) == 2)
+
+    assert isinstance(attempts[1], EffectBusy)
+    assert len(payments.provider.keys) == 1
+
+
+async def test_a_thread_that_outlives_its_attempt_keeps_the_lease_and_its_result_is_discarded(tmp_path: Path) -> None:
+    leases = ScriptedLeases()
+    payments = Payments(local_settings(tmp_path), lease_store=leases)
+    may_return = threading.Event()
+    starts: list[None] = []
+
+    def hang_once(provider: Provider, key: IdempotencyKey) -> Receipt:
+        receipt = provider.charge(key)
+        may_return.wait(60)
+        return receipt
+
+    @payments.app.middleware
+    async def count(_: object, call_next: Any) -> None:
+        starts.append(None)
+        await call_next()
+
+    payments.register(hang_once, timeout=timedelta(seconds=0.5), retry=AT_ONCE)
+
+    async with payments.working():
+        await payments.charges.publish(Charge(), id="charge-1")
+        await until(lambda: len(starts) >= 2 and payments.provider.keys)
+        assert not await leases.is_free()
+        assert len(payments.provider.keys) == 1
+
+        may_return.set()
+        assert await payments.until_stored(1) != ["request 1"]
+
+    assert len(set(payments.provider.keys)) == 1
+    assert await leases.is_free()
+
+
+async def test_a_shutdown_cancels_the_call_after_the_grace_period_and_releases_the_lease(tmp_path: Path) -> None:
+    leases = ScriptedLeases()
+    settings = local_settings(tmp_path, worker=WorkerSettings(stop_deadline=timedelta(0)))
+    payments = Payments(settings, lease_store=leases)
+
+    async def hang(provider: Provider, key: IdempotencyKey) -> Receipt:
+        provider.charge(key)
+        await anyio.sleep_forever()
+        raise AssertionError
+
+    payments.register(hang)
+
+    async with payments.working():
+        await payments.charges.publish(Charge(), id="charge-1")
+        await until(lambda: payments.provider.keys)
+        assert not await leases.is_free()
+
+    assert await leases.is_free()
+    assert await sql(str(settings.database), "SELECT count(*) FROM reliamq_processed") == [0]
+
+
+async def test_a_message_that_the_former_lease_handler_has_completed_is_skipped(tmp_path: Path) -> None:
+    former = Payments(local_settings(tmp_path))
+    current = Payments(local_settings(tmp_path))
+    former.app.handler(former.charges, group="payments", effects="lease")(charge_card)
+    current.register(charge_card)
+
+    for payments in (former, current):
+        attempts = payments.record_attempts()
+        async with payments.working():
+            await payments.charges.publish(Charge(), id="charge-1")
+            await until(attempts.__len__)
+        assert attempts == [None]
+
+    assert (len(former.provider.keys), len(current.provider.keys)) == (1, 0)
+
+
+async def test_reconciliation_finds_and_repairs_a_result_that_the_database_has_lost(tmp_path: Path) -> None:
+    """The lease store survives the restore, and must not hide the loss."""
+    settings = local_settings(
+        tmp_path, broker=f"embedded:///{tmp_path}/broker.db", outbox=OutboxSettings(keep=timedelta(days=1))
+    )
+    payments = Payments(settings, lease_store=MemoryLeaseStore())
+    payments.register(charge_card)
+    app = payments.app
+
+    async def until_reconciled(*, handled: int, missing: int) -> None:
+        with anyio.fail_after(60):
+            while True:
+                groups = [totals for totals in (await app.reconcile()).groups if totals.group == "payments"]
+                if [(totals.handled, totals.missing) for totals in groups] == [(handled, missing)]:
+                    return
+                await anyio.sleep(0.1)
+
+    stop = anyio.Event()
+    async with payments.working(), anyio.create_task_group() as tasks:
+        tasks.start_soon(app.run_relay, stop)
+        async with app.transaction() as session:
+            outbox.add(session, payments.charges, Charge())
+        await until_reconciled(handled=1, missing=0)
+
+        await sql(str(settings.database), "DELETE FROM reliamq_processed", "DELETE FROM receipts")
+        await until_reconciled(handled=0, missing=1)
+        await app.reconcile(repair=True)
+
+        assert await payments.until_stored(1) == ["request 2"]
+        assert len(set(payments.provider.keys)) == 1
+        stop.set()
