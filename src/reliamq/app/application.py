@@ -101,8 +101,8 @@ class Reliamq(Declarations):
     Args:
         settings: By default, they are read from environment variables and files when the application starts.
         backend: Serves every topic instead of the brokers in the settings, for example in a test.
-        lease_store: Stores the leases of `effects="lease"`. The default is the server in `settings.leases`, or else
-            the database.
+        lease_store: Stores the leases of `effects="lease"` and `call=`. The default is the server in
+            `settings.leases`, or else the database.
         transactions: Opens the guard of `effects="transaction"` for a library other than SQLAlchemy, such as Django.
             Handlers then get no session, and the guard must delete expired processed ids itself.
         lifespan: A function that takes the application and returns an async context manager. It is entered before

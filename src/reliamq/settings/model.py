@@ -308,7 +308,7 @@ class Settings(BaseSettings):
         database: The SQLAlchemy URL of the database, for the outbox and `effects="transaction"`.
         database_pool_size: The maximum number of connections in each transaction pool. Requests and handlers have
             separate pools.
-        leases: The URL of a Redis server for locks and for `effects="lease"`. If None, the database is used.
+        leases: The URL of a Redis server for locks, `effects="lease"` and `call=`. If None, the database is used.
         durability: The durability that the broker must provide for the application to start. If None, it is
             `replicated` on a networked broker, and otherwise the highest level that the broker supports.
         start_deadline: How long startup waits for a networked broker that is unavailable or still recovering.

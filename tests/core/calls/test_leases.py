@@ -13,7 +13,7 @@ import anyio
 import pytest
 
 from reliamq import Backoff, FencingToken, IdempotencyKey, Settings, outbox
-from reliamq.idempotency import MemoryLeaseStore
+from reliamq.idempotency import LeaseGuard, MemoryLeaseStore
 from reliamq.settings import OutboxSettings, WorkerSettings
 from reliamq.spi import EffectBusy, LeaseGrant, LeaseLost, ProcessedId, StoreUnavailable
 from reliamq.stores.leases import open_lease_store
@@ -170,6 +170,41 @@ async def test_the_call_is_cancelled_when_a_renewal_is_refused(tmp_path: Path) -
         assert isinstance(attempts[0], LeaseLost)
         assert cancelled
         assert await payments.stored() == []
+
+
+async def test_a_slow_round_of_renewals_does_not_revive_a_lease_that_was_released_meanwhile() -> None:
+    other = ProcessedId("charges", "payments", "other", "other")
+    is_renewing = anyio.Event()
+    is_released = anyio.Event()
+    renewals: list[ProcessedId] = []
+
+    class SlowLeases(ScriptedLeases):
+        async def extend(self, grant: LeaseGrant, *, lease: timedelta) -> bool:
+            if grant.identity == other and IDENTITY in renewals:  # from now on, each round includes both leases
+                is_renewing.set()
+                await is_released.wait()
+            renewals.append(grant.identity)
+            return await super().extend(grant, lease=lease)
+
+    async def wait_for_two_more_rounds(_: object) -> None:
+        await is_released.wait()
+        count = renewals.count(other)
+        await until(lambda: renewals.count(other) >= count + 2)
+
+    async def fail_during_a_round(_: object) -> None:
+        await is_renewing.wait()
+        raise ConnectionError
+
+    leases = SlowLeases()
+    async with LeaseGuard(leases, lease=timedelta(seconds=0.06)) as guard, anyio.create_task_group() as tasks:
+        tasks.start_soon(guard.apply, other, wait_for_two_more_rounds)
+        await until(lambda: renewals)
+
+        with pytest.raises(ConnectionError):
+            await guard.apply(IDENTITY, fail_during_a_round)
+        is_released.set()
+
+    assert await leases.is_free()
 
 
 def fail(times: float) -> Callable[[], bool]:

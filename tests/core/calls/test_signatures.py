@@ -105,4 +105,4 @@ async def test_tenants_without_a_main_database_need_a_lease_store(tmp_path: Path
 
     with pytest.raises(ConfigurationError, match="call= needs a database, or a Redis: set RELIAMQ_DATABASE or"):
         async with payments.app:
-            await payments.app.run_worker()
+            pass

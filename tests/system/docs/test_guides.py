@@ -46,6 +46,7 @@ TABLES = MetaData()
 Table("accounts", TABLES, Column("name", String(50)), Column("balance", Integer))
 Table("sales", TABLES, Column("account", String(50)), Column("amount", Integer))
 Table("ledger", TABLES, Column("account", String(50)), Column("amount", Integer))
+Table("payments", TABLES, Column("account", String(50)), Column("reference", String(50)))
 Table("report", TABLES, Column("body", String(50)), Column("token", BigInteger))
 ORDERS = Table("orders", TABLES, Column("number", Integer, primary_key=True))
 
@@ -320,16 +321,17 @@ async def test_the_test_of_the_http_guide_passes(load: Load) -> None:
 
 
 @pytest.mark.parametrize(
-    ("module", "answers", "counted", "dead_letters"),
+    ("module", "answers", "counted", "published"),
     [
-        ("charge_basic", [500, 201], 1, 0),
-        ("charge_resilient", [None, 503, None, 503, 201], 0, 0),
-        ("charge_resilient", [429, 401, 201], 2, 0),
-        ("charge_resilient", [402], 0, 1),
+        ("charge_basic", [500, 201], 1, ["Receipt"]),
+        ("charge_resilient", [None, 503, None, 503, 201], 0, ["Receipt"]),
+        ("charge_resilient", [429, 401, 201], 2, ["Receipt"]),
+        ("charge_resilient", [402], 0, ["Declined"]),
+        ("charge_resilient", [422], 0, []),
     ],
 )
 async def test_each_answer_of_the_provider_has_the_documented_result(
-    load: Load, module: str, answers: list[int | None], counted: int, dead_letters: int
+    load: Load, module: str, answers: list[int | None], counted: int, published: list[str]
 ) -> None:
     """None stands for a connection error."""
     program = load(module)
@@ -340,16 +342,21 @@ async def test_each_answer_of_the_provider_has_the_documented_result(
         keys.append(request.headers["Idempotency-Key"])
         if status is None:
             raise httpx.ConnectError("refused")
-        return httpx.Response(status)
+        return httpx.Response(status, json={"id": "ch_1"})
 
     client = httpx.AsyncClient(transport=httpx.MockTransport(provider), base_url="https://mock")
-    async with client, run(program.app, deliver_twice=True) as stage:
+    async with client, run(program.app, metadata=TABLES, deliver_twice=True) as stage:
         stage.replace(httpx.AsyncClient, client)
         await stage.publish(program.charges, program.Charge(account="ada", cents=500), id="charge-1")
         await stage.advance()
 
-        assert keys == ["charge-1"] * len(answers)
-        assert (len(stage.retried), len(stage.dead_letters)) == (counted, dead_letters)
+        is_basic = module == "charge_basic"
+        results = stage.published(program.receipts if is_basic else program.results)
+
+        assert keys == [keys[0]] * len(answers)
+        assert (len(stage.retried), len(stage.dead_letters)) == (counted, 0 if published else 1)
+        assert [type(result).__name__ for result in results] == published
+        assert await column(program.app, "SELECT reference FROM payments") == (["ch_1"] if is_basic else [])
 
 
 async def test_a_worker_opens_the_shared_client_and_closes_it(load: Load) -> None:

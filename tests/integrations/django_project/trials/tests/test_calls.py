@@ -11,10 +11,15 @@ from trials.tests.case import TABLES, Case, notes, sql, work_until
 
 from reliamq import IdempotencyKey
 from reliamq.django import app, outbox
+from shop.topics import OrderPlaced, orders
 
 
 class Charge(BaseModel):
     number: int
+
+
+class Receipt(BaseModel):
+    reference: str
 
 
 class CallTests(Case):
@@ -53,6 +58,22 @@ class CallTests(Case):
             return f"{Note.objects.count()} notes"
 
         self.check(call)
+
+    def test_the_example_of_the_manual_stores_the_receipt(self) -> None:
+        provider = mock.Mock(**{"charge.return_value": Receipt(reference="ch_1")})
+
+        def charge_card(placed: OrderPlaced, key: IdempotencyKey) -> Receipt:
+            return provider.charge(placed.account, placed.amount, idempotency_key=key)
+
+        @app.handler(orders, group="payments", effects="transaction", call=charge_card)
+        def store_receipt(placed: OrderPlaced, receipt: Receipt) -> None:
+            Note.objects.create(text=f"order {placed.order} is paid: {receipt.reference}")
+
+        with transaction.atomic(using=app.alias):
+            outbox.add(orders, OrderPlaced(order=7, account="ada", amount=5))
+        work_until(lambda: "order 7 is paid: ch_1" in notes())
+
+        provider.charge.assert_called_once_with("ada", 5, idempotency_key=mock.ANY)
 
     def test_the_call_may_be_async(self) -> None:
         async def call(key: IdempotencyKey) -> str:
