@@ -135,4 +135,5 @@ async def test_a_failover_that_forgot_confirmed_messages_is_told_and_a_replay_br
 
 
 def is_told(record: logging.LogRecord) -> bool:
-    return record.levelno == logging.ERROR and "replay the outbox" in record.getMessage()
+    message = record.getMessage()
+    return record.levelno == logging.ERROR and "broker has lost data" in message and "reliamq outbox replay" in message
