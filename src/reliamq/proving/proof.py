@@ -311,10 +311,34 @@ class _Proof:
         return self._plan.broken is not None and len(self._pool.kills) < MIN_KILLS
 
     def _kill_random_process(self) -> None:
-        candidates = [child for child in self._pool.running() if self._is_victim(child) and self._has_worked(child)]
+        victims = [child for child in self._pool.running() if self._is_victim(child)]
+        if self._kills_eagerly():
+            candidates = self._eager_candidates(victims)
+        else:
+            candidates = [child for child in victims if self._has_worked(child)]
+
         if candidates:
             self._pool.kill(self._random.choice(candidates))
             self._killed_at = time.monotonic()
+
+    def _eager_candidates(self, victims: Sequence[Child]) -> list[Child]:
+        """Return the processes whose crash would reveal the broken rule, or the idle ones once no work is left.
+
+        Killing an idle process reveals nothing, so it must not use up the eager kills while orders are still to come.
+        """
+        exposed = [child for child in victims if self._is_exposed(child)]
+        if exposed or not self._pool.has_placed_all():
+            return exposed
+        if any(self._has_work(child.role) for child in victims):
+            return []
+
+        self._traffic.count()  # the previous count may predate the last orders
+        started = [child for child in victims if self._traffic.ledger.has_begun(child.ledger)]
+        return [child for child in started if not self._has_work(child.role)]
+
+    def _is_exposed(self, child: Child) -> bool:
+        event = "committed" if child.role == "application" else "exposed"
+        return self._traffic.ledger.first_read(child.ledger, event) is not None
 
     def _is_victim(self, child: Child) -> bool:
         return self._plan.broken is None or child.role == self._plan.broken.victim
@@ -329,13 +353,12 @@ class _Proof:
         if not self._has_work(child.role):  # an idle process only needs to have started
             return ledger.has_begun(child.ledger)
 
-        event = "exposed" if self._kills_eagerly() and child.role != "application" else PROGRESS_EVENTS[child.role]
-        working_since = ledger.first_read(child.ledger, event)
+        working_since = ledger.first_read(child.ledger, PROGRESS_EVENTS[child.role])
         if working_since is None:
             return False
 
         startup_seconds = working_since - child.started_at
-        return self._kills_eagerly() or time.monotonic() - working_since > startup_seconds
+        return time.monotonic() - working_since > startup_seconds
 
     def _has_work(self, role: str) -> bool:
         has_backlog = {"application": True, "relay": self._traffic.has_unsent, "worker": self._traffic.pending > 0}

@@ -27,6 +27,19 @@ BROKEN = [
     ("no-idempotency", "doubled"),
 ]
 
+LATE_APPLICATIONS = """
+import time
+import reliamq.proving.roles as roles
+
+remaining_orders = roles._remaining_orders
+
+def remaining_orders_after_a_delay(*arguments):
+    time.sleep(5)
+    return remaining_orders(*arguments)
+
+roles._remaining_orders = remaining_orders_after_a_delay
+"""
+
 
 def prove(
     *arguments: str, timeout: float = 280, input: str | None = None, environment: dict[str, str] | None = None
@@ -107,6 +120,21 @@ def test_it_holds_on_a_database_server_too(request: pytest.FixtureRequest, fixtu
 )
 def test_a_broken_rule_is_caught(rule: str, counter: str) -> None:
     code, counters = prove("--break", rule, "--messages", "300", "--deadline", "3")
+
+    assert code == 1
+    assert counters[counter] > 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("rule", "counter"), [("forget-confirm", "lost"), ("no-idempotency", "doubled")])
+def test_a_broken_rule_is_caught_if_the_applications_start_last(rule: str, counter: str, tmp_path: Path) -> None:
+    """Relays and workers are idle at first, and killing them then reveals nothing."""
+    (tmp_path / "sitecustomize.py").write_text(LATE_APPLICATIONS)
+
+    code, counters = prove(
+        *("--break", rule, "--messages", "300", "--deadline", "3", "--kill-every", "60"),
+        environment={"PYTHONPATH": str(tmp_path)},
+    )
 
     assert code == 1
     assert counters[counter] > 0
