@@ -14,6 +14,7 @@ from sqlalchemy.ext.asyncio import AsyncSession
 from reliamq.consuming.postponed import Postponed
 from reliamq.runtime.clock import Clock
 from reliamq.runtime.outage_log import OutageLog
+from reliamq.runtime.text import visible
 from reliamq.sagas.decision import Decider, NeedsNewerCode, NotStarted, dead_letter, instance_id_of
 from reliamq.sagas.definition import Definition, Route
 from reliamq.sagas.records import SagaTimeout
@@ -99,7 +100,7 @@ class SagaRunner:
 
         if seconds >= MAX_EARLY_DELAY_SECONDS:  # a short wait is normal
             text = "saga '%s': message %s (%s) is still waiting for instance %r to start"
-            self._early_log.warning(text, name, message.id, message.type, saga_id)
+            self._early_log.warning(text, name, visible(message.id), visible(message.type), saga_id)
 
         # Non-blocking, because the start may be behind this message, with the same key
         return Postponed(seconds, f"its instance of saga '{name}' has not started yet", keep_order=False)
@@ -112,7 +113,7 @@ class SagaRunner:
                 f"{error}. No newer worker came in {self._newer.limit}; replay the message after the fix"
             )
 
-        self._newer_log.warning("message %s waits for a newer worker: %s", message.id, str(error))
+        self._newer_log.warning("message %s waits for a newer worker: %s", visible(message.id), visible(str(error)))
         return Postponed(seconds, f"newer code has written its instance of saga '{self._definition.name}'")
 
     def _stop_timers(self, message: Message) -> None:

@@ -14,6 +14,7 @@ from sqlalchemy.orm import Session
 
 from reliamq import outbox
 from reliamq.database import MYSQL, READING, now_seconds, permanent_errors
+from reliamq.outbox.due import explain_missing_table
 from reliamq.sagas.context import Outgoing
 from reliamq.sagas.decision import Step
 from reliamq.sagas.definition import Definition
@@ -146,7 +147,8 @@ async def read_instance(engine: AsyncEngine, tables: SagaTables, name: str, saga
     """Return the committed row of an instance without locking it, or None if there is none."""
     async with engine.connect() as connection:
         await connection.execution_options(**{READING: True})
-        row = (await connection.execute(_select(tables), {"saga_name": name, "saga_id": saga_id})).first()
+        with explain_missing_table(tables.instance):
+            row = (await connection.execute(_select(tables), {"saga_name": name, "saga_id": saga_id})).first()
     return None if row is None else _to_record(row)
 
 

@@ -101,7 +101,6 @@ def columns_for(connection: Connection) -> str:
 
 
 def differences(engine: Engine) -> list[Any]:
-    saga_tables(DEFAULT_TABLES).metadata.create_all(engine)  # only an application with a saga creates them
     with engine.connect() as connection:
         return list(compare_metadata(MigrationContext.configure(connection), reliamq.metadata))
 
@@ -111,6 +110,7 @@ async def test_old_tables_work_and_get_their_indexes_only_from_the_command(
 ) -> None:
     app, orders = create_app(database)
     await app.create_tables()
+    saga_tables(DEFAULT_TABLES).metadata.create_all(engine)  # only an application with a saga creates them
     drop_indexes(engine)
 
     async with app, app.transaction() as session:
@@ -131,6 +131,7 @@ async def test_old_tables_work_and_get_their_indexes_only_from_the_command(
 async def test_alembic_writes_a_migration_that_adds_the_indexes(database: str, engine: Engine) -> None:
     app, _ = create_app(database)
     await app.create_tables()
+    saga_tables(DEFAULT_TABLES).metadata.create_all(engine)  # only an application with a saga creates them
     drop_indexes(engine)
 
     with engine.begin() as connection:

@@ -14,7 +14,7 @@ import pytest
 from reliamq import ConfigurationError, Reliamq, Saga, SagaContext, Settings, Topic
 from reliamq.asyncapi import document_of
 from reliamq.testing import run
-from tests.core.sagas.tally import Add, Begin, Noted, Notes, Reminder, Tally
+from tests.core.sagas.notebook import Add, Begin, Notebook, Noted, Notes, Reminder
 
 
 def begin(message: Begin, saga: SagaContext) -> Notes:
@@ -42,7 +42,7 @@ def is_generator(message: Add, state: Notes, saga: SagaContext) -> Iterator[None
 
 
 def startable(**options: Any) -> tuple[Saga[Notes], Topic[Begin | Add]]:
-    saga = Saga("tally", Notes, **options)
+    saga = Saga("notebook", Notes, **options)
     topic = Topic("inputs", Begin, Add)
     saga.start(topic, id=get_id)(begin)
     return saga, topic
@@ -87,7 +87,7 @@ def test_a_function_with_another_signature_is_refused(function: Any, problem: st
     ],
 )
 def test_an_invalid_option_is_named(option: dict[str, Any]) -> None:
-    arguments: dict[str, Any] = {"name": "tally", "state": Notes, **option}
+    arguments: dict[str, Any] = {"name": "notebook", "state": Notes, **option}
 
     with pytest.raises(ConfigurationError, match=f"{next(iter(option))} must"):
         Saga(**arguments)
@@ -122,7 +122,7 @@ def test_a_saga_is_included_once_complete_and_under_a_free_name() -> None:
     mistakes = {
         "must be a Saga": lambda: app.include_saga(Notes),
         "could never start": lambda: app.include_saga(Saga("empty", Notes)),
-        "already a saga or a topic 'saga.tally'": lambda: app.include_saga(startable()[0]),
+        "already a saga or a topic 'saga.notebook'": lambda: app.include_saga(startable()[0]),
         "belongs to one application": lambda: Reliamq().include_saga(saga),
         "because it would never run": lambda: saga.timeout(remind),
         "remove transactions=": lambda: Reliamq(transactions=own_transactions).include_saga(startable()[0]),
@@ -139,7 +139,7 @@ async def test_a_saga_needs_an_application_with_a_database() -> None:
         await startable()[0].load("a")
 
     with pytest.raises(ConfigurationError, match="needs a database"):
-        async with Tally().app:
+        async with Notebook().app:
             pass
 
 
@@ -181,19 +181,19 @@ def test_a_sensitive_topic_makes_the_saga_sensitive() -> None:
 
 
 def test_the_options_reach_the_handlers_and_the_topic_of_the_timeouts() -> None:
-    app = Tally(concurrency=3, broker="timers").app
+    app = Notebook(concurrency=3, broker="timers").app
 
     assert {(handler.group, handler.effects, handler.concurrency) for handler in app.handlers} == {
-        ("saga.tally", "transaction", 3)
+        ("saga.notebook", "transaction", 3)
     }
-    assert app.topics["saga.tally"].broker == "timers"
+    assert app.topics["saga.notebook"].broker == "timers"
 
 
 def test_asyncapi_has_the_sagas_group_but_not_its_internal_topic() -> None:
-    document = document_of(Tally().app, title="tally")
+    document = document_of(Notebook().app, title="notebook")
 
     assert list(document["channels"]) == ["inputs", "outputs", "unordered"]
-    assert "receive.inputs.by.saga.tally" in document["operations"]
+    assert "receive.inputs.by.saga.notebook" in document["operations"]
 
 
 def test_importing_sagas_does_not_load_sqlalchemy() -> None:

@@ -11,42 +11,42 @@ from reliamq import Backoff
 from reliamq.sagas import waiting
 from reliamq.sagas.waiting import WaitTimers
 from reliamq.testing import run
-from tests.core.sagas.tally import Add, Begin, Tally, replay_all
+from tests.core.sagas.notebook import Add, Begin, Notebook, replay_all
 
 pytestmark = pytest.mark.anyio
 HOUR = timedelta(hours=1)
 
 
 async def test_an_early_message_lets_the_start_behind_it_pass_and_uses_no_attempt() -> None:
-    tally = Tally(retry=Backoff(attempts=1))
+    notebook = Notebook(retry=Backoff(attempts=1))
 
-    async with run(tally.app) as stage:
-        await tally.feed(stage, Add())
+    async with run(notebook.app) as stage:
+        await notebook.feed(stage, Add())
         await stage.advance(seconds=2)
-        await tally.feed(stage, Begin())
+        await notebook.feed(stage, Begin())
         await stage.advance(seconds=2)
 
-        assert (await tally.notes(), stage.retried, stage.dead_letters) == (["begin", "add"], [], [])
+        assert (await notebook.notes(), stage.retried, stage.dead_letters) == (["begin", "add"], [], [])
 
 
 async def test_an_early_message_waits_for_an_hour_and_can_then_be_replayed(caplog: pytest.LogCaptureFixture) -> None:
-    tally = Tally(retry=Backoff(attempts=1))
+    notebook = Notebook(retry=Backoff(attempts=1))
 
-    async with run(tally.app) as stage:
-        await tally.app.publish(replace(tally.inputs.message(Add()), time=datetime.now(UTC) - timedelta(days=3)))
+    async with run(notebook.app) as stage:
+        await notebook.app.publish(replace(notebook.inputs.message(Add()), time=datetime.now(UTC) - timedelta(days=3)))
         await stage.advance(minutes=59, seconds=59)
         assert len(stage.dead_letters) == 0
         assert "is still waiting for instance 'a' to start" in caplog.text
 
         await stage.advance(minutes=2)
         (dead,) = stage.dead_letters
-        assert "saga 'tally' has no instance with id 'a'" in dead.reason
+        assert "saga 'notebook' has no instance with id 'a'" in dead.reason
         assert "Begin on topic 'inputs'" in dead.reason
 
         await replay_all(stage)  # it gets another hour
-        await tally.feed(stage, Begin())
+        await notebook.feed(stage, Begin())
         await stage.advance(seconds=1)
-        assert await tally.notes() == ["begin", "add"]
+        assert await notebook.notes() == ["begin", "add"]
 
 
 def test_a_long_pause_does_not_use_up_the_wait() -> None:

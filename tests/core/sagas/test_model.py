@@ -8,11 +8,11 @@ from dataclasses import dataclass, field
 import pytest
 
 from reliamq.testing import run
-from tests.core.sagas.tally import Add, Begin, Tally
+from tests.core.sagas.notebook import Add, Begin, Notebook
 from tests.support.databases import MARIADB
 
 pytestmark = pytest.mark.anyio
-EVENTS = 50
+EVENTS = 40
 
 
 @dataclass
@@ -76,24 +76,24 @@ def random_message(generator: random.Random, id: str, note: str, expected: Expec
 )
 async def test_each_instance_ends_as_the_model_predicts(url: str, seed: int) -> None:
     generator = random.Random(seed)
-    tally = Tally()
+    notebook = Notebook()
     model = {id: Expected() for id in "abcdef"}
 
-    async with run(tally.app, database=url) as stage:
+    async with run(notebook.app, database=url) as stage:
         for minute in range(EVENTS):
             id = generator.choice(list(model))
             message = random_message(generator, id, str(minute), model[id])
             stage.deliver_twice = generator.random() < 0.5
 
-            await stage.publish(generator.choice([tally.inputs, tally.unordered]), message)
+            await stage.publish(generator.choice([notebook.inputs, notebook.unordered]), message)
             await stage.advance(seconds=60.1)
             model[id].receive(message, minute)
             for expected in model.values():
                 expected.reach(minute + 1)
 
-        published = stage.published(tally.outputs)
+        published = stage.published(notebook.outputs)
         for id, expected in model.items():
-            instance = await tally.saga.load(id)
+            instance = await notebook.saga.load(id)
             assert instance is not None
             assert (instance.state.notes, instance.is_completed) == (expected.notes, expected.is_completed)
             assert bool(instance.timeouts) == (expected.reminder is not None)

@@ -14,7 +14,7 @@ from sqlalchemy import Engine, event
 from reliamq import Backoff, ConfigurationError, SagaContext, Topic
 from reliamq.sagas.records import SagaTimeout
 from reliamq.testing import Stage, crash_matrix, run
-from tests.core.sagas.tally import Add, Begin, Noted, Notes, Reminder, Tally, replay_all, rows
+from tests.core.sagas.notebook import Add, Begin, Notebook, Noted, Notes, Reminder, replay_all, rows
 from tests.support.databases import DRIVERS, KINDS
 
 pytestmark = pytest.mark.anyio
@@ -23,18 +23,18 @@ ONCE = Backoff(attempts=1)
 
 @pytest.mark.parametrize("url", DRIVERS, indirect=True)
 async def test_an_instance_goes_through_every_phase_once_in_spite_of_duplicates(url: str) -> None:
-    tally = Tally()
+    notebook = Notebook()
     start = datetime(2030, 1, 1, tzinfo=UTC)
 
-    async with run(tally.app, database=url, deliver_twice=True, start=start) as stage:
-        assert await tally.saga.load("a") is None
-        await tally.feed(stage, Begin(remind_in=5))
-        opened = await tally.saga.load("a")
+    async with run(notebook.app, database=url, deliver_twice=True, start=start) as stage:
+        assert await notebook.saga.load("a") is None
+        await notebook.feed(stage, Begin(remind_in=5))
+        opened = await notebook.saga.load("a")
         await stage.advance(minutes=5)
-        await tally.feed(stage, Add(note="\0 é 😀", remind_in=5), Add(note="end", complete=True), Add())
-        completed = await tally.saga.load("a")
-        history = await rows(tally.app, "SELECT outcome, message_type, detail FROM reliamq_saga_step ORDER BY step")
-        ((sent,),) = await rows(tally.app, "SELECT sent FROM reliamq_saga_step WHERE step = 1")
+        await notebook.feed(stage, Add(note="\0 é 😀", remind_in=5), Add(note="end", complete=True), Add())
+        completed = await notebook.saga.load("a")
+        history = await rows(notebook.app, "SELECT outcome, message_type, detail FROM reliamq_saga_step ORDER BY step")
+        ((sent,),) = await rows(notebook.app, "SELECT sent FROM reliamq_saga_step WHERE step = 1")
 
         assert opened is not None
         assert (opened.id, opened.started_at, opened.is_completed) == ("a", start, False)
@@ -42,7 +42,7 @@ async def test_an_instance_goes_through_every_phase_once_in_spite_of_duplicates(
         assert completed is not None
         assert completed.state.notes == ["begin", "reminder begin", "\0 é 😀", "end", "late add"]
         assert (completed.started_at, completed.is_completed, completed.timeouts) == (start, True, {})
-        assert [message.note for message in stage.published(tally.outputs)] == completed.state.notes
+        assert [message.note for message in stage.published(notebook.outputs)] == completed.state.notes
         assert (stage.outbox, stage.dead_letters, stage.retried) == ([], [], [])
         assert [(entry["topic"], entry["type"]) for entry in json.loads(sent)] == [("outputs", "Noted")]
         assert history == [
@@ -57,55 +57,55 @@ async def test_an_instance_goes_through_every_phase_once_in_spite_of_duplicates(
 @pytest.mark.parametrize("url", KINDS, indirect=True)
 async def test_a_step_that_fails_at_its_last_statement_leaves_nothing_behind(url: str) -> None:
     """G1."""
-    tally = Tally(retry=ONCE)
+    notebook = Notebook(retry=ONCE)
 
     def fail(connection: object, cursor: object, statement: str, *_: object) -> None:
         if statement.startswith("DELETE FROM reliamq_outbox_later"):
             raise RuntimeError("the statement has run, and the commit never comes")
 
-    async with run(tally.app, database=url) as stage:
-        await tally.feed(stage, Begin(remind_in=5))
-        before = (await tally.saga.load("a"), [message.id for message in stage.outbox])
+    async with run(notebook.app, database=url) as stage:
+        await notebook.feed(stage, Begin(remind_in=5))
+        before = (await notebook.saga.load("a"), [message.id for message in stage.outbox])
 
         event.listen(Engine, "after_cursor_execute", fail)
         try:
-            await tally.feed(stage, Add(remind_in=10))
+            await notebook.feed(stage, Add(remind_in=10))
         finally:
             event.remove(Engine, "after_cursor_execute", fail)
 
-        assert (await tally.saga.load("a"), [message.id for message in stage.outbox]) == before
-        assert (len(stage.published(tally.outputs)), len(stage.dead_letters)) == (1, 1)
-        assert await rows(tally.app, "SELECT step FROM reliamq_saga_step") == [(1,)]
+        assert (await notebook.saga.load("a"), [message.id for message in stage.outbox]) == before
+        assert (len(stage.published(notebook.outputs)), len(stage.dead_letters)) == (1, 1)
+        assert await rows(notebook.app, "SELECT step FROM reliamq_saga_step") == [(1,)]
 
         await replay_all(stage)
         await stage.advance()
-        assert await tally.notes() == ["begin", "add", "reminder add"]
+        assert await notebook.notes() == ["begin", "add", "reminder add"]
 
 
 async def test_a_crash_before_the_commit_repeats_no_effect() -> None:
-    tally = Tally()
+    notebook = Notebook()
 
     async def story(stage: Stage) -> None:
-        await tally.feed(stage, Begin(remind_in=1))
+        await notebook.feed(stage, Begin(remind_in=1))
         await stage.advance()
-        assert [message.note for message in stage.published(tally.outputs)] == ["begin", "reminder begin"]
+        assert [message.note for message in stage.published(notebook.outputs)] == ["begin", "reminder begin"]
 
-    cuts = await crash_matrix(tally.app, story)
+    cuts = await crash_matrix(notebook.app, story)
 
-    assert {cut.handler for cut in cuts} == {"saga.tally.Begin", "saga.tally.SagaTimeout"}
+    assert {cut.handler for cut in cuts} == {"saga.notebook.Begin", "saga.notebook.SagaTimeout"}
 
 
 async def test_a_failed_start_leaves_no_instance_and_is_retried() -> None:
-    tally = Tally()
-    tally.hook = lambda state, saga: 1 / 0
+    notebook = Notebook()
+    notebook.hook = lambda state, saga: 1 / 0
 
-    async with run(tally.app) as stage:
-        await tally.feed(stage, Begin(remind_in=5))
-        assert (await rows(tally.app, "SELECT id FROM reliamq_saga"), stage.outbox) == ([], [])
+    async with run(notebook.app) as stage:
+        await notebook.feed(stage, Begin(remind_in=5))
+        assert (await rows(notebook.app, "SELECT id FROM reliamq_saga"), stage.outbox) == ([], [])
 
-        tally.hook = lambda state, saga: None
+        notebook.hook = lambda state, saga: None
         await stage.advance(seconds=2)
-        assert (await tally.notes(), len(stage.retried)) == (["begin"], 1)
+        assert (await notebook.notes(), len(stage.retried)) == (["begin"], 1)
 
 
 @pytest.mark.parametrize(
@@ -121,69 +121,69 @@ async def test_a_message_without_a_function_for_the_phase_is_a_dead_letter(
     without: str, messages: list[Begin | Add], reason: str
 ) -> None:
     """G4."""
-    tally = Tally(without=[without], sensitive=True)
+    notebook = Notebook(without=[without], sensitive=True)
 
-    async with run(tally.app) as stage:
-        await tally.feed(stage, *messages)
+    async with run(notebook.app) as stage:
+        await notebook.feed(stage, *messages)
 
         (dead,) = stage.dead_letters
-        assert "saga 'tally', id 'a'" in dead.reason
+        assert "saga 'notebook', id 'a'" in dead.reason
         assert reason in dead.reason
-        assert (dead.group, dead.attempts) == ("saga.tally", 1)
-        assert len(await tally.notes() or ()) == len(messages) - 1
+        assert (dead.group, dead.attempts) == ("saga.notebook", 1)
+        assert len(await notebook.notes() or ()) == len(messages) - 1
 
 
 @pytest.mark.parametrize("url", KINDS, indirect=True)
 async def test_ids_compare_exactly(url: str) -> None:
-    tally = Tally()
+    notebook = Notebook()
     ids = ["a", "A", "á", " a", "😀", "😁", "😀" * 200, "'; --%s:x", str(UUID(int=1)), 7]
     invalid = ["a ", "", "x" * 201, "a\n", None, True, 1.5]
 
-    async with run(tally.app, database=url) as stage:
+    async with run(notebook.app, database=url) as stage:
         for id in (*ids, *invalid, "7"):
-            await stage.publish(tally.unordered, Begin(id=id))
+            await stage.publish(notebook.unordered, Begin(id=id))
         await stage.settled()
 
-        assert [await tally.notes(id) for id in ids] == [["begin"]] * 9 + [["begin", "again begin"]]
-        assert await tally.notes(UUID(int=1)) == ["begin"]
+        assert [await notebook.notes(id) for id in ids] == [["begin"]] * 9 + [["begin", "again begin"]]
+        assert await notebook.notes(UUID(int=1)) == ["begin"]
         assert ["the id of a Begin must be" in dead.reason for dead in stage.dead_letters] == [True] * len(invalid)
         with pytest.raises(ConfigurationError, match="trailing space"):
-            await tally.saga.load("a ")
+            await notebook.saga.load("a ")
 
 
 # --- timeouts --------------------------------------------------------------------------------------------------------
 
 
 async def test_a_timeout_is_replaced_or_cancelled_in_the_outbox() -> None:
-    tally = Tally()
+    notebook = Notebook()
 
-    async with run(tally.app) as stage:
-        await tally.feed(stage, Begin(remind_in=1), Add(note="second", remind_in=10))
-        await tally.feed(stage, Begin(id="b", remind_in=1), Add(id="b", cancel=True), Add(id="b", cancel=True))
-        await tally.feed(stage, Begin(id="c"), Add(id="c", remind_in=1, complete=True))
+    async with run(notebook.app) as stage:
+        await notebook.feed(stage, Begin(remind_in=1), Add(note="second", remind_in=10))
+        await notebook.feed(stage, Begin(id="b", remind_in=1), Add(id="b", cancel=True), Add(id="b", cancel=True))
+        await notebook.feed(stage, Begin(id="c"), Add(id="c", remind_in=1, complete=True))
         assert [b"second" in message.body for message in stage.outbox] == [False]
 
         await stage.advance(minutes=9)
-        assert await tally.notes() == ["begin", "second"]
+        assert await notebook.notes() == ["begin", "second"]
         await stage.advance()
-        assert [message for message in stage.published(tally.outputs) if "reminder" in message.note] == [
+        assert [message for message in stage.published(notebook.outputs) if "reminder" in message.note] == [
             Noted(id="a", note="reminder second")
         ]
 
 
 async def test_a_timeout_function_can_set_its_own_timeout_again() -> None:
-    tally = Tally()
+    notebook = Notebook()
 
     def repeat(state: Notes, saga: SagaContext) -> None:
         if state.count < 3:
             saga.set_timeout(Reminder(note="x"), timedelta(days=40))
 
-    tally.hook = repeat
-    async with run(tally.app) as stage:
-        await tally.feed(stage, Begin())
+    notebook.hook = repeat
+    async with run(notebook.app) as stage:
+        await notebook.feed(stage, Begin())
         await stage.advance()
 
-        assert await tally.notes() == ["begin", "reminder x", "reminder x"]
+        assert await notebook.notes() == ["begin", "reminder x", "reminder x"]
 
 
 @pytest.mark.parametrize(
@@ -196,29 +196,31 @@ async def test_a_timeout_function_can_set_its_own_timeout_again() -> None:
 )
 async def test_a_timeout_that_was_already_sent_is_skipped_once_it_is_obsolete(message: Add, detail: str) -> None:
     """G6."""
-    tally = Tally(retry=Backoff(first=timedelta(minutes=5), jitter=0))
+    notebook = Notebook(retry=Backoff(first=timedelta(minutes=5), jitter=0))
 
-    async with run(tally.app) as stage:
-        await tally.feed(stage, Begin(remind_in=1))
-        tally.hook = lambda state, saga: 1 / 0  # keeps the timeout on the broker
+    async with run(notebook.app) as stage:
+        await notebook.feed(stage, Begin(remind_in=1))
+        notebook.hook = lambda state, saga: 1 / 0  # keeps the timeout on the broker
         await stage.advance(minutes=1)
-        tally.hook = lambda state, saga: None
-        await tally.feed(stage, message)
+        notebook.hook = lambda state, saga: None
+        await notebook.feed(stage, message)
         await stage.advance(minutes=10)
 
-        assert (await tally.notes(), len(stage.retried), stage.dead_letters) == (["begin", "add"], 1, [])
-        last = await rows(tally.app, "SELECT outcome, message_type, detail FROM reliamq_saga_step WHERE step = 3")
+        assert (await notebook.notes(), len(stage.retried), stage.dead_letters) == (["begin", "add"], 1, [])
+        last = await rows(notebook.app, "SELECT outcome, message_type, detail FROM reliamq_saga_step WHERE step = 3")
         assert last == [("skipped", "Reminder", detail)]
 
 
 async def test_the_timeout_of_a_deleted_instance_is_logged(caplog: pytest.LogCaptureFixture) -> None:
-    tally = Tally()
+    notebook = Notebook()
 
-    async with run(tally.app) as stage:
-        await stage.publish(tally.app.topics["saga.tally"], SagaTimeout(saga_id="a", type="Reminder", timeout_id="1"))
+    async with run(notebook.app) as stage:
+        await stage.publish(
+            notebook.app.topics["saga.notebook"], SagaTimeout(saga_id="a", type="Reminder", timeout_id="1")
+        )
         await stage.settled()
 
-        assert (await tally.notes(), stage.dead_letters) == (None, [])
+        assert (await notebook.notes(), stage.dead_letters) == (None, [])
     assert "skipping timeout 'Reminder', because instance 'a' has expired" in caplog.text
 
 
@@ -226,32 +228,32 @@ async def test_the_timeout_of_a_deleted_instance_is_logged(caplog: pytest.LogCap
 
 
 async def test_a_sent_message_is_a_snapshot_with_its_headers_delay_and_cause() -> None:
-    tally = Tally()
+    notebook = Notebook()
 
     def send(state: Notes, saga: SagaContext) -> None:
         message = Noted(id="a", note="as sent")
-        saga.send(tally.outputs, message, headers={"reason": "test"}, delay=timedelta(hours=1))
+        saga.send(notebook.outputs, message, headers={"reason": "test"}, delay=timedelta(hours=1))
         message.note = "changed"
         saga.complete()
 
-    tally.hook = send
-    async with run(tally.app) as stage:
-        await stage.publish(tally.inputs, Begin(), id="first")
+    notebook.hook = send
+    async with run(notebook.app) as stage:
+        await stage.publish(notebook.inputs, Begin(), id="first")
         await stage.settled()
         (delayed,) = stage.outbox
         await stage.advance()
 
         assert (delayed.headers["reason"], delayed.causation_id) == ("test", "first")
-        assert stage.published(tally.outputs)[-1].note == "as sent"
+        assert stage.published(notebook.outputs)[-1].note == "as sent"
 
 
 async def test_a_misused_context_or_an_invalid_state_stores_nothing_and_names_the_fix() -> None:
-    tally = Tally(retry=ONCE)
+    notebook = Notebook(retry=ONCE)
     minute = timedelta(minutes=1)
     contexts: list[SagaContext] = []
     mistakes: dict[str, Any] = {
         "app.include(": lambda state, saga: saga.send(Topic("outputs", Noted), Noted(id="a", note="")),
-        "is not one of": lambda state, saga: saga.send(tally.outputs, Add()),
+        "is not one of": lambda state, saga: saga.send(notebook.outputs, Add()),
         "no function for timeout Add": lambda state, saga: saga.set_timeout(Add(), minute),
         "an instance of a model": lambda state, saga: saga.set_timeout(Reminder, minute),
         "write timedelta(seconds=60)": lambda state, saga: saga.set_timeout(Reminder(note=""), 60),
@@ -265,27 +267,27 @@ async def test_a_misused_context_or_an_invalid_state_stores_nothing_and_names_th
         "field 'notes.2'": lambda state, saga: state.notes.append(None),
     }
 
-    async with run(tally.app) as stage:
-        tally.hook = lambda state, saga: contexts.append(saga)
-        await tally.feed(stage, Begin())
+    async with run(notebook.app) as stage:
+        notebook.hook = lambda state, saga: contexts.append(saga)
+        await notebook.feed(stage, Begin())
 
         for expected, mistake in mistakes.items():
-            tally.hook = mistake
-            await tally.feed(stage, Add())
+            notebook.hook = mistake
+            await notebook.feed(stage, Add())
             assert expected in stage.dead_letters[-1].reason
 
-        assert (await tally.notes(), len(stage.published(tally.outputs))) == (["begin"], 1)
+        assert (await notebook.notes(), len(stage.published(notebook.outputs))) == (["begin"], 1)
 
 
 async def test_a_sensitive_saga_keeps_its_state_out_of_logs_and_dead_letters(caplog: pytest.LogCaptureFixture) -> None:
-    tally = Tally(retry=ONCE, sensitive=True)
+    notebook = Notebook(retry=ONCE, sensitive=True)
     secret = "4111" + "-1111"
     caplog.set_level(logging.INFO, "reliamq")
 
-    async with run(tally.app) as stage:
-        await tally.feed(stage, Begin(note=secret))
-        tally.hook = lambda state, saga: int(state.notes[0])
-        await tally.feed(stage, Add())
+    async with run(notebook.app) as stage:
+        await notebook.feed(stage, Begin(note=secret))
+        notebook.hook = lambda state, saga: int(state.notes[0])
+        await notebook.feed(stage, Add())
 
         (dead,) = stage.dead_letters
         assert dead.reason == "ValueError"

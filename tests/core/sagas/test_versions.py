@@ -15,7 +15,7 @@ from reliamq import Reliamq, ReliamqError, Saga, SagaContext, Settings
 from reliamq.sagas.state import StateCodec
 from reliamq.settings import WorkerSettings
 from reliamq.testing import Stage, run
-from tests.core.sagas.tally import Add, Begin, Tally, replay_all, rows
+from tests.core.sagas.notebook import Add, Begin, Notebook, replay_all, rows
 
 pytestmark = pytest.mark.anyio
 
@@ -134,33 +134,33 @@ async def test_older_code_never_overwrites_newer_state(state: object, version: i
 
 
 async def test_a_message_for_newer_state_keeps_the_order_of_its_key() -> None:
-    tally = Tally()
+    notebook = Notebook()
 
-    async with run(tally.app) as stage:
-        await tally.feed(stage, Begin())
-        await rows(tally.app, "UPDATE reliamq_saga SET version = 2")
-        await tally.feed(stage, Add(note="first"))
+    async with run(notebook.app) as stage:
+        await notebook.feed(stage, Begin())
+        await rows(notebook.app, "UPDATE reliamq_saga SET version = 2")
+        await notebook.feed(stage, Add(note="first"))
         with pytest.raises(ReliamqError, match="id 'a': the state of version 2 cannot be read"):
-            await tally.saga.load("a")
+            await notebook.saga.load("a")
 
-        await rows(tally.app, "UPDATE reliamq_saga SET version = 1")  # as if a newer worker had taken over
-        await tally.feed(stage, Add(note="second"))
+        await rows(notebook.app, "UPDATE reliamq_saga SET version = 1")  # as if a newer worker had taken over
+        await notebook.feed(stage, Add(note="second"))
         await stage.advance()
-        assert await tally.notes() == ["begin", "first", "second"]
+        assert await notebook.notes() == ["begin", "first", "second"]
 
 
 async def test_a_timeout_that_cannot_be_read_is_a_dead_letter_and_stays_pending() -> None:
-    tally = Tally()
+    notebook = Notebook()
 
-    async with run(tally.app) as stage:
-        await tally.feed(stage, Begin(remind_in=1))
-        await rows(tally.app, "UPDATE reliamq_saga SET timeouts = replace(timeouts, 'note', 'text')")
+    async with run(notebook.app) as stage:
+        await notebook.feed(stage, Begin(remind_in=1))
+        await rows(notebook.app, "UPDATE reliamq_saga SET timeouts = replace(timeouts, 'note', 'text')")
         await stage.advance()
         assert "timeout Reminder cannot be read: field 'note'" in stage.dead_letters[0].reason
 
-        await rows(tally.app, "UPDATE reliamq_saga SET timeouts = replace(timeouts, 'text', 'note')")
+        await rows(notebook.app, "UPDATE reliamq_saga SET timeouts = replace(timeouts, 'text', 'note')")
         await replay_all(stage)
-        assert await tally.notes() == ["begin", "reminder begin"]
+        assert await notebook.notes() == ["begin", "reminder begin"]
 
 
 class Rich(BaseModel):

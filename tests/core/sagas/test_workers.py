@@ -16,8 +16,8 @@ from reliamq.audit.database import TABLES
 from reliamq.sagas import cleaning
 from reliamq.settings import TableSettings, WorkerSettings
 from reliamq.testing import run
-from tests.core.sagas.tally import Add, Begin, Tally, eventually, rows
-from tests.support.databases import DRIVERS, KINDS, MARIADB
+from tests.core.sagas.notebook import Add, Begin, Notebook, eventually, rows
+from tests.support.databases import KINDS, MARIADB
 from tests.support.outbox import running
 from tests.support.tenants import sql
 
@@ -40,27 +40,27 @@ def _eager_cleaning(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def start_concurrently(url: str) -> None:
-    tally = Tally(url=url)
+    notebook = Notebook(url=url)
     ids = range(8)
 
-    async with tally.app:
+    async with notebook.app:
         for id in ids:
             for number in range(4):
-                await tally.unordered.publish(Begin(id=id, note=str(number), remind_in=60))
-            await tally.inputs.publish(Add(id=id, remind_in=60))
+                await notebook.unordered.publish(Begin(id=id, note=str(number), remind_in=60))
+            await notebook.inputs.publish(Add(id=id, remind_in=60))
 
-        async with running(tally.app.run_worker, tally.app.run_worker):
-            await eventually(partial(has_count, tally.app, "reliamq_saga_step", 5 * len(ids)))
+        async with running(notebook.app.run_worker, notebook.app.run_worker):
+            await eventually(partial(has_count, notebook.app, "reliamq_saga_step", 5 * len(ids)))
 
         for id in ids:
-            notes = await tally.notes(id) or []
+            notes = await notebook.notes(id) or []
             assert sorted(note.removeprefix("again ") for note in notes) == ["0", "1", "2", "3", "add"]
             assert [note.isdigit() for note in notes] == [True, False, False, False, False]
-        assert await has_count(tally.app, "reliamq_outbox", 5 * len(ids))
-        assert await has_count(tally.app, "reliamq_outbox_later", len(ids))
+        assert await has_count(notebook.app, "reliamq_outbox", 5 * len(ids))
+        assert await has_count(notebook.app, "reliamq_outbox_later", len(ids))
 
 
-@pytest.mark.parametrize("url", DRIVERS, indirect=True)
+@pytest.mark.parametrize("url", [*KINDS, pytest.param("asyncpg", marks=pytest.mark.slow)], indirect=True)
 async def test_concurrent_starts_create_one_instance_and_lose_no_update(url: str) -> None:
     """G2."""
     await start_concurrently(url)
@@ -77,21 +77,21 @@ async def test_concurrent_starts_work_at_a_stricter_isolation_level(url: str, le
 
 @pytest.mark.parametrize("url", [MARIADB], indirect=True)
 async def test_the_starts_of_neighboring_instances_do_not_deadlock(url: str) -> None:
-    tally = Tally(url=url, retry=Backoff(attempts=1))
+    notebook = Notebook(url=url, retry=Backoff(attempts=1))
     errors: list[object] = []
 
     def record(context: Any) -> None:
         if "Deadlock" in str(context.original_exception):
             errors.append(context.statement)
 
-    async with tally.app:
+    async with notebook.app:
         for id in range(60):
-            await tally.unordered.publish(Begin(id=f"order-{id:03}", remind_in=60))
+            await notebook.unordered.publish(Begin(id=f"order-{id:03}", remind_in=60))
 
         event.listen(Engine, "handle_error", record)
         try:
-            async with running(tally.app.run_worker):
-                await eventually(partial(has_count, tally.app, "reliamq_saga", 60))
+            async with running(notebook.app.run_worker):
+                await eventually(partial(has_count, notebook.app, "reliamq_saga", 60))
         finally:
             event.remove(Engine, "handle_error", record)
 
@@ -99,26 +99,29 @@ async def test_the_starts_of_neighboring_instances_do_not_deadlock(url: str) -> 
 
 
 async def test_the_sagas_group_runs_alone_with_a_relay_and_a_prefix(url: str) -> None:
-    tally = Tally(app=create_app(url, tables=TableSettings(prefix="shop_")))
+    notebook = Notebook(app=create_app(url, tables=TableSettings(prefix="shop_")))
 
-    async with tally.app, running(partial(tally.app.run_worker, groups=["saga.tally"]), tally.app.run_relay):
-        await tally.inputs.publish(Begin(remind_in=0))
-        await eventually(partial(has_count, tally.app, "shop_saga_step", 2))
+    async with (
+        notebook.app,
+        running(partial(notebook.app.run_worker, groups=["saga.notebook"]), notebook.app.run_relay),
+    ):
+        await notebook.inputs.publish(Begin(remind_in=0))
+        await eventually(partial(has_count, notebook.app, "shop_saga_step", 2))
 
-    assert await tally.notes() == ["begin", "reminder begin"], "a closed application can be read too"
+    assert await notebook.notes() == ["begin", "reminder begin"], "a closed application can be read too"
 
 
 @pytest.mark.slow
 async def test_a_flood_of_early_messages_does_not_hold_back_the_start_behind_them(url: str) -> None:
-    tally = Tally(url=url)
+    notebook = Notebook(url=url)
 
-    async with tally.app:
+    async with notebook.app:
         for id in range(1200):
-            await tally.inputs.publish(Add(id=id))
-        await tally.inputs.publish(Begin())
+            await notebook.inputs.publish(Add(id=id))
+        await notebook.inputs.publish(Begin())
 
-        async with running(tally.app.run_worker):
-            await eventually(tally.notes)
+        async with running(notebook.app.run_worker):
+            await eventually(notebook.notes)
 
 
 async def test_an_application_without_a_saga_gets_no_saga_tables(url: str) -> None:
@@ -126,15 +129,17 @@ async def test_an_application_without_a_saga_gets_no_saga_tables(url: str) -> No
 
     await create_app(url).create_tables()
     assert await sql(url, query) == []
+    with pytest.raises(ConfigurationError, match="the database has no table reliamq_saga"):
+        await Notebook(url=url).notes()
 
-    await Tally(url=url).app.create_tables()
+    await Notebook(url=url).app.create_tables()
     assert await sql(url, query) == ["reliamq_saga", "reliamq_saga_step"]
 
 
 @pytest.mark.parametrize("url", ["psycopg", MARIADB], indirect=True)
 @pytest.mark.parametrize("exists", [False, True], ids=["no tables", "no permission"])
 async def test_a_user_who_cannot_use_the_tables_is_stopped_at_startup(url: str, exists: bool) -> None:
-    await (Tally(url=url).app if exists else create_app(url)).create_tables()
+    await (Notebook(url=url).app if exists else create_app(url)).create_tables()
     name = f"user_{uuid.uuid4().hex[:8]}"
     is_postgresql = url.startswith("postgresql")
     user = name if is_postgresql else f"{name}@localhost"
@@ -145,7 +150,7 @@ async def test_a_user_who_cannot_use_the_tables_is_stopped_at_startup(url: str, 
     try:
         limited = make_url(url).set(username=name, password=None).render_as_string(hide_password=False)
         with pytest.raises(ConfigurationError, match=r"lacks a permission.*reliamq_saga"):
-            async with Tally(url=limited).app:
+            async with Notebook(url=limited).app:
                 pass
     finally:
         await sql(url, *[f"DROP OWNED BY {user}"] * is_postgresql, f"DROP USER {user}")
@@ -158,34 +163,34 @@ async def test_a_user_who_cannot_use_the_tables_is_stopped_at_startup(url: str, 
 @pytest.mark.parametrize("url", KINDS, indirect=True)
 async def test_only_completed_instances_expire_and_their_history_goes_with_them(url: str) -> None:
     """G7."""
-    tally = Tally(app=create_app(url, worker=WorkerSettings(processed_window=timedelta(days=40))))
+    notebook = Notebook(app=create_app(url, worker=WorkerSettings(processed_window=timedelta(days=40))))
     ages = {"old-1": 41, "old-2": 42, "old-3": 43, "old-4": 44, "old-5": 45, "in the window": 39}
     age = "UPDATE reliamq_saga SET started_at = 1, updated_at = 1, completed_at = completed_at - :age WHERE id = :id"
 
-    async with tally.app:
-        async with running(tally.app.run_worker):
+    async with notebook.app:
+        async with running(notebook.app.run_worker):
             for id in (*ages, "open"):
-                await tally.inputs.publish(Begin(id=id))
-                await tally.inputs.publish(Add(id=id, complete=id != "open"))
-            await eventually(partial(has_count, tally.app, "reliamq_saga_step", 14))
+                await notebook.inputs.publish(Begin(id=id))
+                await notebook.inputs.publish(Add(id=id, complete=id != "open"))
+            await eventually(partial(has_count, notebook.app, "reliamq_saga_step", 14))
 
         for id, days in {**ages, "open": 1000}.items():
-            await rows(tally.app, age, id=id, age=days * DAY_SECONDS)
-        await rows(tally.app, "UPDATE reliamq_saga SET name = 'another' WHERE id = 'old-5'")
-        await rows(tally.app, "UPDATE reliamq_saga_step SET name = 'another' WHERE id = 'old-5'")
+            await rows(notebook.app, age, id=id, age=days * DAY_SECONDS)
+        await rows(notebook.app, "UPDATE reliamq_saga SET name = 'another' WHERE id = 'old-5'")
+        await rows(notebook.app, "UPDATE reliamq_saga_step SET name = 'another' WHERE id = 'old-5'")
 
-        async with running(tally.app.run_worker):
-            await eventually(partial(has_count, tally.app, "reliamq_saga", 3))
+        async with running(notebook.app.run_worker):
+            await eventually(partial(has_count, notebook.app, "reliamq_saga", 3))
 
         kept = [("in the window",), ("old-5",), ("open",)]
-        assert sorted(await rows(tally.app, "SELECT id FROM reliamq_saga")) == kept
-        assert sorted(await rows(tally.app, "SELECT id FROM reliamq_saga_step")) == sorted(kept * 2)
+        assert sorted(await rows(notebook.app, "SELECT id FROM reliamq_saga")) == kept
+        assert sorted(await rows(notebook.app, "SELECT id FROM reliamq_saga_step")) == sorted(kept * 2)
 
 
 async def test_a_retention_below_the_processed_window_is_refused(url: str) -> None:
     """G7."""
-    with pytest.raises(ConfigurationError, match=r"saga 'tally': retention is 1 day.*worker\.processed_window"):
-        async with Tally(url=url, retention=timedelta(days=1)).app:
+    with pytest.raises(ConfigurationError, match=r"saga 'notebook': retention is 1 day.*worker\.processed_window"):
+        async with Notebook(url=url, retention=timedelta(days=1)).app:
             pass
 
 
@@ -195,38 +200,38 @@ async def test_a_retention_below_the_processed_window_is_refused(url: str) -> No
 @pytest.mark.parametrize("url", ["sqlite", "psycopg"], indirect=True)
 async def test_each_tenant_has_its_own_instances_and_timeouts(url: str) -> None:
     tenants = [Tenant("acme", schema="acme"), Tenant("bolt", schema="bolt")]
-    tally = Tally(app=Reliamq(Settings(broker="memory://tenants", database=url), tenants=lambda: tenants))
+    notebook = Notebook(app=Reliamq(Settings(broker="memory://tenants", database=url), tenants=lambda: tenants))
 
-    async with run(tally.app, database=url) as stage:
-        await tally.feed(stage, Add(note="early", cancel=True), tenant="bolt")
-        await tally.feed(stage, Begin(remind_in=1), tenant="acme")
+    async with run(notebook.app, database=url) as stage:
+        await notebook.feed(stage, Add(note="early", cancel=True), tenant="bolt")
+        await notebook.feed(stage, Begin(remind_in=1), tenant="acme")
         await stage.advance(seconds=1)
-        assert await tally.notes(tenant="bolt") is None
+        assert await notebook.notes(tenant="bolt") is None
 
-        await tally.feed(stage, Begin(remind_in=1), tenant="bolt")
+        await notebook.feed(stage, Begin(remind_in=1), tenant="bolt")
         await stage.advance()
-        assert await tally.notes(tenant="acme") == ["begin", "reminder begin"]
-        assert await tally.notes(tenant="bolt") == ["begin", "early"]
+        assert await notebook.notes(tenant="acme") == ["begin", "reminder begin"]
+        assert await notebook.notes(tenant="bolt") == ["begin", "early"]
         assert stage.dead_letters == []
         with pytest.raises(ConfigurationError, match="each tenant has its own instances"):
-            await tally.notes()
+            await notebook.notes()
 
 
 @pytest.mark.usefixtures("_eager_cleaning")
 async def test_the_instances_of_every_tenant_expire(tmp_path: Path) -> None:
     tenants = [Tenant(name, database=f"sqlite:///{tmp_path}/{name}.db") for name in ("acme", "bolt")]
-    tally = Tally(app=Reliamq(Settings(broker=f"memory://{uuid.uuid4().hex}"), tenants=lambda: tenants))
+    notebook = Notebook(app=Reliamq(Settings(broker=f"memory://{uuid.uuid4().hex}"), tenants=lambda: tenants))
 
-    async with tally.app:
-        async with running(tally.app.run_worker):
+    async with notebook.app:
+        async with running(notebook.app.run_worker):
             for tenant in tenants:
                 for id in range(3):
-                    await tally.inputs.publish(Begin(id=id), tenant=tenant.name)
-                await eventually(partial(has_count, tally.app, "reliamq_saga", 3, tenant.name))
+                    await notebook.inputs.publish(Begin(id=id), tenant=tenant.name)
+                await eventually(partial(has_count, notebook.app, "reliamq_saga", 3, tenant.name))
 
         for tenant in tenants:
-            await rows(tally.app, "UPDATE reliamq_saga SET completed_at = 1", tenant.name)
+            await rows(notebook.app, "UPDATE reliamq_saga SET completed_at = 1", tenant.name)
 
-        async with running(tally.app.run_worker):
+        async with running(notebook.app.run_worker):
             for tenant in tenants:
-                await eventually(partial(has_count, tally.app, "reliamq_saga_step", 0, tenant.name))
+                await eventually(partial(has_count, notebook.app, "reliamq_saga_step", 0, tenant.name))

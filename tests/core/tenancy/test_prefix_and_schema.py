@@ -163,7 +163,7 @@ def test_the_metadata_for_a_migration_has_the_prefix_in_every_name() -> None:
     indexes = [str(index.name) for table in tables for index in table.indexes]
 
     assert {table.fullname for table in tables} == {f"sales.shop_{name}" for name in TABLES}
-    assert len(indexes) == 16
+    assert len(indexes) == 18
     assert all(name.startswith("shop_") for name in indexes)
     assert "reliamq_outbox_waiting" in {index.name for index in reliamq.metadata.tables["reliamq_outbox"].indexes}
 

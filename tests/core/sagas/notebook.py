@@ -44,7 +44,7 @@ class Notes(BaseModel):
     count: int = Field(default=0, ge=0)
 
 
-class Tally:
+class Notebook:
     """An application whose saga records and publishes the note of each message.
 
     Args:
@@ -64,7 +64,7 @@ class Tally:
         self.inputs = self.app.topic("inputs", Begin, Add, key=lambda message: repr(message.id))
         self.unordered = self.app.topic("unordered", Begin, Add)
         self.outputs = self.app.topic("outputs", Noted, groups=["readers"])
-        self.saga = Saga("tally", Notes, **options)
+        self.saga = Saga("notebook", Notes, **options)
         self.hook: Callable[[Notes, SagaContext], object] = lambda state, saga: None
 
         for topic in (self.inputs, self.unordered):
