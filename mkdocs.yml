@@ -102,6 +102,7 @@ nav:
       - Observe:
           - operations/consumer-lag.md
           - operations/history.md
+          - operations/sagas.md
           - operations/monitoring.md
           - operations/health-checks.md
           - operations/tracing.md

@@ -74,3 +74,11 @@ groups:
         annotations:
           summary: Reconciliation has not finished a check for 15 minutes
           description: A database or the broker is unavailable, or the history tables are missing, so a loss would go unnoticed. See the log of the workers and relays.
+
+      # Raise the threshold for a saga that normally takes longer than a day.
+      - alert: ReliamqSagaStuck
+        expr: max by (reliamq_saga, reliamq_tenant) (reliamq_saga_oldest_age_seconds) > 86400
+        labels: {severity: warning}
+        annotations:
+          summary: An instance of saga {{ $labels.reliamq_saga }} has been open for {{ $value | humanizeDuration }}
+          description: It waits for a message that has not arrived or is a dead letter, and no timeout has completed it. See reliamq sagas list.

@@ -10,6 +10,7 @@ from reliamq.app.application import (
     databases_of as databases_of,
     history_context as history_context,
     sessions_of as sessions_of,
+    status_reader as status_reader,
 )
 from reliamq.app.environment import Environment as Environment
 from reliamq.app.guards import (

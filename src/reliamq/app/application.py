@@ -53,7 +53,14 @@ from reliamq.handlers.connections import ASYNC_CONNECTIONS, require_connection_n
 from reliamq.handlers.handler import HandlerFactory
 from reliamq.history.context import HistoryContext
 from reliamq.history.results import History, Reconciliation, ReconciliationStatus
-from reliamq.monitoring import HealthMonitor, Status, observe_publisher, open_status_reader, poll_gauges
+from reliamq.monitoring import (
+    HealthMonitor,
+    Status,
+    observe_publisher,
+    open_status_reader,
+    poll_gauges,
+    poll_saga_gauges,
+)
 from reliamq.runtime.tasks import background_tasks
 from reliamq.settings import Settings
 from reliamq.spi import (
@@ -90,7 +97,7 @@ if TYPE_CHECKING:  # an application without a database starts faster without SQL
     from reliamq.sagas import Saga
     from reliamq.sagas.runner import CurrentTransaction
 
-__all__ = ["Reliamq", "broker_optional", "databases_of", "history_context", "sessions_of"]
+__all__ = ["Reliamq", "broker_optional", "databases_of", "history_context", "sessions_of", "status_reader"]
 
 C = TypeVar("C")
 
@@ -700,17 +707,17 @@ class Reliamq(Declarations):
     # --- monitoring ------------------------------------------------------------------------------------------------
 
     async def status(self) -> Status:
-        """Return the consumer lag and the outbox backlog (S4). This is read-only, and the application need not be open.
+        """Return the consumer lag, the outbox backlog (S4) and the open sagas.
 
-        With the setting `brokers`, a broker's error is reported in `Status.away` instead of being raised.
+        This is read-only, and the application need not be open. With the setting `brokers`, a broker's error is
+        reported in `Status.away` instead of being raised.
 
         Raises:
             BrokerUnavailable: The broker is unreachable.
             NotPermitted: The broker denied access.
             OSError: The database is unreachable. This may also be a SQLAlchemy error.
         """
-        reading = open_status_reader(brokers_of(self.backend), self.specs(), self.settings, databases_of(self))
-        async with reading as read_status:
+        async with status_reader(self) as read_status:
             return await read_status()
 
     async def reconciliation_status(self) -> ReconciliationStatus | None:
@@ -746,8 +753,10 @@ class Reliamq(Declarations):
         await self._health.watch()
 
     async def _poll_gauges(self, health: ComponentHealth) -> None:
-        async with background_tasks(self._history.poll_gauges(self.settings)):
-            await poll_gauges(brokers_of(self.backend), self.specs(), partial(databases_of, self), health)
+        databases = partial(databases_of, self)
+        sagas = self._registry.sagas.values()
+        async with background_tasks(self._history.poll_gauges(self.settings), poll_saga_gauges(sagas, databases)):
+            await poll_gauges(brokers_of(self.backend), self.specs(), databases, health)
 
 
 def databases_of(app: Reliamq) -> Databases:
@@ -775,6 +784,12 @@ def history_context(app: Reliamq) -> HistoryContext:
         opened=lambda: nullcontext() if app.is_open else app,
         publish=app._publish_stored,
     )
+
+
+def status_reader(app: Reliamq) -> AbstractAsyncContextManager[Callable[[], Awaitable[Status]]]:
+    """Open a function that returns the status of an application, over connections that stay open between calls."""
+    sagas = app._registry.sagas.values()
+    return open_status_reader(brokers_of(app.backend), app.specs(), app.settings, databases_of(app), sagas)
 
 
 def sessions_of(app: Reliamq) -> Sessions:

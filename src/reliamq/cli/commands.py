@@ -26,6 +26,7 @@ COMMANDS = {
     "outbox": ("reliamq.cli.outbox:commands", "Inspect the outbox; requeue, purge or replay rows."),
     "history": ("reliamq.cli.history:history", "Find messages by id, key or correlation id."),
     "reconcile": ("reliamq.cli.reconcile:reconcile", "Find lost messages by id, and republish them."),
+    "sagas": ("reliamq.cli.sagas:commands", "List open sagas, and show the history of one."),
     "ui": ("reliamq.cli.ui:ui", "Serve the dashboard."),
     "adopt": ("reliamq.cli.adopt:adopt", "Let reliamq trim a topic that it did not create."),
     "asyncapi": ("reliamq.cli.asyncapi:asyncapi", "Print the AsyncAPI document, or its breaking changes."),

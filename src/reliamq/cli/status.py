@@ -1,4 +1,4 @@
-"""`reliamq status`: shows the lag of each consumer group and the backlog of the outbox."""
+"""`reliamq status`: shows the lag of each consumer group, the backlog of the outbox and the open sagas."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from typing import Annotated
 import typer
 from pydantic import TypeAdapter
 
-from reliamq.app import Paused, Reliamq, Status, databases_of
-from reliamq.brokers import brokers_of
+from reliamq.app import Paused, Reliamq, Status, status_reader
 from reliamq.cli.application import load_shared_app
 from reliamq.cli.arguments import Json, Target
 from reliamq.cli.runner import run_async
 from reliamq.cli.terminal import escape_controls, fail, print_notice
-from reliamq.monitoring import open_status_reader
 from reliamq.runtime.errors import summarize_error
 from reliamq.runtime.polling import poll
+from reliamq.runtime.text import visible
+from reliamq.sagas.status import SagaStatus
 from reliamq.settings.durations import Duration
 from reliamq.spi import GroupStatus, OutboxStatus
 
@@ -46,7 +46,7 @@ def status(
         str | None, typer.Option(metavar="TIME", help="Exit with code 1 if a pending message is older, such as 5m.")
     ] = None,
 ) -> None:
-    """Show the lag, the oldest message and the consumers of each group, and the backlog of the outbox.
+    """Show the lag, the oldest message and the consumers of each group, the outbox backlog, and the open sagas.
 
     A number with ~ is an estimate, and ? means unknown. This command is read-only.
     """
@@ -78,7 +78,7 @@ async def _watch(app: Reliamq, show: Callable[[Status], object], *, clear_screen
         show(snapshot)
 
     async def connect_and_refresh() -> None:
-        async with open_status_reader(brokers_of(app.backend), app.specs(), app.settings, databases_of(app)) as read:
+        async with status_reader(app) as read:
             await poll(partial(refresh, read), WATCH_SECONDS)
 
     def report_error(error: Exception) -> None:
@@ -142,6 +142,12 @@ def _as_json(snapshot: Status) -> dict[str, object]:
         document["away"] = {name: summarize_error(error) for name, error in snapshot.away.items()}
     if snapshot.paused != {}:  # None means unknown, and is printed as null
         document["paused"] = snapshot.paused and _pauses_as_json(snapshot.paused)
+    if snapshot.sagas or snapshot.saga_errors:
+        document["sagas"] = {name: asdict(saga) for name, saga in snapshot.sagas.items()}
+    if snapshot.saga_errors:
+        document["saga_errors"] = [
+            {"tenant": tenant, "error": summarize_error(error)} for tenant, error in snapshot.saga_errors.items()
+        ]
     return document
 
 
@@ -186,6 +192,23 @@ def _format_status(snapshot: Status) -> Iterator[str]:
             yield f"tenant {name}: not counted: {summarize_error(outbox)}"
         elif outbox.waiting or outbox.parked:
             yield f"tenant {name}: {_format_outbox(outbox)}"
+
+    if snapshot.sagas or snapshot.saga_errors:
+        yield ""
+    for name, saga in snapshot.sagas.items():
+        yield f"saga {name}: {_format_saga(saga)}"
+    for tenant, error in snapshot.saga_errors.items():
+        subject = "sagas" if tenant is None else f"sagas of tenant {tenant}"
+        yield f"{subject}: not counted: {summarize_error(error)}"
+
+
+def _format_saga(saga: SagaStatus) -> str:
+    if saga.oldest_id is None:
+        return "0 open"
+
+    age = _format_age(saga.oldest_seconds or 0)
+    tenant = "" if saga.oldest_tenant is None else f", tenant {saga.oldest_tenant}"
+    return f"{saga.open:,} open, the oldest for {age} (id {visible(saga.oldest_id)}{tenant})"
 
 
 def _format_assignments(groups: Sequence[GroupStatus]) -> list[str]:

@@ -17,6 +17,7 @@ from reliamq.monitoring.listeners import (
     observe_subscription as observe_subscription,
 )
 from reliamq.monitoring.reachability import DatabaseMonitor as DatabaseMonitor
+from reliamq.monitoring.sagas import poll_saga_gauges as poll_saga_gauges
 from reliamq.monitoring.status import (
     OutboxStatuses as OutboxStatuses,
     Status as Status,

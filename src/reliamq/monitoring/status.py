@@ -1,16 +1,18 @@
-"""Reads consumer lag from the brokers, and the backlog and paused groups from the databases."""
+"""Reads consumer lag from the brokers, and the backlog, paused groups and open sagas from the databases."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from reliamq.brokers import Brokers
+from reliamq.sagas import Saga
+from reliamq.sagas.status import SagaStatus, total_saga_statuses
 from reliamq.settings import Settings, TableSettings
 from reliamq.spi import ConfigurationError, GroupStatus, NotPermitted, OutboxStatus, StoreUnavailable, TopicSpec
 from reliamq.stores import Databases
@@ -19,12 +21,22 @@ from reliamq.stores.pauses import Paused, open_pauses
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
 
-__all__ = ["OutboxStatuses", "Status", "open_outbox_reader", "open_status_reader", "total_status"]
+__all__ = [
+    "OutboxStatuses",
+    "SagaStatuses",
+    "Status",
+    "count_open_sagas",
+    "open_outbox_reader",
+    "open_status_reader",
+    "total_status",
+]
 
 COUNT_TIMEOUT_SECONDS = 60.0
 
 OutboxStatuses = Mapping[str | None, OutboxStatus | Exception]
 """The status of each outbox, as `reliamq.stores.Databases.for_each` returns it."""
+SagaStatuses = Mapping[str | None, Mapping[str, SagaStatus] | Exception]
+"""The status of each saga in each database, by tenant and by name."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +53,9 @@ class Status:
         away: With several brokers, the error of each one that did not report its status, by name. The groups of such a
             broker are omitted.
         paused: The paused groups by name, or None if they cannot be read from the database.
+        sagas: The open instances of each saga by name. With tenants, they are the totals of those that responded.
+        saga_errors: The error of each database whose sagas could not be counted, by tenant. The key is None without
+            tenants.
     """
 
     groups: Sequence[GroupStatus] | None
@@ -49,11 +64,13 @@ class Status:
     tenants: Mapping[str, OutboxStatus | Exception] | None = None
     away: Mapping[str, Exception] = field(default_factory=dict)
     paused: Mapping[str, Paused] | None = field(default_factory=dict)
+    sagas: Mapping[str, SagaStatus] = field(default_factory=dict)
+    saga_errors: Mapping[str | None, Exception] = field(default_factory=dict)
 
 
 @asynccontextmanager
 async def open_status_reader(
-    brokers: Brokers, specs: Sequence[TopicSpec], settings: Settings, databases: Databases
+    brokers: Brokers, specs: Sequence[TopicSpec], settings: Settings, databases: Databases, sagas: Collection[Saga[Any]]
 ) -> AsyncIterator[Callable[[], Awaitable[Status]]]:
     """Yield a function that returns the status of an application, and close `databases` afterwards.
 
@@ -64,13 +81,29 @@ async def open_status_reader(
         broker_status = await read_brokers()
         paused = await read_pauses()
         outboxes = await read_outboxes()
+        saga_statuses = await read_sagas()
 
         tenants = None
         if databases.has_tenants:
             tenants = {name: status for name, status in outboxes.items() if name is not None}
 
         outbox = total_status(outboxes) if databases.has_outbox else None
-        return Status(broker_status.groups, broker_status.undeclared, outbox, tenants, broker_status.errors, paused)
+        return Status(
+            broker_status.groups,
+            broker_status.undeclared,
+            outbox,
+            tenants,
+            broker_status.errors,
+            paused,
+            sagas=total_saga_statuses(saga_statuses),
+            saga_errors={name: error for name, error in saga_statuses.items() if isinstance(error, Exception)},
+        )
+
+    async def read_sagas() -> SagaStatuses:
+        try:
+            return await count_open_sagas(databases, sagas) if sagas else {}
+        except (NotPermitted, ConfigurationError) as error:  # the rest of the status does not need this table
+            return {None: error}
 
     async with (
         brokers.open_status(specs) as read_brokers,
@@ -112,6 +145,22 @@ def total_status(outboxes: OutboxStatuses) -> OutboxStatus:
         retrying=sum(status.retrying for status in statuses),
         attempts=max((status.attempts for status in statuses), default=0),
     )
+
+
+async def count_open_sagas(databases: Databases, sagas: Collection[Saga[Any]]) -> SagaStatuses:
+    """Count the open instances in each database. The error of a single database is raised."""
+    from reliamq.sagas.queries import SagaQueries  # it loads SQLAlchemy
+
+    queries = SagaQueries(sagas, databases.settings.tables)
+
+    async def count(engine: AsyncEngine) -> Mapping[str, SagaStatus]:
+        try:
+            async with asyncio.timeout(COUNT_TIMEOUT_SECONDS):
+                return await queries.count_open(engine)
+        except TimeoutError as error:
+            raise TimeoutError(f"the database did not count the sagas within {COUNT_TIMEOUT_SECONDS:g} s") from error
+
+    return await databases.for_each(count, feature="a saga")
 
 
 async def _count_rows(engine: AsyncEngine, tables: TableSettings) -> OutboxStatus:

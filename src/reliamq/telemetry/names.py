@@ -18,6 +18,7 @@ ERROR = "error.type"
 TYPE = "reliamq.message.type"
 OUTCOME = "reliamq.outcome"
 TENANT = "reliamq.tenant"
+SAGA = "reliamq.saga"
 # These two attributes appear only on spans
 MESSAGE_ID = "messaging.message.id"
 ATTEMPT = "reliamq.attempt"
@@ -90,5 +91,7 @@ VERIFIED_UNTIL = Metric(
     "reliamq.reconcile.verified_until", "gauge", "s", "Unix time before which no sent message is missing or pending"
 )
 LAST_CHECK = Metric("reliamq.reconcile.last_check", "gauge", "s", "Unix time of the last reconciliation; 0 if unknown")
+OPEN_SAGAS = Metric("reliamq.saga.open", "gauge", "{instance}", "Instances of a saga that have not completed")
+SAGA_AGE = Metric("reliamq.saga.oldest.age", "gauge", "s", "Age of a saga's oldest open instance; 0 if none")
 
 METRICS = {value.name: value for value in list(globals().values()) if isinstance(value, Metric)}

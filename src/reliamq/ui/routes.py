@@ -9,7 +9,7 @@ from typing import Any, Literal
 from starlette.exceptions import HTTPException
 
 from reliamq.app import Reliamq
-from reliamq.history.results import History
+from reliamq.sagas.queries import SagaInstanceDetail
 from reliamq.spi import ConfigurationError
 from reliamq.ui.access import User
 from reliamq.ui.activity import ActivityCache
@@ -21,9 +21,18 @@ from reliamq.ui.jobs import Count, Job, JobRunner, Order, count_matches
 from reliamq.ui.message import MessageParams, Whereabouts, locate_message
 from reliamq.ui.overview import Overview, OverviewPoller
 from reliamq.ui.params import Params
+from reliamq.ui.sagas import (
+    InstanceParams,
+    OpenSagaInstances,
+    SagaList,
+    SagaParams,
+    list_open_instances,
+    list_sagas,
+    show_instance,
+)
 from reliamq.ui.scans import ScanCache
 from reliamq.ui.schedules import ScheduleList, ScheduleParams, list_schedules
-from reliamq.ui.search import SearchParams, search_history
+from reliamq.ui.search import History, SearchParams, search_history
 from reliamq.ui.topics import GroupDetail, GroupParams, TopicDetail, TopicList, TopicParams, TopicViews
 
 __all__ = ["ROUTES", "Endpoints", "JobList", "Route", "Switched"]
@@ -90,6 +99,18 @@ class Endpoints:
         """List the cron schedules."""
         return await list_schedules(self._app, params)
 
+    async def sagas(self, params: Params, user: User) -> SagaList:
+        """List the sagas, with the number of open instances and the oldest one."""
+        return await list_sagas(self._app)
+
+    async def saga(self, params: SagaParams, user: User) -> OpenSagaInstances:
+        """List the open instances of a saga, oldest first."""
+        return await list_open_instances(self._app, params)
+
+    async def saga_instance(self, params: InstanceParams, user: User) -> SagaInstanceDetail:
+        """Show the state, the pending timeouts and the history of an open or completed instance."""
+        return await show_instance(self._app, params, user)
+
     async def failures(self, params: Filter, user: User) -> FailureGroups:
         """Show the failed messages, grouped by error and handler."""
         return group_failures(await self._scans.get_partial(params), params, self._poller.unavailable_brokers())
@@ -99,7 +120,7 @@ class Endpoints:
         return list_failures(await self._scans.get_partial(params), params, self._poller.unavailable_brokers())
 
     async def search(self, params: SearchParams, user: User) -> History:
-        """Find messages by id, key or correlation id, with the chains of messages that they caused."""
+        """Find messages by id, key or correlation id, with the chains of messages that they caused, and sagas by id."""
         return await search_history(self._app, params)
 
     async def message(self, params: MessageParams, user: User) -> Whereabouts:
@@ -173,6 +194,9 @@ ROUTES = (
     Route("GET", "/group", Endpoints.group, GroupParams, GroupDetail),
     Route("GET", "/delayed", Endpoints.delayed, DelayedParams, DelayedList),
     Route("GET", "/schedules", Endpoints.schedules, ScheduleParams, ScheduleList),
+    Route("GET", "/sagas", Endpoints.sagas, Params, SagaList),
+    Route("GET", "/saga", Endpoints.saga, SagaParams, OpenSagaInstances),
+    Route("GET", "/saga-instance", Endpoints.saga_instance, InstanceParams, SagaInstanceDetail),
     Route("GET", "/failures", Endpoints.failures, Filter, FailureGroups),
     Route("GET", "/messages", Endpoints.messages, PagedFilter, FailureList),
     Route("GET", "/search", Endpoints.search, SearchParams, History),

@@ -1,4 +1,4 @@
-"""Runs a query in the outbox of each tenant."""
+"""Runs a query in the database of each tenant."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Collection, Sequence
 from typing import TypeVar
 
 import anyio
-from sqlalchemy.ext.asyncio import AsyncConnection
+from sqlalchemy.ext.asyncio import AsyncConnection, AsyncEngine
 from starlette.exceptions import HTTPException
 
 from reliamq.app import Reliamq, databases_of
@@ -14,7 +14,7 @@ from reliamq.database import READING
 from reliamq.ui.background import describe_cause, with_timeout
 from reliamq.ui.failed_messages import tenant_names
 
-__all__ = ["read_outboxes", "select_tenants"]
+__all__ = ["read_databases", "read_outboxes", "select_tenants"]
 
 T = TypeVar("T")
 
@@ -33,22 +33,32 @@ async def read_outboxes(
     app: Reliamq, tenants: Collection[str | None], read: Callable[[AsyncConnection], Awaitable[T]]
 ) -> tuple[dict[str | None, T], list[str]]:
     """Return the result of `read` by tenant, and an error message for each outbox that could not be read."""
+
+    async def connect_and_read(engine: AsyncEngine, _: str | None) -> T:
+        async with engine.execution_options(**{READING: True}).connect() as connection:
+            return await read(connection)
+
+    return await read_databases(app, tenants, connect_and_read, "The outbox")
+
+
+async def read_databases(
+    app: Reliamq, tenants: Collection[str | None], read: Callable[[AsyncEngine, str | None], Awaitable[T]], subject: str
+) -> tuple[dict[str | None, T], list[str]]:
+    """Like `read_outboxes`, but call `read` with the engine and the tenant, and begin each error with `subject`."""
     results: dict[str | None, T] = {}
     troubles: list[str] = []
     slots = anyio.Semaphore(MAX_CONCURRENT_QUERIES)
 
     async def connect_and_read(tenant: str | None) -> T:
-        engine = await databases.engine(tenant)
-        async with engine.execution_options(**{READING: True}).connect() as connection:
-            return await read(connection)
+        return await read(await databases.engine(tenant), tenant)
 
     async def read_one(tenant: str | None) -> None:
         try:
             async with slots:
                 results[tenant] = await with_timeout(connect_and_read(tenant))
         except Exception as error:  # shown on the page
-            outbox = "The outbox" if tenant is None else f"The outbox of tenant '{tenant}'"
-            troubles.append(f"{outbox} cannot be read: {describe_cause(error)}")
+            source = subject if tenant is None else f"{subject} of tenant '{tenant}'"
+            troubles.append(f"{source} cannot be read: {describe_cause(error)}")
 
     async with databases_of(app) as databases:
         await databases.start_refreshing()  # otherwise each query would list the tenants again

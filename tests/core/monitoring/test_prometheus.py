@@ -107,7 +107,7 @@ def test_prometheus_counts_what_happened_loads_the_alerts_and_fills_every_panel(
         wait_until(lambda: prometheus.values(DONE) == [20] and all(map(prometheus.values, queries())))
         wait_until(lambda: prometheus.firing() == {"ReliamqDeadLetters"})
         (group,) = prometheus.ask("rules")["groups"]
-        assert [rule["health"] for rule in group["rules"]] == ["ok"] * 8
+        assert [rule["health"] for rule in group["rules"]] == ["ok"] * 9
 
         wait_until(lambda: run.number("reliamq_deliveries_total", reliamq_outcome="dead") == 1)
         assert run.number("reliamq_deliveries_total", reliamq_outcome="retried", reliamq_message_type="Job") == 1
@@ -156,7 +156,7 @@ def test_a_message_that_the_broker_has_lost_fires_an_alert(service: Service) -> 
 def test_alerts_dashboard_and_manual_name_only_metrics_that_exist() -> None:
     known = {metric.in_prometheus for metric in METRICS.values()}
     labels = {"reliamq_outcome", "reliamq_message_type", "messaging_destination_name", "messaging_consumer_group_name"}
-    labels |= {"reliamq_broker", "reliamq_tenant"}
+    labels |= {"reliamq_broker", "reliamq_tenant", "reliamq_saga"}
 
     def named(*paths: Path) -> set[str]:
         found = re.findall(r"\b(?:reliamq|messaging)_\w+", "".join(path.read_text("utf-8") for path in paths))

@@ -32,6 +32,8 @@ COMMANDS = [
     ("dead-letters show", "order:1"),
     ("dead-letters replay", "order:1 order:2"),
     ("dead-letters drop", "--all"),
+    ("sagas list", ""),
+    ("sagas show", "order:1"),
     ("outbox status", ""),
     ("outbox parked", ""),
     ("outbox show", "order:1"),
