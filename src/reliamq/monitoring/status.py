@@ -53,7 +53,8 @@ class Status:
         away: With several brokers, the error of each one that did not report its status, by name. The groups of such a
             broker are omitted.
         paused: The paused groups by name, or None if they cannot be read from the database.
-        sagas: The open instances of each saga by name. With tenants, they are the totals of those that responded.
+        sagas: For each saga by name, the number `open` of its open instances, and the `oldest_id`, `oldest_seconds`
+            and `oldest_tenant` of the oldest one. With tenants, these cover the databases that responded.
         saga_errors: The error of each database whose sagas could not be counted, by tenant. The key is None without
             tenants.
     """

@@ -30,6 +30,7 @@ PROGRAM = """
 from django.core.management import call_command
 from django.db import connection
 
+call_command("migrate", verbosity=0)
 with connection.cursor() as cursor:
     cursor.execute(
         "INSERT INTO reliamq_saga (name, id, state, version, timeouts, steps, is_completed, started_at, updated_at) "

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 import pytest
-from sqlalchemy import event, insert
+from sqlalchemy import event, insert, make_url
 
 from reliamq import Reliamq, Settings, Tenant
 from reliamq.app import databases_of
@@ -13,10 +13,11 @@ from reliamq.runtime.tasks import background_tasks
 from reliamq.sagas.queries import Position, SagaQueries
 from reliamq.sagas.status import SagaStatus
 from reliamq.sagas.tables import saga_tables
+from reliamq.spi import NotPermitted
 from reliamq.telemetry import names
 from reliamq.telemetry.registry import metrics_registry
 from tests.integrations.saga_operations.shop import create_app, row, store
-from tests.support.tenants import until
+from tests.support.tenants import sql, until
 
 pytestmark = pytest.mark.anyio
 
@@ -36,6 +37,22 @@ async def test_the_status_counts_only_open_instances_and_is_empty_before_the_tab
     assert (before.sagas, before.saga_errors) == ({"checkout": SagaStatus()}, {})
     assert (checkout.open, checkout.oldest_id, checkout.oldest_tenant) == (2, "old", None)
     assert 3599 < checkout.oldest_seconds < 9000
+
+
+async def test_the_status_survives_grants_that_predate_the_saga_tables(settings: Settings, postgresql_url: str) -> None:
+    await store(create_app(Settings(broker=settings.broker, database=postgresql_url)), row("1", 1))
+    await sql(
+        postgresql_url,
+        "CREATE ROLE before_sagas LOGIN",
+        "GRANT SELECT ON ALL TABLES IN SCHEMA public TO before_sagas",
+        "REVOKE SELECT ON reliamq_saga FROM before_sagas",
+    )
+    url = make_url(postgresql_url).set(username="before_sagas").render_as_string(hide_password=False)
+
+    status = await create_app(Settings(broker=settings.broker, database=url)).status()
+
+    assert (status.outbox.waiting, status.sagas) == (0, {})
+    assert isinstance(status.saga_errors[None], NotPermitted)
 
 
 async def test_a_broken_tenant_is_reported_and_does_not_hide_the_others(

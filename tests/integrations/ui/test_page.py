@@ -18,10 +18,11 @@ from sqlalchemy import update
 from starlette.applications import Starlette
 from starlette.routing import Mount
 
-from reliamq import Reliamq, Settings, Tenant, outbox
+from reliamq import Reliamq, Saga, SagaContext, Settings, Tenant, outbox
 from reliamq.outbox import OutboxMessage
 from reliamq.ui import Page, jobs
 from reliamq.ui.routes import ROUTES
+from tests.integrations.saga_operations import shop as sagas
 from tests.integrations.ui.conftest import LOGINS, PASSWORD, Order, Shop, client_of, ended, operating, read, start
 from tests.integrations.ui.test_browser import NASTY
 from tests.support.broker_app import eventually, working
@@ -275,12 +276,21 @@ async def test_a_wrong_request_is_refused_with_its_fault(
 
 
 async def test_every_answer_is_as_the_valid_openapi_document_describes_it(shop: Shop, ada: httpx.AsyncClient) -> None:
+    checkout = Saga("checkout", Order)
+
+    @checkout.start(shop.orders, id=lambda order: order.number)
+    def place(order: Order, saga: SagaContext) -> Order:
+        return order
+
+    shop.app.include_saga(checkout)
+    await sagas.store(shop.app, sagas.row("1", started_at=1))
     await shop.bury([shop.letter(1), shop.letter(2)])
     validate(document := (await ada.get("/openapi.json")).json())
     job = await ended(ada, await start(ada, action="drop", scope="all", q="order-2"))
     group, its_id = {"group": "billing"}, {"id": job["id"]}
     asked = {"message": {"id": "order-1"}, "job": its_id, "cancel": its_id, "pause": group, "resume": group}
     asked |= {"topic": {"topic": "orders"}, "group": {"topic": "orders", **group}, "search": {"q": "order-1"}}
+    asked |= {"saga": {"saga": "checkout"}, "saga_instance": {"saga": "checkout", "id": "1"}}
     asked["order"] = {"action": "drop", "scope": "all"}
 
     for route in ROUTES:

@@ -46,7 +46,7 @@ def test_every_setting_is_listed_with_a_default_that_can_be_pasted() -> None:
 def test_every_metric_is_listed_and_no_other_is_mentioned() -> None:
     mentioned = set(re.findall(r"`((?:reliamq|messaging)_\w+[a-z])`", read("metrics.md")))
     labels = {"messaging_destination_name", "messaging_consumer_group_name", "reliamq_message_type", "reliamq_outcome"}
-    labels |= {"messaging_system", "messaging_operation_name", "reliamq_broker", "reliamq_tenant"}
+    labels |= {"messaging_system", "messaging_operation_name", "reliamq_broker", "reliamq_tenant", "reliamq_saga"}
 
     assert mentioned - labels == {metric.in_prometheus for metric in METRICS.values()}
 
