@@ -14,17 +14,19 @@ except ModuleNotFoundError as error:
     ) from error
 
 if TYPE_CHECKING:
+    from reliamq.testing.arrivals import arrival_orders as arrival_orders
     from reliamq.testing.crashing import Cut as Cut, UnsafeToRepeat as UnsafeToRepeat, crash_matrix as crash_matrix
     from reliamq.testing.staging import Stage as Stage, fixture as fixture, run as run
 
 pytest.register_assert_rewrite(f"{__name__}.conformance", f"{__name__}.harness")  # so that failures show values
 
 _SUBMODULES = {
+    "arrival_orders": "arrivals",
     **dict.fromkeys(("Cut", "UnsafeToRepeat", "crash_matrix"), "crashing"),
     **dict.fromkeys(("Stage", "fixture", "run"), "staging"),
 }
 
-__all__ = ["Cut", "Stage", "UnsafeToRepeat", "crash_matrix", "fixture", "run"]
+__all__ = ["Cut", "Stage", "UnsafeToRepeat", "arrival_orders", "crash_matrix", "fixture", "run"]
 
 
 def __getattr__(name: str) -> Any:

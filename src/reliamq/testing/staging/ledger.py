@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 from reliamq.runtime.clock import Clock
@@ -102,16 +102,17 @@ class Ledger:
 
     def busy(self) -> list[Unfinished]:
         """Return the messages that will be handled without advancing the clock."""
-        blocked = {entry.queue for entry in self._waiting() if entry.keeps_order and entry.message.key is not None}
+        blocked = {entry.queue for entry in self.waiting() if entry.keeps_order and entry.message.key is not None}
         due = (entry for entry in self._unfinished.values() if entry.due <= self._clock.now())
         return [entry for entry in due if entry.is_held or entry.queue not in blocked]
 
     def next_due(self) -> float | None:
         """Return when the next retry is due, or None if there is none."""
-        return min((entry.due for entry in self._waiting()), default=None)
+        return min((entry.due for entry in self.waiting()), default=None)
 
-    def _waiting(self) -> Iterator[Unfinished]:
-        return (entry for entry in self._unfinished.values() if entry.due > self._clock.now())
+    def waiting(self) -> list[Unfinished]:
+        """Return the messages whose retry is not due yet, in the order of their publication."""
+        return [entry for entry in self._unfinished.values() if entry.due > self._clock.now()]
 
     def _keys_of(self, message: Message) -> list[tuple[str, str, str]]:
         groups = self.groups.get(message.topic, ())

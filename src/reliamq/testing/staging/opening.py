@@ -161,7 +161,7 @@ class Plan:
                 outbox = await self._open_with_tenants(stack, clock, sandbox)
 
             worker = await stack.enter_async_context(aclosing(StagedWorker(app, ledger.changed)))
-            services.append(Service(environment, worker, outbox, Published(app, ledger)))
+            services.append(Service(environment, backend, worker, outbox, Published(app, ledger)))
             yield Stage(app, environment, backend, clock, ledger, worker, outbox, services=services, add=add)
 
     async def _test_settings(self, stack: AsyncExitStack, broker: SharedBroker) -> Settings:

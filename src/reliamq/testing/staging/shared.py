@@ -9,7 +9,7 @@ from reliamq.schema_registry.memory import MemoryRegistrySettings
 from reliamq.settings import ObjectStoreSettings
 from reliamq.spi import ConfigurationError, Retry
 from reliamq.testing.staging._tenants import TenantOutboxes
-from reliamq.testing.staging.broker import unique_prefix
+from reliamq.testing.staging.broker import StagedBackend, unique_prefix
 from reliamq.testing.staging.clock import StageClock
 from reliamq.testing.staging.ledger import Ledger
 from reliamq.testing.staging.outbox import StagedOutbox
@@ -25,6 +25,7 @@ class Service:
     """The parts of one application that the harness drives."""
 
     environment: StagedSurroundings
+    backend: StagedBackend
     worker: StagedWorker
     outbox: StagedOutbox | TenantOutboxes | None
     published: Published

@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, TypedDict, TypeVar, Unpack
 
 from sqlalchemy import MetaData
 
 from reliamq.app import Reliamq
-from reliamq.spi import ConfigurationError, Confirmation, DeadLetterRecord, Message, Retry
+from reliamq.spi import ConfigurationError, Confirmation, DeadLetterRecord, Message, ReliamqError, Retry
 from reliamq.spi.arguments import check_time, need
 from reliamq.spi.messages import NO_HEADERS
 from reliamq.testing.staging._tenants import TenantOutboxes
 from reliamq.testing.staging.broker import StagedBackend
 from reliamq.testing.staging.clock import StageClock, check_time_runs
-from reliamq.testing.staging.ledger import Ledger
+from reliamq.testing.staging.ledger import Ledger, Unfinished
 from reliamq.testing.staging.outbox import StagedOutbox
 from reliamq.testing.staging.published import Published
 from reliamq.testing.staging.shared import Service, is_retry_of
@@ -71,7 +73,7 @@ class Stage:
         self._worker = worker
         self._outbox = outbox
         # The list grows when an application is added
-        self._services = services or [Service(surroundings, worker, outbox, Published(app, ledger))]
+        self._services = services or [Service(surroundings, backend, worker, outbox, Published(app, ledger))]
         self._add = add
         self._published = next(service.published for service in self._services if service.worker is worker)
 
@@ -246,6 +248,42 @@ class Stage:
     def _next_due(self) -> float | None:
         delayed = [outbox.next_later for outbox in self._outboxes]
         return min((due for due in (self._ledger.next_due(), *delayed) if due is not None), default=None)
+
+    # --- for arrival_orders -----------------------------------------------------------------------------------------
+
+    async def _retry_now(self, entries: Sequence[Unfinished]) -> None:
+        """Retry these messages one at a time, without moving the clock. Each success gives the others another try."""
+        while entries:
+            for entry in entries:
+                entry.due = self._clock.now()
+                await self.settled()
+
+            waiting = self._ledger.waiting()
+            remaining = [entry for entry in entries if entry in waiting]
+            if len(remaining) == len(entries):
+                return
+            entries = remaining
+
+    def _has_only_retries(self) -> bool:
+        """Return whether a retry is pending, and no delayed message or scheduled run."""
+        has_timer = any(outbox.next_later is not None or outbox.next_run is not None for outbox in self._outboxes)
+        return bool(self._ledger.waiting()) and not has_timer
+
+    async def _redeliver(self, messages: Sequence[Message]) -> None:
+        """Deliver messages to each of their groups again, as replays, which no broker deduplicates."""
+        groups = self._ledger.groups
+        copies = [replace(message, only_group=group) for message in messages for group in groups[message.topic]]
+
+        async with self._backend.publisher() as publisher:
+            for copy in copies:
+                (outcome,) = await publisher.send([copy], deadline=time.monotonic() + self.patience.total_seconds())
+                if not isinstance(outcome, Confirmation):
+                    raise ReliamqError(f"the duplicate of message {copy.id} was not confirmed: {outcome.detail}")
+                await self.settled()
+
+    def _all_dead_letters(self) -> list[DeadLetterRecord]:
+        """Return the dead letters of all applications of the test."""
+        return [record for service in self._services for record in service.backend.letters.records]
 
     # --- inspection ------------------------------------------------------------------------------------------------
 
