@@ -47,6 +47,7 @@ nav:
       - tutorial/second-service.md
       - tutorial/real-broker.md
       - tutorial/production.md
+      - tutorial/saga.md
   - Concepts:
       - concepts/delivery-guarantees.md
       - concepts/outbox-and-inbox.md

@@ -1,4 +1,4 @@
-"""The example application runs on every broker; which one is one line of its configuration."""
+"""The application in the folder `shop` runs on every broker; which one is one line of its configuration."""
 
 from __future__ import annotations
 
@@ -16,19 +16,18 @@ from pathlib import Path
 
 import pytest
 
-from tests import ROOT
 from tests.integrations.cli import RELIAMQ
 from tests.support.broker_app import Broker, wait_until
 from tests.support.docs import payments, titled
 
 pytestmark = pytest.mark.timeout(120)
 
-SHOP = ROOT / "examples" / "shop"
+SHOP = Path(__file__).with_name("shop")
 ORDERS = 60
 
 
 def configured(folder: Path, url: str) -> Path:
-    """A copy of the example, with one line changed."""
+    """A copy of the application, with one line changed."""
     shutil.copytree(SHOP, folder / "shop", ignore=shutil.ignore_patterns("*.db*", "__pycache__"))
     settings = folder / "shop" / "reliamq.toml"
     before = settings.read_text()
@@ -105,7 +104,7 @@ def test_the_application_of_the_readme_runs_with_another_url(broker: Broker, top
         wait_until(lambda: payments(tmp_path) == [("ada", 5)])
 
 
-@pytest.mark.slow  # the tests of the manual run it in a shorter form
+@pytest.mark.slow  # the tests of the manual run a similar one in a shorter form
 def test_the_shop_runs_without_a_server_as_it_is(tmp_path: Path) -> None:
     folder = configured(tmp_path, "embedded:///broker.db")
     run_shop(folder)

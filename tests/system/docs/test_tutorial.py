@@ -22,12 +22,13 @@ from tests.support.servers.cluster import free_ports
 from tests.support.servers.installing import program
 from tests.support.terminals import INTERRUPT, Step, Terminal, steps
 
-PAGES = ("first-message", "outbox", "retries", "testing", "second-service", "real-broker", "production")
+PAGES = ("first-message", "outbox", "retries", "testing", "second-service", "real-broker", "production", "saga")
 TUTORIAL = [block for page in PAGES for block in BLOCKS if block.page == f"tutorial/{page}.md"]
+SAGA_PAGE = "tutorial/saga.md"
 MAIN_TERMINAL = "Terminal 1"
 DASHBOARD_PORT = "8400"
 PORTS = (DASHBOARD_PORT, "8401", "8000", "4222", "8222", "9100")
-READ_ONLY = re.compile(r"curl \S+|reliamq status.*")
+READ_ONLY = re.compile(r"curl \S+|reliamq status.*|python cli.py show .*")
 """Commands that a reader would repeat if another process had not finished yet."""
 
 
@@ -114,10 +115,17 @@ def test_no_page_and_no_block_is_left_out() -> None:
     assert [block for block in TUTORIAL if not block.title and "┌" not in block.text] == []
 
 
+def test_the_last_chapter_shows_the_files_of_the_example() -> None:
+    shown = {block.title: block.text for block in TUTORIAL if block.page == SAGA_PAGE and block.language == "python"}
+
+    assert "checkout.py" in shown
+    assert shown == {title: (ROOT / "examples" / "checkout" / title).read_text() for title in shown}
+
+
 @pytest.mark.slow
 def test_the_finished_shop_passes_mypy_strict(tmp_path: Path) -> None:
     for block in TUTORIAL:
-        if block.title.endswith(".py"):
+        if block.title.endswith(".py") and block.page != SAGA_PAGE:  # tests/system/checkout checks the example
             (tmp_path / block.title).write_text(block.text)
 
     arguments = ("-m", "mypy", "--config-file", str(ROOT / "pyproject.toml"), str(tmp_path))
