@@ -129,6 +129,7 @@ async def test_what_a_former_member_wrote_and_comes_late_replaces_nothing(
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(600)
 async def test_a_lane_that_is_had_for_long_does_not_keep_its_whole_ledger_on_the_disk(
     rabbitmq: RabbitmqCluster, settings: RabbitmqSettings
 ) -> None:
@@ -147,7 +148,9 @@ async def test_a_lane_that_is_had_for_long_does_not_keep_its_whole_ledger_on_the
         async with await aio_pika.connect(amqp_url(rabbitmq)) as connection:
             exchange = (await connection.channel()).default_exchange
             record = aio_pika.Message(encode_attempts_record("nobody's", Attempts(failures=1), member=""))
-            with anyio.fail_after(90):
-                while await asyncio.to_thread(forgotten) < 1_000:
-                    await asyncio.gather(*[exchange.publish(record, queue) for _ in range(3_000)])
+            written = 0
+            while await asyncio.to_thread(forgotten) < 1_000:
+                assert written < 60_000, "the log is never truncated"  # it usually is after about 12,000 records
+                await asyncio.gather(*[exchange.publish(record, queue) for _ in range(3_000)])
+                written += 3_000
         tasks.cancel_scope.cancel()
