@@ -67,6 +67,10 @@ async def lose_and_regain_the_database(
     async with isolated.app, healthy.app, working(isolated.app):
         await publish(healthy.app, topic, range(10), accounts=10)
         await eventually(lambda: len(isolated.attempts) == 10 and isolated.app.health().ready)
+        # A lease handler that is still recording its effect would keep its partition until the attempt times out
+        with anyio.fail_after(60):
+            while any(group.unfinished for group in (await healthy.app.status()).groups):
+                await anyio.sleep(0.1)
 
         getattr(proxy, fault)()
         try:
