@@ -207,7 +207,7 @@ def test_a_broker_that_is_away_at_the_start_is_tried_again_until_it_is_there(run
         (folder / "later").mkdir()
         assert run("publish", "orders", "--app", "orders:app", "--file", "one.ndjson").returncode == 0
         wait_until(lambda: handled(folder) == [7])
-    assert "could not be closed properly" not in log_of(folder)
+    assert "could not be closed cleanly" not in log_of(folder)
 
 
 def test_a_database_that_is_away_at_the_start_is_tried_again(folder: Path) -> None:
