@@ -8,6 +8,7 @@ import sys
 import time
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
+from weakref import WeakValueDictionary
 
 from aiormq.exceptions import ChannelNotFoundEntity
 
@@ -35,6 +36,7 @@ class SizeLimitCache:
         self._foreign = foreign
         self._declarations = declarations
         self._limits: dict[str, int] = {}
+        self._lookup_locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
 
     def forget(self) -> None:
         self._limits.clear()
@@ -46,13 +48,13 @@ class SizeLimitCache:
             The limit in bytes, None if the topic does not exist, or a Rejection without a message id if the lookup
             failed.
         """
-        if topic in self._limits and not self._is_lost(topic):  # a limit never changes while its topic exists
+        if self._is_cached(topic):
             return self._limits[topic]
 
         try:
             check_names(topic, is_foreign=topic in self._foreign)
             async with asyncio.timeout(max(0.0, deadline - time.monotonic())):
-                limit = await self._look_up_or_restore(connection, topic)
+                return await self._look_up_once(connection, topic)
         except NotPermitted as error:
             return Rejection("", RejectionReason.REFUSED, f"topic '{topic}' cannot be declared again: {error}", error)
         except (ConfigurationError, UnicodeEncodeError):  # a topic with an invalid name cannot exist
@@ -62,10 +64,28 @@ class SizeLimitCache:
             reason = RejectionReason.REFUSED if isinstance(cause, NotPermitted) else RejectionReason.UNAVAILABLE
             return Rejection("", reason, f"topic '{topic}' cannot be looked up: {cause!r}", cause)
 
-        # A missing topic is looked up again each time, because publishing to a missing exchange closes the channel
-        if limit is not None:
-            self._limits[topic] = limit
-        return limit
+    def _is_cached(self, topic: str) -> bool:
+        return topic in self._limits and not self._is_lost(topic)  # a limit never changes while its topic exists
+
+    async def _look_up_once(self, connection: Connection, topic: str) -> int | None:
+        """Look up and cache a topic's size limit, unless a concurrent lookup does so first."""
+        # The broker serves one reader of the limit at a time. Without this lock, each of the publisher's channels
+        # would wait there for the same value, and the last ones could time out.
+        lock = self._lookup_locks.setdefault(topic, asyncio.Lock())
+        async with asyncio.timeout(self._settings.request_timeout_seconds):
+            await lock.acquire()
+
+        try:
+            if self._is_cached(topic):
+                return self._limits[topic]
+
+            limit = await self._look_up_or_restore(connection, topic)
+            # A missing topic is looked up again each time, because publishing to a missing exchange closes the channel
+            if limit is not None:
+                self._limits[topic] = limit
+            return limit
+        finally:
+            lock.release()
 
     def _is_lost(self, topic: str) -> bool:
         # Until all groups are bound again, the broker would confirm messages that only some of them get

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from datetime import timedelta
+from unittest.mock import AsyncMock
 from urllib.parse import quote
 
 import anyio
@@ -28,6 +29,7 @@ from reliamq.spi import (
     TopicSpec,
     Unconfirmed,
 )
+from reliamq_rabbitmq.catalog import size_limits
 from reliamq_rabbitmq.publisher import open_publisher
 from reliamq_rabbitmq.settings import RabbitmqSettings, read_settings
 from reliamq_rabbitmq.storage import open_storage
@@ -376,3 +378,19 @@ async def test_names_that_amqp_cannot_hold_are_refused_when_they_are_declared_an
 
     assert isinstance(outcome, Rejection)
     assert outcome.reason is RejectionReason.UNROUTABLE
+
+
+async def test_the_channels_of_a_publisher_share_one_lookup_of_the_size_limit(
+    settings: RabbitmqSettings, topic: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A lookup takes a cluster-wide lock, so concurrent lookups queue up, and the last ones can time out."""
+    read_limit = AsyncMock(side_effect=size_limits.read_limit)
+    monkeypatch.setattr(size_limits, "read_limit", read_limit)
+    batch = [message(topic, "body", f"key {number}") for number in range(100)]
+
+    async with open_publisher(settings) as publisher:
+        assert len({publisher.route(sent) for sent in batch}) > 1
+        outcomes = await publisher.send(batch, deadline=time.monotonic() + 60)
+
+    assert {type(outcome) for outcome in outcomes} == {Confirmation}
+    assert read_limit.await_count == 1
