@@ -24,6 +24,7 @@ from tests.support.servers.installing import program
 
 PASSWORD, READER = "an operator's password", "a reader's password"
 LOGINS = UiSettings(password=PASSWORD, reader_password=READER, token="t" * 12, reader_token="r" * 12)
+STALL_SECONDS = 200
 QUIET = ["--disable-quic", "--disable-background-networking", "--disable-component-update", "--disable-sync"]
 
 
@@ -121,11 +122,20 @@ async def start(client: httpx.AsyncClient, **order: object) -> dict:
 
 
 async def ended(client: httpx.AsyncClient, job: dict, *, or_done: float = inf) -> dict:
-    """A job, as soon as it has ended or has done so many."""
-    with anyio.fail_after(300):
-        while job["state"] not in ("done", "cancelled", "failed") and job["done"] < or_done:
-            await anyio.sleep(0.02)
-            job = (await client.get("/job", params={"id": job["id"]})).json()
+    """A job, as soon as it has ended or has done so many. Fails if the job makes no progress for `STALL_SECONDS`."""
+    interval = 0.02
+    progress_at = anyio.current_time()
+
+    while job["state"] not in ("done", "cancelled", "failed") and job["done"] < or_done:
+        assert anyio.current_time() - progress_at < STALL_SECONDS, f"the job has stalled: {job}"
+        await anyio.sleep(interval)
+        interval = min(interval * 1.1, 0.25)  # each request takes time from the process that runs the job
+
+        previous = job
+        job = (await client.get("/job", params={"id": job["id"]})).json()
+        if any(job[field] != previous[field] for field in ("state", "done", "total")):
+            progress_at = anyio.current_time()
+
     return job
 
 
