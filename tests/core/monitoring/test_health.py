@@ -132,7 +132,7 @@ def test_without_its_broker_a_process_lives_and_is_not_ready_until_it_is_back(
         return {one.says("/readyz") for one in commands}
 
     with service.running("run", "--health", "0") as run, service.running("relay", "--health", "0") as relay:
-        wait_until(lambda: all_ready(run, relay) == {True})
+        wait_until(lambda: all_ready(run, relay) == {True}, 180)  # includes starting and auditing the broker
         with stopped(request.getfixturevalue(broker.name)):
             wait_until(lambda: all_ready(run, relay) == {False})
             for _ in range(15):
