@@ -54,10 +54,10 @@ chaos-page: $(VENV)/.installed-dev
 chaos-regressions: $(VENV)/.installed-dev
 	$(BIN)/python -m tests.system.chaos.regressions
 
-# Long forms: many seeds, a million messages, every kind of server, twenty times as many examples of what has state; one
-# table at the end.  By hand, before a release.
+# The slow tests, and the property-based tests with twenty times as many examples. It takes hours; see CONTRIBUTING.md.
+# Some of its parts: make soak PARTS="core long-redis"
 soak: browser
-	TESTS_EFFORT=20 $(BIN)/python -m tests.support.servers run $(BIN)/pytest -v -m "slow or hypothesis" --timeout 7200
+	$(BIN)/python -m tests.system.soak --parts $(PARTS)
 
 # On the oldest versions of everything that pyproject.toml admits, what needs no broker.  By hand, before a release.
 OLDEST := build/oldest

@@ -19,6 +19,7 @@ from tests.support.servers.postgresql import PORTS, PostgresqlBroker, Postgresql
 from tests.support.servers.rabbitmq import RabbitmqCluster, rabbitmq_cluster
 from tests.support.servers.redis import RedisServers, ValkeyServers
 from tests.support.servers.seaweedfs import Seaweedfs, run_seaweedfs
+from tests.system.soak.parts import PARTS, part_of
 
 settings.register_profile("busy", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("busy")  # other processes may have most of the machine
@@ -35,6 +36,10 @@ def pytest_configure() -> None:
     os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--soak-part", choices=PARTS, help="run only the tests of this part of `make soak`")
+
+
 def pytest_xdist_auto_num_workers() -> int:
     """Five processes on however few cores, because many tests wait: for disks, kills and deadlines.
 
@@ -49,8 +54,11 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.server)
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Begin with the groups that take longest, because the tests of each run one after another in one process."""
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Select the part of `make soak`. Then begin with the longest groups, because each runs in a single process."""
+    if part := config.getoption("--soak-part"):
+        config.hook.pytest_deselected(items=[item for item in items if part_of(item) != part])
+        items[:] = [item for item in items if part_of(item) == part]
 
     def turn(item: pytest.Item) -> int:
         mark = item.get_closest_marker("xdist_group")

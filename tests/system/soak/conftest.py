@@ -1,4 +1,4 @@
-"""One table of what the long forms saw, at the end of the run: what a closing note needs."""
+"""Prints a table of the long forms and their counters at the end of the run."""
 
 from __future__ import annotations
 
