@@ -166,7 +166,7 @@ class Stream(Share[Message]):
     def pending(self, start: str) -> list[Any]:
         entries: list[Any] = []
         while True:
-            _, page, _ = self.run_fetch(self.token, start, FETCHED)
+            _, page, _, _ = self.run_fetch(self.token, start, FETCHED)
             entries += page
             if len(page) < FETCHED:
                 return entries
@@ -177,7 +177,7 @@ class Stream(Share[Message]):
         if not (room := min(self.window.capacity, FETCHED)):
             return
         self.bring_forward()
-        position, entries, _ = self.run_fetch(self.token, ">", room)
+        position, entries, _, _ = self.run_fetch(self.token, ">", room)
         if not answered:
             return
         if order_of(position.decode()) > order_of(self.reached):
