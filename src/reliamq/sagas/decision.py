@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from copy import deepcopy
 from dataclasses import dataclass, replace
 from typing import Any
 
@@ -216,6 +217,9 @@ class Decider:
     ) -> BaseModel:
         """Call a function, and return the state after it."""
         context = SagaContext(self._id, self._definition, requests)
+        # The state may share objects with the message, which a step that is repeated after a conflict gets again
+        model = deepcopy(model)
+
         try:
             result = function(model, context) if state is None else function(model, state, context)
         finally:

@@ -55,7 +55,7 @@ class SagaRunner:
         """Apply a message to its instance. The caller commits, or rolls back after an exception."""
         saga_id = instance_id_of(self._definition, route, model)
         store = InstanceStore(transaction, self._tables, self._definition, saga_id)
-        record, now = store.lock(may_start="start" in route.functions)
+        record, now = store.lock_for_message(may_start="start" in route.functions)
 
         try:
             step = Decider(self._definition, saga_id, record, self._clock.shared(now)).on_message(route, model)
@@ -70,7 +70,7 @@ class SagaRunner:
     def handle_timeout(self, transaction: SagaTransaction, due: SagaTimeout, message: Message) -> None:
         """Apply a due timeout to its instance. The caller commits, or rolls back after an exception."""
         store = InstanceStore(transaction, self._tables, self._definition, due.saga_id)
-        record, now = store.lock(may_start=False)
+        record, now = store.lock()
 
         try:
             step = Decider(self._definition, due.saga_id, record, self._clock.shared(now)).on_timeout(due)

@@ -87,22 +87,27 @@ class InstanceStore:
         self._key = {"name": definition.name, "id": saga_id}
         self._where = {"saga_name": definition.name, "saga_id": saga_id}
 
-    def lock(self, *, may_start: bool) -> tuple[InstanceRecord | None, float]:
-        """Lock the instance until the transaction ends (G2).
+    def lock_for_message(self, *, may_start: bool) -> tuple[InstanceRecord | None, float]:
+        """Do what `lock` does, but reserve a missing id where needed. The caller must then `write` or roll back.
 
         Args:
-            may_start: Whether to reserve the id if there is no instance. The caller must then `write` or roll back.
+            may_start: Whether the message can start an instance.
+        """
+        transaction = self._transaction
+
+        # Inserting first makes a concurrent start wait for the primary key. On MySQL, a locking read of a missing row
+        # would also lock the gap around it: unrelated starts would deadlock, and many early messages would block them
+        if may_start or transaction.dialect in MYSQL:
+            transaction.execute(_reserve(self._tables, transaction.dialect), {**self._key, **PLACEHOLDER})
+        return self.lock()
+
+    def lock(self) -> tuple[InstanceRecord | None, float]:
+        """Lock the instance until the transaction ends (G2).
 
         Returns:
             The instance or None, and the database's time. The time is 0 if no row was locked.
         """
-        transaction = self._transaction
-        if may_start:
-            # Inserting first makes a concurrent start wait for the primary key. If a locking read came first, MySQL
-            # would lock the gap around the missing row, and even the starts of different instances would deadlock
-            transaction.execute(_reserve(self._tables, transaction.dialect), {**self._key, **PLACEHOLDER})
-
-        row = transaction.execute(_lock(self._tables), self._where)
+        row = self._transaction.execute(_lock(self._tables), self._where)
         if row is None:
             return None, 0.0
 

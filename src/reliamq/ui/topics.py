@@ -40,7 +40,7 @@ class TopicRow:
 
 @dataclass(frozen=True, slots=True)
 class TopicList:
-    """The topics of the application, without those of its schedules."""
+    """The topics of the application, without the internal ones of its schedules and sagas."""
 
     topics: list[TopicRow]
     troubles: list[str]
@@ -118,7 +118,7 @@ class TopicViews:
 
         rows = [
             TopicRow(name, self._types(name), activity.sent(name).per_second, _groups_of(overview.groups, name))
-            for name in sorted(self._app.topics.keys() - self._app.schedules.keys())
+            for name in sorted(self._app.topics.keys() - self._app._registry.internal_topics)
         ]
         return TopicList(rows, overview.troubles + activity.troubles)
 

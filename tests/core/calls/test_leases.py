@@ -57,10 +57,11 @@ class ScriptedLeases(MemoryLeaseStore):
 
 @pytest.fixture(params=["sqlite", "psycopg", MARIADB, REDIS])
 def settings(request: pytest.FixtureRequest, tmp_path: Path) -> Settings:
-    """Settings for each kind of lease store."""
+    """Settings for each kind of lease store. The lease is long, so that no renewal races with a test."""
+    worker = WorkerSettings(lease=LONG)
     if request.param == "redis":
-        return local_settings(tmp_path, leases=request.getfixturevalue("redis").url)
-    return local_settings(tmp_path, database=database_url(request, request.param, tmp_path))
+        return local_settings(tmp_path, worker=worker, leases=request.getfixturevalue("redis").url)
+    return local_settings(tmp_path, worker=worker, database=database_url(request, request.param, tmp_path))
 
 
 async def test_a_worker_whose_lease_was_taken_during_the_call_commits_nothing(settings: Settings) -> None:
@@ -236,7 +237,7 @@ async def test_nothing_commits_while_the_store_cannot_confirm_the_lease_and_no_a
     leases = ScriptedLeases()
     leases.on_extend = fail(float("inf"))
     payments = Payments(local_settings(tmp_path, worker=SHORT_LEASE), lease_store=leases)
-    payments.register(charge_card, retry=Backoff(attempts=1))
+    payments.register(charge_card, retry=AT_ONCE)  # under load, the broker's short lease may expire repeatedly
     attempts = payments.record_attempts()
 
     async with payments.working():

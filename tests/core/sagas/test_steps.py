@@ -10,8 +10,9 @@ from uuid import UUID
 
 import pytest
 from sqlalchemy import Engine, event
+from sqlalchemy.orm.exc import StaleDataError
 
-from reliamq import Backoff, ConfigurationError, SagaContext, Topic
+from reliamq import Backoff, ConfigurationError, Reliamq, Saga, SagaContext, Topic
 from reliamq.sagas.records import SagaTimeout
 from reliamq.testing import Stage, crash_matrix, run
 from tests.core.sagas.notebook import Add, Begin, Notebook, Noted, Notes, Reminder, replay_all, rows
@@ -93,6 +94,29 @@ async def test_a_crash_before_the_commit_repeats_no_effect() -> None:
     cuts = await crash_matrix(notebook.app, story)
 
     assert {cut.handler for cut in cuts} == {"saga.notebook.Begin", "saga.notebook.SagaTimeout"}
+
+
+async def test_a_step_that_is_repeated_after_a_conflict_gets_the_original_message() -> None:
+    app = Reliamq()
+    drafts = app.topic("drafts", Notes)
+    saga = Saga("drafts", Notes)
+    conflicts = [StaleDataError()]
+
+    @saga.start(drafts, id=lambda _: "a")
+    def begin(draft: Notes, context: SagaContext) -> Notes:
+        draft.count += 1
+        if conflicts:
+            raise conflicts.pop()
+        return draft
+
+    app.include_saga(saga)
+    async with run(app) as stage:
+        await stage.publish(drafts, Notes())
+        await stage.settled()
+        instance = await saga.load("a")
+
+        assert instance is not None
+        assert (instance.state.count, stage.retried) == (1, [])
 
 
 async def test_a_failed_start_leaves_no_instance_and_is_retried() -> None:
@@ -254,6 +278,7 @@ async def test_a_misused_context_or_an_invalid_state_stores_nothing_and_names_th
     mistakes: dict[str, Any] = {
         "app.include(": lambda state, saga: saga.send(Topic("outputs", Noted), Noted(id="a", note="")),
         "is not one of": lambda state, saga: saga.send(notebook.outputs, Add()),
+        "its id must be": lambda state, saga: saga.send(notebook.outputs, Noted(id="a", note=""), id=""),
         "no function for timeout Add": lambda state, saga: saga.set_timeout(Add(), minute),
         "an instance of a model": lambda state, saga: saga.set_timeout(Reminder, minute),
         "write timedelta(seconds=60)": lambda state, saga: saga.set_timeout(Reminder(note=""), 60),

@@ -10,9 +10,11 @@ from typing import Any
 
 import pytest
 from sqlalchemy import Engine, event, make_url
+from sqlalchemy.exc import OperationalError
 
 from reliamq import Backoff, ConfigurationError, Reliamq, Settings, Tenant
 from reliamq.audit.database import TABLES
+from reliamq.database import open_sync_engine
 from reliamq.sagas import cleaning
 from reliamq.settings import TableSettings, WorkerSettings
 from reliamq.testing import run
@@ -96,6 +98,34 @@ async def test_the_starts_of_neighboring_instances_do_not_deadlock(url: str) -> 
             event.remove(Engine, "handle_error", record)
 
     assert errors == []
+
+
+@pytest.mark.parametrize("url", [MARIADB], indirect=True)
+async def test_an_early_message_locks_no_gap_that_a_start_needs(url: str) -> None:
+    """The gap locks of many early messages would overlap, and keep out the starts that those messages wait for."""
+    notebook = Notebook()
+    insert = "INSERT INTO reliamq_saga VALUES ('notebook', 'order-1', '', 1, '', 1, 0, 0, 0, NULL)"
+    blocked: list[bool] = []
+
+    def start_another(_connection: object, _cursor: object, statement: str, *_: object) -> None:
+        if "FROM reliamq_saga " in statement and statement.endswith("FOR UPDATE"):
+            with other_engine.connect() as other:
+                try:
+                    other.exec_driver_sql(f"SET STATEMENT innodb_lock_wait_timeout = 0 FOR {insert}")
+                    blocked.append(False)
+                except OperationalError:
+                    blocked.append(True)
+
+    async with run(notebook.app, database=url) as stage:
+        with open_sync_engine(str(notebook.app.settings.database)) as other_engine:
+            event.listen(Engine, "after_cursor_execute", start_another)
+            try:
+                await notebook.feed(stage, Add(id="order-2"))
+            finally:
+                event.remove(Engine, "after_cursor_execute", start_another)
+
+        assert blocked == [False]
+        assert await has_count(notebook.app, "reliamq_saga", 0)
 
 
 async def test_the_sagas_group_runs_alone_with_a_relay_and_a_prefix(url: str) -> None:

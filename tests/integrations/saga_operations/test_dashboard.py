@@ -57,6 +57,16 @@ async def test_an_instance_has_its_state_timeouts_and_history(app: Reliamq) -> N
     assert [response.status_code for response in near_misses] == [404, 404, 404]
 
 
+async def test_the_list_of_topics_omits_the_topic_of_the_timeouts(settings: Settings) -> None:
+    app = create_app(settings)
+    await store(app, row("1", 1))
+
+    async with operating(app) as ada:
+        listed = (await ada.get("/topics")).raise_for_status().json()
+
+    assert [topic["name"] for topic in listed["topics"]] == ["charges", "orders", "payments"]
+
+
 @pytest.mark.parametrize("tenant", [None, "north"])
 async def test_every_link_leads_somewhere_and_ids_stay_text(
     settings: Settings, tenants: list[Tenant], tenant: str | None

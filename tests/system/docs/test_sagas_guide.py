@@ -1,14 +1,13 @@
 """The saga of the guide works as written."""
 
-from __future__ import annotations
-
 import sys
 from types import ModuleType
 from typing import Any
 
 import pytest
+from sqlalchemy import text
 
-from reliamq import Saga
+from reliamq import IdempotencyKey, Saga
 from reliamq.testing import run
 from tests.support.docs import titled, untitled
 
@@ -36,6 +35,26 @@ async def test_a_payment_after_the_timeout_is_refunded(guide: Any) -> None:
         assert stage.published(guide.commands)[2:] == [guide.Refund(charge="b")]
         assert (await guide.checkout.load("punctual")).state.charge == "a"
         assert stage.dead_letters == []
+
+
+@pytest.mark.anyio
+async def test_a_start_that_is_repeated_after_a_restore_charges_with_the_same_key(guide: Any) -> None:
+    keys = []
+
+    @guide.app.handler(guide.commands, group="payments", effects="repeatable")
+    async def charge_card(charge: guide.Charge, key: IdempotencyKey) -> None:
+        keys.append(key)
+
+    async with run(guide.app) as stage:
+        for _ in range(2):
+            await stage.publish(guide.orders, guide.OrderPlaced(order="4711", cents=500))
+            await stage.settled()
+
+            async with guide.app.transaction() as session:
+                for table in ("saga", "saga_step", "processed", "outbox_later"):
+                    await session.execute(text(f"DELETE FROM reliamq_{table}"))
+
+        assert (len(set(keys)), stage.retried, stage.dead_letters) == (1, [], [])
 
 
 def test_the_upcast_converts_euros(guide: Any) -> None:
