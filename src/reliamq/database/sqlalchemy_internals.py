@@ -7,11 +7,13 @@ and `tests/core/database/test_private_names.py` fails if one of them disappears.
 from __future__ import annotations
 
 from asyncio import CancelledError
-from collections.abc import Coroutine
+from collections.abc import Callable, Coroutine
+from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from sqlalchemy import Connection, Dialect, Engine
 from sqlalchemy.exc import DBAPIError
+from sqlalchemy.pool import ConnectionPoolEntry
 from sqlalchemy.util import await_only
 
 if TYPE_CHECKING:  # an engine does not need the ORM
@@ -35,10 +37,10 @@ def engine_isolation_level(dialect: Dialect) -> str | None:
 
 
 def wrap_isolation_errors(engine: Engine) -> None:
-    """Treat a connection that breaks while its isolation level is set like one that breaks during a statement.
+    """Replace a connection that breaks while its isolation level is set, or is reset on its return to the pool.
 
-    On MySQL, setting the level takes a round trip. If that fails, SQLAlchemy raises the driver's own error, which
-    callers do not recognize as an outage, and leaves the connection checked out.
+    On MySQL, both take round trips. If one fails, SQLAlchemy raises the driver's own error, which callers do not
+    recognize as an outage, and leaves the connection checked out.
     """
     dialect: Any = engine.dialect
     driver_error = dialect.loaded_dbapi.Error
@@ -53,6 +55,17 @@ def wrap_isolation_errors(engine: Engine) -> None:
         except CancelledError as error:  # the server's reply is still unread
             connection.invalidate(error)
             raise
+
+        pooled: Any = connection.connection
+        record = pooled._connection_record
+        reset = record.finalize_callback.pop()
+        record.finalize_callback.append(partial(reset_or_invalidate, reset, record))
+
+    def reset_or_invalidate(reset: Callable[[Any], None], record: ConnectionPoolEntry, dbapi_connection: Any) -> None:
+        try:
+            reset(dbapi_connection)
+        except driver_error as error:  # the pool logs it. Raising would report a committed transaction as failed
+            record.invalidate(error)
 
     dialect._set_connection_characteristics = set_or_invalidate
 

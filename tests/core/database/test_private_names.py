@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import inspect
+import itertools
 import socket
 import sqlite3
 import threading
 import tomllib
+from contextlib import suppress
 from importlib.metadata import version
 from pathlib import Path
 from typing import Any
@@ -47,20 +49,42 @@ def test_sqlalchemy_stores_the_isolation_level_of_an_engine() -> None:
 
 
 @pytest.mark.server
-async def test_a_connection_that_breaks_while_its_isolation_level_is_set_is_replaced(mariadb_url: str) -> None:
+async def test_a_mysql_connection_that_breaks_at_any_round_trip_is_replaced(
+    mariadb_url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Setting and resetting the isolation level are round trips too."""
+    write = aiomysql.Connection._write_bytes
+    writes_left = -1
+
+    def write_or_break(connection: Any, data: bytes) -> None:
+        nonlocal writes_left
+        if writes_left == 0:
+            connection._writer.get_extra_info("socket").shutdown(socket.SHUT_RDWR)
+        writes_left -= 1
+        write(connection, data)
+
+    monkeypatch.setattr(aiomysql.Connection, "_write_bytes", write_or_break)
+
     async with open_engine(mariadb_url, pool_size=1) as engine:
 
-        def disconnect(connection: Any, *_: object) -> None:  # runs after the pool's ping
-            connection.driver_connection._writer.get_extra_info("socket").shutdown(socket.SHUT_RDWR)
+        async def transact() -> None:
+            async with engine.execution_options(isolation_level="READ COMMITTED").begin() as connection:
+                assert await connection.scalar(text("SELECT 1")) == 1
 
-        event.listen(engine.sync_engine, "checkout", disconnect, once=True)
-        read_committed = engine.execution_options(isolation_level="READ COMMITTED")
+        await transact()
+        for round_trip in itertools.count():
+            writes_left = round_trip
+            with suppress(OperationalError):
+                await transact()
+            if writes_left >= 0:  # the transaction has no further round trip
+                break
 
-        with pytest.raises(OperationalError, match="Lost connection"):
-            await read_committed.connect()
+            assert engine.pool.checkedout() == 0, round_trip
+            await transact()
 
-        async with read_committed.connect() as connection:
-            assert await connection.scalar(text("SELECT 1")) == 1
+        writes_left = -1
+
+    assert round_trip >= 7  # the ping, two each for setting and resetting, the query and the commit
 
 
 def test_sqlalchemy_can_await_from_synchronous_code() -> None:
