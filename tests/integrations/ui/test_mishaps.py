@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import socket
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext
 from datetime import UTC, datetime
 from pathlib import Path
 from signal import SIGINT
@@ -111,6 +112,22 @@ def test_dead_letters_that_a_broker_does_not_let_us_count_are_not_taken_for_zero
     sums = Sample.of(rows, None)
 
     assert (sums.unfinished, sums.dead_letters) == (4, None)
+
+
+@pytest.mark.parametrize("count", [0, 7])
+async def test_an_estimate_of_dead_letters_is_marked_and_links_to_them(
+    count: int, shop: Shop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """S4"""
+
+    async def estimate() -> list[GroupStatus]:
+        return [GroupStatus("orders", "billing", 0, None, 0, count, (), frozenset({"dead_letters"}))]
+
+    monkeypatch.setattr("reliamq.ui.overview.open_group_reader", lambda *_: nullcontext(estimate))
+    async with operating(shop.app) as ada:
+        overview = await ada.get("/", headers=HTML)
+
+    assert re.search(f'data-label="Dead letters">\\s*<a [^>]*href="[^"]*failures[^"]*">≈ {count}</a>', overview.text)
 
 
 async def test_a_silent_database_lets_no_request_hang(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
