@@ -39,7 +39,7 @@ CAUGHT = [
 MORE_CAUGHT = [
     ("forgets-suspects", STARTS, "(1, False)"),
     ("confirms-when-cut", PUBLISHING, "assert confirmed <= stored"),
-    ("rejects-what-it-stored", PUBLISHING, "assert confirmed <= stored"),
+    ("rejects-what-it-stored", PUBLISHING, "assert stored <= confirmed | in_doubt"),
     ("never-removes", FULL, "TimeoutError"),
     ("stops-at-a-thousand", THOUSAND, "0 of 100 deliveries arrived"),
 ]

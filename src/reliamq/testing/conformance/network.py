@@ -29,9 +29,9 @@ async def test_outcomes_are_true_when_connections_are_cut_while_publishing(stage
 
     async with stage.member() as member:
         stored = {delivery.message.id for delivery in await stage.drain(member)}
-    assert (
-        confirmed <= stored <= confirmed | {outcome.message_id for outcome in outcomes if isinstance(outcome, InDoubt)}
-    )
+    in_doubt = {outcome.message_id for outcome in outcomes if isinstance(outcome, InDoubt)}
+    assert confirmed <= stored, "confirmed messages were not stored"
+    assert stored <= confirmed | in_doubt, "rejected messages were stored"
 
 
 @promise("C2")
