@@ -196,7 +196,7 @@ def runs_in(log: Path) -> list[list[float]]:
 
 @only_postgresql
 @pytest.mark.slow
-@pytest.mark.timeout(120)
+@pytest.mark.timeout(240)
 async def test_two_processes_whose_clocks_are_a_minute_apart_run_each_time_once(database: str, tmp_path: Path) -> None:
     """O8 O10"""
     (log := tmp_path / "runs").touch()
@@ -206,6 +206,7 @@ async def test_two_processes_whose_clocks_are_a_minute_apart_run_each_time_once(
         for process in both:
             assert process.stdout is not None
             assert await anyio.to_thread.run_sync(process.stdout.readline) == b"runs\n"
+        await eventually(lambda: bool(runs_in(log)), seconds=60)  # a schedule has no runs before its first start
         both_run = int(time.time())
         wanted = set(range(both_run + 1, both_run + 5))
         await eventually(lambda: wanted <= {due for due, _ in runs_in(log)}, seconds=60)

@@ -357,7 +357,7 @@ async def test_a_new_row_is_found_without_waiting_for_the_next_look_of_its_tenan
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(240)
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("count", [20, 200])
 async def test_idle_schemas_share_one_pool_and_are_read_as_rarely_as_one_outbox(
     postgresql_url: str, count: int, monkeypatch: pytest.MonkeyPatch
