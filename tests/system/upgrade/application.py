@@ -26,8 +26,8 @@ __all__ = ["GROUPS", "LATE", "SHARED", "VERSION", "Order", "Shop", "accounts", "
 
 GROUPS = ("books", "mail", "archive")
 """Their effects are in the database, elsewhere, and in the database."""
-SHARED = tuple(f"shared {number}" for number in range(3))
-"""Accounts for which every process places orders."""
+SHARED = tuple(f"shared {number}" for number in range(12))
+"""Accounts for which every process places orders. On each broker they cover all four partitions, so nobody is idle."""
 PACKAGE = Path(reliamq.__file__).parent
 VERSION = "today" if PACKAGE.is_relative_to(TODAY) else PACKAGE.parents[1].name
 """``today``, or the commit after which the folder of a released source is named."""
@@ -54,6 +54,7 @@ effects = Table(
     Column("version", String(20), nullable=False),
     Column("process", Integer, nullable=False),
     Column("connection", String(30), comment="The class of the handler's native connection, if it has one"),
+    Column("message", String(100), comment="The id of the message, for an effect outside the handler's transaction"),
 )
 
 
@@ -83,8 +84,9 @@ class Shop:
 
         async def mail(order: Order, token: FencingToken, delivery: Delivery) -> None:
             self._fail_as_told(order, delivery)
+            effect = {**effect_of(order, delivery), "message": delivery.message.id}
             async with self._engine.begin() as elsewhere:
-                await elsewhere.execute(insert(effects).values(effect_of(order, delivery)))
+                await elsewhere.execute(insert(effects).values(effect))
 
         for group in self.groups:
             if group == "mail":

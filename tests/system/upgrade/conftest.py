@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 import time
@@ -37,6 +38,7 @@ class Effect:
     version: str
     process: int
     connection: str | None
+    message: str | None
 
 
 class Running:
@@ -88,6 +90,7 @@ class Surroundings:
         self.folder, self.database = folder, database
         self.topic = f"test-{uuid.uuid4()}"
         self._processes = ExitStack()
+        self._logs: dict[int, Path] = {}
         self._settings = {
             "RELIAMQ_BROKER": broker,
             "RELIAMQ_DATABASE": database,
@@ -123,6 +126,7 @@ class Surroundings:
                 stdout=log,
                 stderr=log,
             )
+        self._logs[process.pid] = path
         self._processes.callback(process.wait)
         self._processes.callback(process.kill)
         return Running(path, process, self)
@@ -131,6 +135,17 @@ class Surroundings:
         """What the processes said last."""
         last = {file.stem: file.read_text(errors="replace").splitlines()[-50:] for file in self.folder.glob("*.log")}
         return "\n".join(f"--- {name}\n" + "\n".join(lines) for name, lines in last.items())
+
+    def was_unrecorded(self, effect: Effect) -> bool:
+        """Return whether the log says that the attempt which had an external effect ended without a success.
+
+        A process that stalls loses its partitions or its lease, or cannot reach the database in time. If that happens
+        between the effect and its completion record, the handler runs again (I3).
+        """
+        message = re.escape(f"message {effect.message}")
+        cancelled = rf"group '{effect.group}': .*lease of {message} .*lost, attempt ended"
+        failed = rf"{message}\b.*, group {effect.group}, attempt {effect.attempt}: (?!RetryAfter|EffectBusy)"
+        return bool(re.search(f"{cancelled}|{failed}", self._logs[effect.process].read_text(errors="replace")))
 
     def effects(self) -> list[Effect]:
         """In the order in which they happened."""

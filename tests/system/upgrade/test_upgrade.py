@@ -135,18 +135,21 @@ def missing(surroundings: Surroundings, placed: Mapping[str, int]) -> set[tuple[
 def check(surroundings: Surroundings, killed: Collection[Running] = ()) -> None:
     """Every order had its effect once in each group, in the order of its account.
 
+    An effect outside the database may repeat, but only after a run whose success was not recorded.
+
     killed: the processes that could not say what they had done outside the database, nor that they had published.
     """
     placed = surroundings.placed()
     assert not missing(surroundings, placed)
+    killed_pids = {process.pid for process in killed}
     seen, untold = defaultdict[tuple[str, str], list[int]](list), set()
     for one in surroundings.effects():
         order = (one.group, one.account, one.number)
         if order not in untold:
             seen[one.group, one.account].append(one.number)
-        if one.group == "mail" and one.process in {process.pid for process in killed}:
+        if one.group == "mail" and (one.process in killed_pids or surroundings.was_unrecorded(one)):
             untold.add(order)
     for (group, account), numbers in seen.items():
         in_order = sorted(numbers) if account in GAVE_WAY else numbers
-        assert in_order == list(range(1, len(numbers) + 1)), (group, account)
+        assert in_order == list(range(1, len(numbers) + 1)), f"{group}, {account}\n{surroundings.logs()}"
         assert len(numbers) - placed[account] <= bool(killed), (group, account)
