@@ -106,6 +106,7 @@ async def test_a_backend_that_was_written_before_there_was_a_status_goes_on_with
     assert (status.groups, status.undeclared, status.outbox) == (None, [], None)
 
 
+@pytest.mark.timeout(300)
 def test_the_status_names_a_hanging_message_a_dead_letter_and_the_worker(
     broker: Broker, topic: str, tmp_path: Path
 ) -> None:
@@ -113,16 +114,20 @@ def test_the_status_names_a_hanging_message_a_dead_letter_and_the_worker(
     (tmp_path / "stuck").touch()
     service.publish(Job(number=1, does="hang"), Job(number=2, does="give up"), Job(number=3))
 
-    def group() -> dict:
-        done = service.reliamq("status", TARGET, "--json")
-        assert done.returncode == 0, done.stderr
-        return json.loads(done.stdout)["groups"][0]
+    def settled(log: Path) -> list[dict]:
+        """Return the statuses in which only the hanging message is left, and the dead letter has been counted."""
+        lines = [line for line in log.read_text().split("\n")[:-1] if line.startswith("{")]
+        groups = [json.loads(line)["groups"][0] for line in lines]
+        counted = [group for group in groups if group["dead_letters"] or "dead_letters" not in group["estimates"]]
+        return [group for group in counted if group["unfinished"] == 1]
 
     assert service.reliamq("status", TARGET, "--max-age", "0").returncode == 1
     with service.running("run"):
         wait_until(lambda: len(set(service.started())) == 3)
-        wait_until(lambda: group()["unfinished"] == 1)
-        status = group()
+        # On Kafka, each refresh reads only a part of the dead letters, which include those of other tests
+        with service.running("status", "--watch", "--json") as watch:
+            wait_until(lambda: len(settled(watch.log)) > 1, 180)
+            status = settled(watch.log)[-1]
 
     assert (status["dead_letters"], status["retrying"], status["oldest_seconds"] > 0) == (1, 0, True)
     assert [member["shares"] for member in status["members"]] == [[0, 1]]

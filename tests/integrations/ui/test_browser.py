@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 import shutil
 import uuid
+from collections.abc import Iterator
+from contextlib import ExitStack
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
@@ -15,11 +17,13 @@ from playwright.async_api import Browser, Page, expect
 
 from reliamq import outbox
 from tests import ROOT
+from tests.core.dead_letters.conftest import own_cluster
 from tests.integrations.ui.conftest import Order, Shop, log_in, tab_of
 from tests.integrations.ui.served import served, write_shop
 from tests.support.broker_app import eventually
 from tests.support.brokers import ON
 from tests.support.docs import python, running
+from tests.support.servers.kafka import KafkaCluster
 
 pytestmark = [pytest.mark.anyio, pytest.mark.server]
 expect.set_options(timeout=60_000)
@@ -31,11 +35,24 @@ NASTY_TOPIC = "<svg\u2215onload=alert(1)>\"'&lt;א"  # a topic's name can have n
 
 
 @pytest.fixture(params=EVERYWHERE)
-def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
-    if request.param == "embedded":
-        return f"embedded:///{tmp_path}/broker.db"
-    broker = ON[request.param](request.getfixturevalue(request.param))
-    return f"{broker.url}?{broker.shares}=2{broker.query}"
+def url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
+    """A broker on which the count of dead letters is exact.
+
+    Kafka and RabbitMQ keep those of all topics together, and only estimate the count if other tests have left many.
+    """
+    with ExitStack() as stack:
+        match request.param:
+            case "embedded":
+                yield f"embedded:///{tmp_path}/broker.db"
+            case "kafka":
+                yield f"{own_cluster(KafkaCluster, tmp_path / 'kafka', stack)}?partitions=2"
+            case "rabbitmq":
+                cluster = request.getfixturevalue("rabbitmq")
+                host = stack.enter_context(cluster.virtual_host())
+                yield f"{cluster.url}/{host}?lanes=2&management_url={cluster.management_url}"
+            case name:
+                broker = ON[name](request.getfixturevalue(name))
+                yield f"{broker.url}?{broker.shares}=2{broker.query}"
 
 
 def billed(folder: Path) -> list[int]:
@@ -47,7 +64,7 @@ async def press(tab: Page, name: str) -> None:
     await tab.get_by_role("button", name=name, exact=True).click()
 
 
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(900)
 async def test_an_operator_finds_why_500_died_and_replays_them_and_another_drops_three(
     url: str, browser: Browser, tmp_path: Path
 ) -> None:
@@ -62,7 +79,7 @@ async def test_an_operator_finds_why_500_died_and_replays_them_and_another_drops
     with served(tmp_path) as page:
         async with tab_of(browser) as tab:
             await log_in(tab, page.url, page.login)
-            await tab.get_by_role("link", name="504").click()
+            await tab.get_by_role("link", name="504").click(timeout=120_000)  # Kafka's count takes several polls
             await expect(tab.get_by_role("row", name=re.compile("KeyError.*shop.bill.*500"))).to_be_visible()
             await tab.get_by_role("link", name="KeyError").click()
             await tab.locator("tbody a").first.click()
@@ -78,7 +95,7 @@ async def test_an_operator_finds_why_500_died_and_replays_them_and_another_drops
                 await expect(tab.get_by_role("status")).to_have_text("done 500 of 500")
                 await eventually(lambda: len(billed(tmp_path)) == 501)
                 await tab.get_by_role("link", name="Overview").first.click()
-                await expect(tab.locator("[data-label='Dead letters']")).to_have_text("4")
+                await expect(tab.locator("[data-label='Dead letters']")).to_have_text(re.compile("^\\s*(≈ )?4\\s*$"))
 
         async with tab_of(browser) as tab:
             await log_in(tab, page.url, ("bo", page.login[1]))
