@@ -43,7 +43,7 @@ def own_broker(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
             case "redis":
                 pair = OwnPair(tmp_path, "redis")
                 stack.callback(pair.stop)
-                yield pair.url
+                yield f"{pair.url}?request_timeout_seconds=60"  # one slow reply would end a long scan
             case "postgresql":
                 yield PostgresqlBroker(
                     stack.enter_context(run_postgresql(port=free_ports(1, PORTS)[0], fsync="on"))

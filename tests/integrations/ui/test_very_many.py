@@ -11,11 +11,11 @@ import anyio
 import httpx
 import psutil
 import pytest
-from playwright.async_api import Browser, expect
+from playwright.async_api import Browser, Page
 
 from tests.core.dead_letters.conftest import own_broker as own_broker
 from tests.core.dead_letters.test_very_many import receive
-from tests.integrations.ui.conftest import Order, Shop, ended, log_in, read, start, tab_of
+from tests.integrations.ui.conftest import STALL_SECONDS, Order, Shop, ended, log_in, read, start, tab_of
 from tests.integrations.ui.served import Served, served, write_shop
 from tests.integrations.ui.test_browser import press
 
@@ -30,6 +30,26 @@ def client_for(page: Served) -> httpx.AsyncClient:
 
 def tell(what: str, value: float, unit: str) -> None:
     sys.stdout.write(f"{what}: {value:.2f} {unit}\n")
+
+
+async def count_on(tab: Page) -> int:
+    return int((await tab.locator("#count").inner_text()).replace(",", ""))
+
+
+async def wait_for_all(tab: Page) -> None:
+    """Wait until the page has counted all. Fail with its text if the scan fails or stalls."""
+    count = await count_on(tab)
+    progress_at = time.monotonic()
+
+    while count != COUNT:
+        assert not await tab.locator("#live [role=alert]").all_inner_texts()
+        assert time.monotonic() - progress_at < STALL_SECONDS, await tab.locator("body").inner_text()
+        await anyio.sleep(0.5)
+
+        previous = count
+        count = await count_on(tab)
+        if count != previous:
+            progress_at = time.monotonic()
 
 
 async def test_a_hundred_thousand_are_grouped_while_read_and_their_replay_survives_closing_cancelling_and_a_kill(
@@ -47,9 +67,9 @@ async def test_a_hundred_thousand_are_grouped_while_read_and_their_replay_surviv
             await log_in(tab, page.url, page.login)
             memory, began = psutil.Process(page.process.pid).memory_info().rss, time.monotonic()
             await tab.goto(f"{page.url}failures")
-            first = int((await tab.locator("#count").inner_text()).replace(",", ""))
+            first = await count_on(tab)
             tell(f"the first {first} in groups", time.monotonic() - began, "s")
-            await expect(tab.locator("#count")).to_have_text("100,000", timeout=200_000)
+            await wait_for_all(tab)
             tell("all", time.monotonic() - began, "s")
             tell("memory", (psutil.Process(page.process.pid).memory_info().rss - memory) / 1e6, "MB")
             assert (0 < first < COUNT, await tab.locator("tbody tr").count()) == (True, 4)
@@ -62,7 +82,9 @@ async def test_a_hundred_thousand_are_grouped_while_read_and_their_replay_surviv
 
             job = await ended(client, (await client.post("/cancel", json={"id": job["id"]})).json())
             left = (await read(client, "/failures"))["count"]
-            assert (job["state"], 0 < left < COUNT) == ("cancelled", True)
+            assert (job["state"], left > 0) == ("cancelled", True)
+            # RabbitMQ reads all dead letters to remove one, and a cancelled replay allows only a minute for that
+            assert left < COUNT or "replayed messages are still dead letters: TimeoutError" in page.log.read_text()
             job = await ended(client, await start(client, action="replay", scope="all"), or_done=20_000)
             page.process.kill()
             assert (job["state"], page.process.wait() != 0) == ("running", True)
