@@ -24,7 +24,7 @@ from aio_pika.exceptions import AMQPError, ChannelInvalidStateError
 from tests.support.servers.cluster import answers
 from tests.support.servers.process import ServerProcess, wait_until
 from tests.support.servers.proxy import Proxy
-from tests.support.servers.rabbitmq import RabbitmqCluster
+from tests.support.servers.rabbitmq import OldRabbitmqCluster, RabbitmqCluster
 
 pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq"), pytest.mark.slow]
 """Whoever breaks this cluster in a test sees it mended, or fails."""
@@ -190,9 +190,10 @@ async def test_a_node_short_of_memory_raises_its_alarm(whole_rabbitmq: RabbitmqC
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="the other tests ran as a plain user")
 def test_a_plain_user_can_run_a_node() -> None:
+    """Of the system's own version. The newer one runs in a mount namespace, which only root may create."""
     folder = Path(tempfile.mkdtemp(prefix="reliamq-rabbitmq-"))  # pytest's own folders are closed to others
-    RabbitmqCluster.prepare(folder)
-    cluster = RabbitmqCluster.of(folder)
+    OldRabbitmqCluster.prepare(folder)
+    cluster = OldRabbitmqCluster.of(folder)
     subprocess.run(["/bin/chown", "-R", "-h", "nobody:nogroup", str(folder)], check=True)  # not what links lead to
     node = as_nobody(cluster.nodes[0])
     try:
