@@ -45,14 +45,14 @@ def connect_to_mysql(dialect: Any, options: Mapping[str, Any]) -> Any:
     if mode == "DISABLED":
         if dialect.driver == "pymysql":
             options["ssl_disabled"] = True  # it reads the option file too
-        return dialect.connect(**options)
+    else:
+        options["ssl"] = _context(mode, tls)
 
-    options["ssl"] = _context(mode, tls)
-    if mode == "PREFERRED":
-        return dialect.connect(**options)
+    requires_tls = mode not in ("DISABLED", "PREFERRED")
     if dialect.driver == "aiomysql":
-        return dialect.connect(**options, async_creator_fn=_connect_async)
-    return _requiring_tls("pymysql")(**options)
+        connection_class = _requiring_tls("aiomysql") if requires_tls else _aiomysql_connection()
+        return dialect.connect(**options, async_creator_fn=connection_class.open)
+    return _requiring_tls("pymysql")(**options) if requires_tls else dialect.connect(**options)
 
 
 def pymysql_socket(connection: Any) -> int:
@@ -147,8 +147,7 @@ def _context(mode: str, tls: Mapping[str, Any]) -> ssl.SSLContext:
 @cache
 def _requiring_tls(driver: str) -> Any:
     """Return a subclass of the driver's connection that does not authenticate without TLS."""
-    module = import_module("pymysql.connections" if driver == "pymysql" else "aiomysql.connection")
-    base: Any = module.Connection
+    base: Any = import_module("pymysql.connections").Connection if driver == "pymysql" else _aiomysql_connection()
 
     class Connection(base):  # type: ignore[misc]  # the drivers are optional, and have no annotations
         __module__ = base.__module__  # the outbox and the pool recognize a driver by its module
@@ -161,11 +160,28 @@ def _requiring_tls(driver: str) -> Any:
     return Connection
 
 
-async def _connect_async(**options: Any) -> Any:
-    connection = _requiring_tls("aiomysql")(**options)
-    try:
-        await connection._connect()
-    except BaseException:
-        connection.close()
-        raise
-    return connection
+@cache
+def _aiomysql_connection() -> Any:
+    """Return a subclass of aiomysql's connection that does not leak its socket after a cancellation or a reset."""
+    base: Any = import_module("aiomysql.connection").Connection
+
+    class Connection(base):  # type: ignore[misc]  # see above
+        __module__ = base.__module__
+
+        @classmethod
+        async def open(cls, **options: Any) -> Any:
+            connection = cls(**options)
+            try:
+                await connection._connect()
+            except BaseException:
+                connection.close()
+                raise
+            return connection
+
+        async def ensure_closed(self) -> None:
+            try:
+                await super().ensure_closed()
+            finally:
+                self.close()
+
+    return Connection

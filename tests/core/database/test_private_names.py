@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import itertools
 import socket
@@ -16,9 +17,11 @@ from typing import Any
 import aiomysql
 import aiosqlite
 import aiosqlite.context
+import anyio
 import pymysql
 import pytest
 import sqlalchemy.util
+from anyio.abc import SocketAttribute
 from packaging.requirements import Requirement
 from sqlalchemy import create_engine, event, text
 from sqlalchemy.exc import OperationalError
@@ -85,6 +88,30 @@ async def test_a_mysql_connection_that_breaks_at_any_round_trip_is_replaced(
         writes_left = -1
 
     assert round_trip >= 7  # the ping, two each for setting and resetting, the query and the commit
+
+
+async def test_a_mysql_connection_that_is_cancelled_during_the_handshake_is_closed() -> None:
+    async with await anyio.create_tcp_listener(local_host="127.0.0.1") as listener:
+        port = listener.extra(SocketAttribute.local_port)  # noqa: S610 (this is not Django)
+
+        async with open_engine(f"mysql://user@127.0.0.1:{port}/shop") as engine:
+            connecting = asyncio.create_task(engine.connect().start())
+            async with await listener.listeners[0].accept() as silent_server:
+                await asyncio.wait([connecting], timeout=0.2)  # it now waits for the greeting
+                connecting.cancel()
+                await asyncio.wait([connecting])
+
+                with anyio.fail_after(30), pytest.raises(anyio.EndOfStream):
+                    await silent_server.receive()
+
+
+async def test_an_idle_mysql_connection_that_was_reset_is_closed_with_its_engine(mariadb_url: str) -> None:
+    async with open_engine(mariadb_url) as engine:
+        async with engine.connect() as connection:
+            raw: Any = (await connection.get_raw_connection()).driver_connection
+        raw._writer.transport.abort()
+
+    assert raw.closed
 
 
 def test_sqlalchemy_can_await_from_synchronous_code() -> None:
