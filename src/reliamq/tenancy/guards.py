@@ -27,7 +27,7 @@ from reliamq.tenancy.database import TenantDatabase
 from reliamq.tenancy.directory import TenantDirectory, for_each_tenant
 from reliamq.topics.tenant import id_of_tenant
 
-__all__ = ["TenantLeases", "TenantNativeGuard", "TenantTransactions"]
+__all__ = ["PROBE_RUNNING", "TenantLeases", "TenantNativeGuard", "TenantTransactions"]
 
 logger = logging.getLogger("reliamq.tenants")
 CreateGuard = Callable[[AsyncEngine | None, Engine | None], TransactionGuard]
@@ -35,6 +35,7 @@ CreateGuard = Callable[[AsyncEngine | None, Engine | None], TransactionGuard]
 PROBE_TIMEOUT_SECONDS = 60.0
 PROBE_WAIT_SECONDS = 1.0
 """Handler tasks wait only for this first part of a probe. After that, the tenant's messages are postponed."""
+PROBE_RUNNING = "its database has not answered yet"
 
 
 class TenantTransactions:
@@ -187,7 +188,7 @@ class _TenantInbox:
             await asyncio.wait([probe], timeout=timeout)
 
         has_answered = probe.done() and not probe.cancelled()  # it is cancelled when its tenant is no longer listed
-        reason = probe.result() if has_answered else "its database has not answered yet"
+        reason = probe.result() if has_answered else PROBE_RUNNING
         if reason:
             raise EffectBusy(OUTAGE_PAUSE, f"tenant '{self._tenant_db.tenant.name}': {reason}")
         return probe

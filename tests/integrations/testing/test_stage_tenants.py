@@ -182,6 +182,19 @@ async def test_an_invalid_list_is_refused_and_the_application_is_restored(shop: 
     assert (shop.app.tenants, shop.app.is_open) == (list_tenants, False)
 
 
+async def test_settled_waits_for_a_tenant_database_that_is_slow_to_open(
+    shop: TenantShop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("reliamq.tenancy.guards.PROBE_WAIT_SECONDS", 0.0)
+
+    async with run(shop.app, metadata=metadata) as stage:
+        await shop.place("acme", 1)
+        await stage.settled()
+
+        assert await shop.booked("acme") == [1]
+        assert not stage.retried
+
+
 async def test_the_crash_matrix_works_with_tenants() -> None:
     app = Reliamq(Settings(), tenants=lambda: [Tenant("acme", schema="acme")])
     orders = app.topic("orders", Order)
