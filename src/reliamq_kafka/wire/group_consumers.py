@@ -15,7 +15,7 @@ from reliamq.spi import BrokerUnavailable
 from reliamq_kafka.settings import KafkaSettings
 from reliamq_kafka.wire.consumers import CONSUMER_OPTIONS, start, stop
 from reliamq_kafka.wire.failover import Failover
-from reliamq_kafka.wire.private import check_fetching, client_of, leave_group, subscribe
+from reliamq_kafka.wire.private import check_fetching, client_of, close_with_connections, leave_group, subscribe
 
 __all__ = ["call_with_timeout", "create_group_consumer", "fetch", "join_group", "leave", "pause_and_resume"]
 
@@ -24,6 +24,8 @@ HEARTBEATS_PER_SESSION = 20
 STOP_SECONDS = 0.5
 """How long a consumer may take to stop before an explicit LeaveGroup request is sent."""
 LEAVE_SECONDS = 2.0
+LEAVE_ATTEMPTS = 10
+"""A LeaveGroup request can time out, or overtake the consumer's JoinGroup request. It is then repeated."""
 METADATA_MAX_AGE_SECONDS = 10
 """How often a consumer refreshes its metadata, to notice added partitions and recreated topics."""
 
@@ -68,10 +70,16 @@ async def join_group(consumer: AIOKafkaConsumer, topic: str, listener: aiokafka.
 
 async def leave(consumer: AIOKafkaConsumer) -> None:
     """Stop a consumer and leave its group, even while a rebalance is waiting for another member."""
+    await close_with_connections(_stop_and_leave(consumer), client_of(consumer))
+
+
+async def _stop_and_leave(consumer: AIOKafkaConsumer) -> None:
     stopping = asyncio.ensure_future(stop(consumer))
     try:
-        await asyncio.wait({stopping}, timeout=STOP_SECONDS)
-        if not stopping.done():
+        for _ in range(LEAVE_ATTEMPTS):
+            await asyncio.wait({stopping}, timeout=STOP_SECONDS)
+            if stopping.done():
+                break
             with suppress(KafkaError, TimeoutError):
                 async with asyncio.timeout(LEAVE_SECONDS):
                     await leave_group(consumer)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import time
 import uuid
 from collections.abc import Sequence
@@ -259,10 +260,25 @@ async def test_a_worker_whose_topic_is_made_anew_goes_on_soon_from_its_beginning
             assert len(await receive(subscription, 60)) == 60
 
 
+@pytest.mark.parametrize("lost_requests", [0, 1])
 async def test_a_member_that_stops_while_the_group_waits_for_another_leaves_at_once(
-    backend: KafkaBackend, settings: KafkaSettings, topic: str, caplog: pytest.LogCaptureFixture
+    backend: KafkaBackend,
+    settings: KafkaSettings,
+    topic: str,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    lost_requests: int,
 ) -> None:
     """C8: it stayed in the group as a ghost, with partitions, until its session ended."""
+    requests = itertools.count(1)
+
+    async def leave_group(consumer: AIOKafkaConsumer) -> None:
+        if next(requests) <= lost_requests:
+            raise TimeoutError
+        await private.leave_group(consumer)
+
+    monkeypatch.setattr(group_consumers, "leave_group", leave_group)
+    monkeypatch.setattr("reliamq.parts.closing.CLOSE_SECONDS", 15.0)  # the rebalance waits for 24 s
     await publish(settings, topic, 60)
     async with backend.subscription(topic, "g", lease=LEASE) as slow, AsyncExitStack() as stack:
         (running, *_) = await receive(slow, 60)
