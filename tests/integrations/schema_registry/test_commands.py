@@ -19,6 +19,9 @@ from tests.integrations.django_project.project import Project
 from tests.support.docs import reliamq
 from tests.support.servers.apicurio import API_PATH, Apicurio
 
+# In one process with the registry's other tests, because concurrent registrations time out in its in-memory database
+pytestmark = pytest.mark.xdist_group("kafka")
+
 APPLICATION = """
 import json
 from pathlib import Path
