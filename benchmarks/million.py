@@ -52,8 +52,8 @@ async def grow(url: str, topic: str, messages: int, drains: bool) -> Figures:
         figures.add("publish, small", published.rate)
         figures.add("consume, small", consumed.rate)
         figures.add("consume, large", (await ours.consume(url, topic, step)).rate)
-    if drains:
-        await ours.consume(url, topic, messages - step)
+    if drains:  # more than a million were published, which leaves room for what each worker handles while it stops
+        await ours.consume(url, topic, messages - TURNS * step)
     figures.add("MiB, large", peak_mebibytes())
     return figures
 
