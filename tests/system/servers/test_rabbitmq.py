@@ -10,7 +10,7 @@ import subprocess
 import tempfile
 import time
 import uuid
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from urllib.error import HTTPError
@@ -113,18 +113,31 @@ async def test_a_killed_node_is_waited_for_until_it_has_its_queues_again(whole_r
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
+@pytest.fixture
+def old_cluster(tmp_path: Path) -> Iterator[OldRabbitmqCluster]:
+    OldRabbitmqCluster.prepare(tmp_path / "cluster")
+    cluster = OldRabbitmqCluster.of(tmp_path / "cluster")
+    try:
+        cluster.start()
+        yield cluster
+    finally:
+        cluster.stop()
+
+
+@pytest.mark.timeout(600)
 async def test_a_queues_member_that_its_node_gave_up_is_brought_back(
-    whole_rabbitmq: RabbitmqCluster, monkeypatch: pytest.MonkeyPatch
+    old_cluster: OldRabbitmqCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """This happens on RabbitMQ 3.10. The management API of 4.0 would list a stopped member as online."""
     monkeypatch.setattr("tests.support.servers.rabbitmq.GIVEN_UP_SECONDS", 3.0)
-    name = await declare_with_messages(whole_rabbitmq, 1)
-    whole_rabbitmq.evaluate(f"ra:stop_server(quorum_queues, {{'%2F_{name}', rq3@localhost}})", whole_rabbitmq.nodes[2])
-    await eventually(lambda: ("/", name) in whole_rabbitmq.critical_queues())
+    name = await declare_with_messages(old_cluster, 1)
+    old_cluster.evaluate(f"ra:stop_server(quorum_queues, {{'%2F_{name}', rq3@localhost}})", old_cluster.nodes[2])
+    await eventually(lambda: ("/", name) in old_cluster.critical_queues())
 
-    await asyncio.to_thread(whole_rabbitmq.wait_until_whole)
+    await asyncio.to_thread(old_cluster.wait_until_whole)
 
-    assert not whole_rabbitmq.critical_queues()
-    assert await delete(whole_rabbitmq, name) == 1
+    assert not old_cluster.critical_queues()
+    assert await delete(old_cluster, name) == 1
 
 
 async def test_a_queue_that_is_made_for_one_node_is_not_waited_for(rabbitmq: RabbitmqCluster) -> None:
