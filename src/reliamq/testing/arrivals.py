@@ -218,7 +218,7 @@ class _Run:
         need(result is None, "arrival_orders: the invariant uses assert, so its result", "None", result)
 
 
-async def _call(function: Callback, stage: Stage) -> object:
+async def _call(function: Callable[[Stage], object], stage: Stage) -> object:
     result = function(stage)
     return await result if inspect.isawaitable(result) else result
 
