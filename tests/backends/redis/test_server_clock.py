@@ -20,6 +20,7 @@ from reliamq_redis.settings import read_settings
 from reliamq_redis.wire.servers import open_servers
 from tests import ROOT
 from tests.backends.redis.steps import declare, drain, message, soon
+from tests.support.broker_app import wait_until
 from tests.support.servers.installing import program
 from tests.support.servers.own_redis import OwnServer
 
@@ -50,8 +51,7 @@ class ServerWithClock:
         with self._offset.open("r+b") as file:
             file.write(struct.pack("q", -STEP_SECONDS))
 
-        after, _ = self.server("TIME")
-        assert after < before
+        wait_until(lambda: self.server("TIME")[0] < before)  # the server caches the time
 
 
 @pytest.fixture

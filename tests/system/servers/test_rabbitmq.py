@@ -111,8 +111,6 @@ async def test_a_killed_node_is_waited_for_until_it_has_its_queues_again(whole_r
     assert await delete(whole_rabbitmq, name) == 1
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(300)
 @pytest.fixture
 def old_cluster(tmp_path: Path) -> Iterator[OldRabbitmqCluster]:
     OldRabbitmqCluster.prepare(tmp_path / "cluster")
