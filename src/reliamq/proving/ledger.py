@@ -37,7 +37,7 @@ class Ledger:
                 crash at this moment would reveal the broken rule.
             ids: The message ids, or the order numbers for `rolled_back`. Omitted for `settled` and `exposed`.
         """
-        # A single write, so that SIGKILL cannot leave a partial line
+        # A single unbuffered write, so that SIGKILL can leave at most the last line incomplete
         os.write(self.begin(), json.dumps([kind, time.time(), list(ids)]).encode() + b"\n")
 
 
@@ -67,9 +67,11 @@ class LedgerReader:
         with path.open("rb") as file:
             file.seek(self._offsets[path])
             for line in file:
-                if line.endswith(b"\n"):  # otherwise the line is still being written, or its writer died
-                    self._offsets[path] += len(line)
-                    yield line
+                # The line is still being written, or its writer died. Reading on could return its rest as a line
+                if not line.endswith(b"\n"):
+                    return
+                self._offsets[path] += len(line)
+                yield line
 
     def has_begun(self, name: str) -> bool:
         """Return whether the process that writes the file `name` has started."""
