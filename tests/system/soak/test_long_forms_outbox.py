@@ -129,6 +129,12 @@ def _waiting(url: str) -> int:
     return int(_ask(url, "SELECT count(*) FROM reliamq_outbox WHERE parked_at IS NULL"))
 
 
+def _vacuum(url: str) -> None:
+    """Make the space of dead rows reusable, as autovacuum does. It cannot while a transaction still sees them."""
+    with psycopg.connect(url, autocommit=True, connect_timeout=10) as connection:
+        connection.execute("VACUUM reliamq_outbox")
+
+
 def _broker(kafka: KafkaCluster) -> str:
     return f"{kafka.url}?partitions=3"
 
@@ -258,6 +264,7 @@ def test_a_million_rows_cost_a_relay_no_memory_and_leave_no_bloat(
                 time.sleep(2)
                 memory.append(max(psutil.Process(one.pid).memory_info().rss >> 20 for one in relays.processes))
         sizes.append(int(_ask(database, "SELECT pg_total_relation_size('reliamq_outbox')")) >> 20)
+        _vacuum(database)  # autovacuum comes once a minute, by when the next round has already filled the table
     record_property("MiB of the table after each round", sizes)
     record_property("MiB of a relay", f"{memory[len(memory) // 10]} to {max(memory)}")
 
