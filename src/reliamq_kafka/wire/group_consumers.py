@@ -70,6 +70,7 @@ async def join_group(consumer: AIOKafkaConsumer, topic: str, listener: aiokafka.
 
 async def leave(consumer: AIOKafkaConsumer) -> None:
     """Stop a consumer and leave its group, even while a rebalance is waiting for another member."""
+    # A LeaveGroup request may open a connection after `stop` has closed the others
     await close_with_connections(_stop_and_leave(consumer), client_of(consumer))
 
 

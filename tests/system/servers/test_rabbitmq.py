@@ -11,7 +11,7 @@ import tempfile
 import time
 import uuid
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 from urllib.error import HTTPError
 
@@ -21,6 +21,7 @@ from aio_pika import Message, connect
 from aio_pika.abc import AbstractChannel, AbstractConnection, AbstractQueue
 from aio_pika.exceptions import AMQPError, ChannelInvalidStateError
 
+from tests.core.dead_letters.conftest import own_cluster
 from tests.support.servers.cluster import answers
 from tests.support.servers.process import ServerProcess, wait_until
 from tests.support.servers.proxy import Proxy
@@ -113,13 +114,9 @@ async def test_a_killed_node_is_waited_for_until_it_has_its_queues_again(whole_r
 
 @pytest.fixture
 def old_cluster(tmp_path: Path) -> Iterator[OldRabbitmqCluster]:
-    OldRabbitmqCluster.prepare(tmp_path / "cluster")
-    cluster = OldRabbitmqCluster.of(tmp_path / "cluster")
-    try:
-        cluster.start()
-        yield cluster
-    finally:
-        cluster.stop()
+    with ExitStack() as stack:
+        own_cluster(OldRabbitmqCluster, tmp_path / "cluster", stack)
+        yield OldRabbitmqCluster.of(tmp_path / "cluster")
 
 
 @pytest.mark.timeout(600)
