@@ -58,7 +58,12 @@ async def test_what_vanishes_under_a_worker_is_told_and_made_again_and_work_goes
                     primary.delete(stream_of(orders.name, 0))
                 case "a group":
                     primary.xgroup_destroy(stream_of(orders.name, 0), group)
-        await eventually(lambda: any("reliamq outbox replay" in one.message for one in caplog.records))
+            await eventually(lambda: "reliamq outbox replay" in caplog.text)
+
+            # The loss is reported first. Until the group is declared again, a message is rejected as unroutable.
+            stream = stream_of(orders.name, 0)
+            await eventually(lambda: bool(primary.exists(stream) and primary.xinfo_groups(stream)))
+
         await publish(app, orders.name, range(20, 40), accounts=5)
         await eventually(lambda: len(runs) == 40)
 

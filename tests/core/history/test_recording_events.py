@@ -68,12 +68,12 @@ class Shop:
             self.handled.append(order.number)
 
     async def kill(self, *message_ids: str, **options: Any) -> None:
-        """Publish messages, and wait until they are dead letters."""
-        expected = len(self.dead) + len(message_ids)
+        """Publish messages, and wait until they are dead letters. One at a time, because hooks run concurrently."""
         async with self.app, running(self.app.run_worker):
             for message_id in message_ids:
+                expected = len(self.dead) + 1
                 await self.orders.publish(Order(number=-1), id=message_id, **options)
-            await until(lambda: len(self.dead) == expected)
+                await until(lambda expected=expected: len(self.dead) == expected)
 
     async def drop(self) -> int:
         async with self.app.dead_letters() as queue:
