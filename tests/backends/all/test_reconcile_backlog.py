@@ -28,6 +28,10 @@ def stage(request, tmp_path):
         return Stage(lambda: open_backend(f"embedded:///{tmp_path}/broker.db"))
 
     broker = ON[request.param](request.getfixturevalue(request.param))
+
+    # No consumer is killed here, and with a short timeout a stalled consumer would lose the messages that it holds
+    options = {name: 30 if name.endswith("timeout_seconds") else value for name, value in broker.options.items()}
+    broker = replace(broker, options=options)
     return Stage(lambda: open_backend(f"{broker.url}?{broker.shares}=2{broker.query}"))
 
 

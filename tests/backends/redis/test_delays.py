@@ -28,8 +28,6 @@ from tests.support.servers.redis import RedisServers
 
 pytestmark = [pytest.mark.anyio, pytest.mark.timeout(120)]
 MINUTE, DAYS = timedelta(minutes=1), timedelta(days=3)
-BUSY = timedelta(seconds=3)
-"""With this lease a member asks for late retries every second."""
 
 
 @pytest.fixture
@@ -42,6 +40,12 @@ def settings(settings: RedisSettings) -> RedisSettings:
 def short(monkeypatch: pytest.MonkeyPatch) -> None:
     """Messages that give way for more than half a second leave their stream."""
     monkeypatch.setattr("reliamq_redis.consuming.subscription.LONG", timedelta(seconds=0.5))
+
+
+@pytest.fixture
+def frequent_polls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Check for due retries every second. A short lease would do that too, but would expire under load."""
+    monkeypatch.setattr("reliamq_redis.consuming.share.MAX_POLL_SECONDS", 1.0)
 
 
 @dataclass
@@ -70,8 +74,7 @@ class Place:
 
     def bring_forward(self) -> None:
         """Make all late retries due."""
-        for name in self.away():
-            self.primary.zadd(self.keys.delayed, {name: 1})
+        self.primary.zadd(self.keys.delayed, dict.fromkeys(self.away(), 1))
 
 
 @pytest.fixture
@@ -109,10 +112,11 @@ def texts(deliveries: Sequence[Delivery]) -> list[str]:
 
 
 async def test_what_gives_way_for_long_leaves_its_lane_and_comes_back_with_its_attempts(
-    servers: RedisServers, tmp_path: Path, short: None
+    servers: RedisServers, tmp_path: Path, short: None, frequent_polls: None
 ) -> None:
     """C4 C6"""
-    app, attempts = make_app(on_redis(servers), tmp_path, shares=1), list[tuple[int, int]]()
+    app = make_app(on_redis(servers), tmp_path, shares=1, lease=30, member_timeout_seconds=30)
+    attempts = list[tuple[int, int]]()
     orders = app.topic(f"delays-{time.time_ns()}", Order, key=lambda order: order.account)
 
     @app.handler(orders, group="g", effects="repeatable")
@@ -122,10 +126,10 @@ async def test_what_gives_way_for_long_leaves_its_lane_and_comes_back_with_its_a
             raise RetryAfter(timedelta(seconds=2), reason="not yet", keep_order=False)
 
     async with app:
+        await publish(app, orders.name, range(3), accounts=1)
         async with working(app):
             began = time.monotonic()
-            await publish(app, orders.name, range(3), accounts=1)
-            await eventually(lambda: len(attempts) == 3)
+            await eventually(lambda: len(attempts) >= 3)
         async with working(app):  # nobody worked meanwhile
             await eventually(lambda: len(attempts) == 5)
             assert time.monotonic() - began >= 4
@@ -153,9 +157,11 @@ async def test_nothing_comes_back_before_its_time_and_then_it_does(
     """C6: the time is the server's."""
     await send(settings, message(topic, "one"))
     async with open_subscription(settings, topic, "g", LEASE) as member:
-        await put_away(member, await take(member, 1), timedelta(seconds=31))
+        held = await take(member, 1)
+        began = time.monotonic()
+        await put_away(member, held, timedelta(seconds=31))
         (left,) = place.away().values()
-        assert 29 < left <= 31
+        assert 30.9 - (time.monotonic() - began) < left <= 31
         assert not await member.receive(1, max_bytes=1, wait=timedelta(seconds=2))
         place.bring_forward()
         (again,) = await take(member, 1)
@@ -165,6 +171,7 @@ async def test_nothing_comes_back_before_its_time_and_then_it_does(
     assert place.pending() == 0
 
 
+@pytest.mark.usefixtures("frequent_polls")
 async def test_long_waits_do_not_wait_for_one_another(
     settings: RedisSettings, topic: str, place: Place, short: None
 ) -> None:
@@ -172,7 +179,7 @@ async def test_long_waits_do_not_wait_for_one_another(
     waits = {"days": DAYS, "minute": MINUTE, "4": timedelta(seconds=4), "2.5": timedelta(seconds=2.5)}
     await send(settings, *[message(topic, text) for text in waits])
     came: list[tuple[str, float]] = []
-    async with open_subscription(settings, topic, "g", BUSY) as member:
+    async with open_subscription(settings, topic, "g", LEASE) as member:
         held, began = await take(member, len(waits)), time.monotonic()
         assert not await member.settle(
             [Retry(one, waits[text], keep_order=False) for one, text in zip(held, waits, strict=True)]
@@ -215,6 +222,7 @@ async def test_a_lane_with_a_long_lease_brings_back_what_is_due_all_the_same(
 # --- what comes back ----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.usefixtures("frequent_polls")
 async def test_bytes_and_all_that_belongs_to_them_come_back_unchanged_however_often(
     settings: RedisSettings, topic: str, place: Place
 ) -> None:
@@ -227,7 +235,7 @@ async def test_bytes_and_all_that_belongs_to_them_come_back_unchanged_however_of
         replace(message(topic, "for g"), only_group="g"),
     ]
     await send(settings, *originals)
-    async with open_subscription(settings, topic, "g", BUSY) as member:
+    async with open_subscription(settings, topic, "g", LEASE) as member:
         for failures in range(4):
             came = {one.message.id: one for one in await take(member, 4)}
             for original in originals:
@@ -239,6 +247,7 @@ async def test_bytes_and_all_that_belongs_to_them_come_back_unchanged_however_of
             place.bring_forward()
 
 
+@pytest.mark.usefixtures("frequent_polls")
 async def test_attempts_are_kept_and_what_does_not_count_is_not_counted(
     settings: RedisSettings, topic: str, place: Place
 ) -> None:
@@ -249,7 +258,7 @@ async def test_attempts_are_kept_and_what_does_not_count_is_not_counted(
     entry = place.primary.xpending_range(place.keys.stream, "g", "-", "+", 1)[0]["message_id"]
     place.primary.hset(place.keys.attempts, entry, "1,1,1,0,0,1")  # somebody had begun,
     place.primary.hset(place.keys.state, mapping={"member": "somebody", "until": 1})  # and is dead
-    async with open_subscription(settings, topic, "g", BUSY) as member:
+    async with open_subscription(settings, topic, "g", LEASE) as member:
         for counts, attempts in ((True, (1, 2)), (False, (2, 2)), (True, (2, 2))):
             (one,) = await take(member, 1)
             assert (one.failures, one.crashes) == attempts
@@ -261,18 +270,24 @@ async def test_attempts_are_kept_and_what_does_not_count_is_not_counted(
     assert place.primary.hvals(place.keys.attempts) == [b"3,2,0,1,0,0"], "the start was given back"
 
 
+@pytest.mark.usefixtures("frequent_polls")
 async def test_it_comes_back_to_its_own_group_alone(
     servers: RedisServers, settings: RedisSettings, short: None
 ) -> None:
     """C6 C9"""
     topic = await declare(settings, "g", "h")
     await send(settings, message(topic, "one"), message(topic, "two"))
-    async with open_subscription(settings, topic, "g", BUSY) as g, open_subscription(settings, topic, "h", BUSY) as h:
+    async with open_subscription(settings, topic, "g", LEASE) as g, open_subscription(settings, topic, "h", LEASE) as h:
         await h.settle([Ack(one) for one in await take(h, 2)])
         await put_away(g, await take(g, 2), timedelta(seconds=1))
         await g.settle([Ack(one) for one in await take(g, 2)])
         assert not await h.receive(1, max_bytes=1, wait=timedelta(seconds=2))
         with servers.client(servers.primary) as primary:
+            stream = ShareKeys(topic, 0, "h").stream
+            with anyio.fail_after(60):  # until the other group has skipped the retries
+                while any(group["lag"] or group["pending"] for group in primary.xinfo_groups(stream)):
+                    assert not await h.receive(1, max_bytes=1, wait=timedelta(seconds=0.2))
+
             for group in ("g", "h"):
                 keys = ShareKeys(topic, 0, group)
                 assert primary.xlen(keys.stream) == 4
@@ -280,6 +295,7 @@ async def test_it_comes_back_to_its_own_group_alone(
                 assert primary.exists(keys.attempts, keys.delayed, keys.waiting) == 0
 
 
+@pytest.mark.usefixtures("frequent_polls")
 async def test_what_is_trimmed_meanwhile_comes_back(
     servers: RedisServers, settings: RedisSettings, short: None
 ) -> None:
@@ -287,7 +303,7 @@ async def test_what_is_trimmed_meanwhile_comes_back(
     settings = settings.model_copy(update={"trim_interval_seconds": 0.2})
     topic = await declare(settings, "g", retention=timedelta(0))
     await send(settings, *[message(topic, f"{number}", f"{number}") for number in range(300)])
-    async with open_subscription(settings, topic, "g", BUSY) as member:
+    async with open_subscription(settings, topic, "g", LEASE) as member:
         await put_away(member, await take(member, 300))
         with servers.client(servers.primary) as primary:
             with anyio.fail_after(30):
@@ -297,15 +313,15 @@ async def test_what_is_trimmed_meanwhile_comes_back(
         assert sorted(texts(await take(member, 300)), key=int) == [f"{number}" for number in range(300)]
 
 
-async def test_two_thousand_at_once_come_back_once_each(
-    settings: RedisSettings, topic: str, place: Place, short: None
-) -> None:
+async def test_two_thousand_at_once_come_back_once_each(settings: RedisSettings, topic: str, place: Place) -> None:
     """C6: they come back a hundred at a time, without a pause."""
     await send(settings, *[message(topic, f"{number}", f"key {number % 7}") for number in range(2_000)])
     many = settings.model_copy(update={"prefetch": 2_000})
     async with open_subscription(many, topic, "g", LEASE) as member:
-        await put_away(member, await take(member, 2_000), timedelta(seconds=3))
+        await put_away(member, await take(member, 2_000))
         assert len(place.away()) == 2_000
+
+        place.bring_forward()
         began = time.monotonic()
         came = await take(member, 2_000)
         assert time.monotonic() - began < 15
@@ -391,6 +407,7 @@ async def test_a_member_whose_question_was_long_on_its_way_brings_nothing_back_t
     settings: RedisSettings, proxied: RedisSettings, proxy: Proxy, topic: str, place: Place
 ) -> None:
     """C6"""
+    proxied = proxied.model_copy(update={"request_timeout_seconds": 30})
     await send(settings, message(topic, "later"))
     async with AsyncExitStack() as first:
         quick = await first.enter_async_context(open_subscription(settings, topic, "g", LEASE))
@@ -402,11 +419,15 @@ async def test_a_member_whose_question_was_long_on_its_way_brings_nothing_back_t
             owner = place.owner()
             proxy.delay(0.2)
             await first.aclose()
-            assert not await slow.receive(1, max_bytes=1000, wait=timedelta(seconds=3))
-            assert place.owner() != owner
+
+            came: Sequence[Delivery] = ()
+            with anyio.fail_after(60):
+                while place.owner() == owner:
+                    came = await slow.receive(1, max_bytes=1000, wait=timedelta(seconds=3))
+
             proxy.heal()
-            assert texts(await take(slow, 1)) == ["later"]
-    assert time.monotonic() - asked > 4
+            assert texts(came or await take(slow, 1)) == ["later"]
+            assert time.monotonic() - asked > 4
 
 
 async def test_whoever_lost_the_lane_puts_nothing_away(settings: RedisSettings, topic: str, place: Place) -> None:

@@ -315,13 +315,13 @@ async def test_a_mark_that_the_replica_does_not_have_is_not_told_and_is_there_wh
         assert await another.acquire(one, lease=LONG) == LeaseState(done=True)
 
 
-async def test_renewing_waits_for_no_replica(servers: RedisServers, hasty: IdempotencyStore) -> None:
-    grant = await granted(hasty, identity())
+async def test_renewing_waits_for_no_replica(servers: RedisServers, store: IdempotencyStore) -> None:
+    grant = await granted(store, identity())
     servers.replica.pause()
     try:
         began = anyio.current_time()
-        assert await hasty.extend(grant, lease=LONG) is True
-        assert anyio.current_time() - began < 1.5
+        assert await store.extend(grant, lease=LONG) is True
+        assert anyio.current_time() - began < 10  # a wait for the replica would take at least 15 s
     finally:
         servers.replica.resume()
 
@@ -354,7 +354,7 @@ async def test_who_asks_for_one_disk_waits_for_no_replica(servers: RedisServers,
     servers.replica.pause()
     try:
         async with leases.idempotency_store(remember=KEEP) as store:
-            with anyio.fail_after(3):
+            with anyio.fail_after(30):  # a wait for the paused replica would raise StoreUnavailable
                 grant = await granted(store, identity())
                 assert await store.complete(grant, result=None, keep=KEEP) is True
     finally:

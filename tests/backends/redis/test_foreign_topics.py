@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
+import anyio
 import pytest
 from pydantic import BaseModel
 from redis import Redis
@@ -151,24 +152,37 @@ async def test_on_a_cluster_a_long_retry_comes_again_without_a_new_entry(
     """C6"""
     monkeypatch.setattr("reliamq.parts.shares.LONG", timedelta(seconds=0.1))
     monkeypatch.setattr("reliamq_redis.consuming.share.MAX_POLL_SECONDS", 0.1)
-    app, seen = make_app(on_redis(servers), tmp_path, url=servers.cluster_url), list[tuple[int, int]]()
+    app = make_app(on_redis(servers), tmp_path, url=servers.cluster_url, lease=30, member_timeout_seconds=30)
+    seen = list[tuple[int, int]]()
+    counted = anyio.Event()
     invoices = app.topic(name.format(stream), Invoice, external=Plain(), key=lambda _: "all")
 
     @app.handler(invoices, group="g", effects="repeatable")
     async def note(invoice: Invoice, delivery: Delivery) -> None:
         if (invoice.number, delivery.attempt) == (1, 1):
             raise RetryAfter(timedelta(seconds=1), keep_order=False)
+        if invoice.number == 1:
+            await counted.wait()
         seen.append((invoice.number, delivery.attempt))
 
-    async with app, working(app):
+    async def unfinished_retries() -> int | None:
+        by_topic = {status.topic: status.unfinished for status in (await app.status()).groups or ()}
+        return by_topic[f"reliamq.again.{invoices.name}"]
+
+    async with app:
         for number in (1, 2):
             await invoices.publish(Invoice(number=number, note=""))
-        await eventually(lambda: len(seen) == 1)
-        waiting = {one.topic: one.unfinished for one in (await app.status()).groups or ()}
-        await eventually(lambda: len(seen) == 2)
+
+        async with working(app):
+            await eventually(lambda: len(seen) == 1)
+            with anyio.fail_after(60):
+                while await unfinished_retries() != 1:
+                    await anyio.sleep(0.05)
+
+            counted.set()
+            await eventually(lambda: len(seen) == 2)
 
     assert seen == [(2, 1), (1, 2)]
-    assert waiting[f"reliamq.again.{invoices.name}"] == 1
 
 
 async def test_the_programs_of_the_manual_work_together(

@@ -12,7 +12,7 @@ import anyio
 import pytest
 
 from reliamq.spi import Ack, Confirmation, Delivery, Rejection, RejectionReason, Retry, Settlement
-from reliamq_redis.catalog.names import ShareKeys, stream_of
+from reliamq_redis.catalog.names import ShareKeys, TopicKeys, stream_of
 from reliamq_redis.consuming.membership import MIN_LEASE_SECONDS
 from reliamq_redis.consuming.subscription import RedisSubscription, open_subscription
 from reliamq_redis.consuming.window import MAX_WINDOW_BYTES
@@ -119,6 +119,7 @@ async def test_what_was_once_said_to_be_lost_does_not_come_back_by_a_late_answer
     """C2 C3: a server that stands still for longer than a lease and goes on.  Whoever works dropped the first message
     of the key, because the lane may be another member's; the second must not start before it.
     """
+    settings = settings.model_copy(update={"request_timeout_seconds": 30})  # a request must outlast the pause
     topic = await declare(settings, "g")
     await publish(settings, topic, "0", "1", "2")
     async with open_subscription(settings, topic, "g", timedelta(seconds=MIN_LEASE_SECONDS)) as member:
@@ -245,7 +246,7 @@ async def test_all_groups_of_a_topic_are_made_again_after_everything_was_flushed
         with servers.client(servers.primary) as primary:
             primary.flushall()
             with anyio.fail_after(30):
-                while not primary.exists(stream_of(topic, 0)):
+                while not primary.exists(TopicKeys(topic).config):  # it is stored after the stream and its groups
                     await member.receive(1, max_bytes=1 << 20, wait=timedelta(seconds=0.1))
         await publish(settings, topic, "after")
         assert [one.message.body for one in await take(member, 1)] == [b"after"]

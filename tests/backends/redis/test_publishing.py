@@ -133,7 +133,7 @@ async def test_a_topic_that_asks_for_one_disk_does_not_wait_for_a_replica(
     servers.replica.pause()
     try:
         async with publishing(settings) as publisher:
-            assert await outcome_of(publisher, message(topic, "one"), timedelta(seconds=5)) == "confirmed"
+            assert await outcome_of(publisher, message(topic, "one")) == "confirmed"
     finally:
         servers.replica.resume()
 
@@ -186,7 +186,8 @@ async def test_a_primary_without_replicas_is_left_when_the_sentinels_know_anothe
     """P1 P2: cut off from them, and there for whoever publishes, it would never say so itself."""
     name = behind_sentinel.primary
     watch(whole, name, whole.primary)
-    topic = await declare(behind_sentinel, "g")
+    unhurried = behind_sentinel.model_copy(update={"request_timeout_seconds": 30})  # for steps that are not retried
+    topic = await declare(unhurried, "g")
     async with publishing(behind_sentinel) as publisher:
         assert await outcome_of(publisher, message(topic, "before")) == "confirmed"
         with whole.client(whole.primary) as old:
@@ -194,11 +195,11 @@ async def test_a_primary_without_replicas_is_left_when_the_sentinels_know_anothe
             whole.replica.kill()
             try:
                 watch(whole, name, whole.current_primary())
-                await declare_again(behind_sentinel, topic)
+                await declare_again(unhurried, topic)
                 assert await outcome_of(publisher, message(topic, "after")) == "confirmed"
             finally:
                 old.config_set("min-replicas-to-write", 0)
-    assert set(bodies(await drain(behind_sentinel, topic, 1))) == {b"after"}
+    assert set(bodies(await drain(unhurried, topic, 1))) == {b"after"}
 
 
 # --- what is refused ----------------------------------------------------------------------------------------------
@@ -222,7 +223,7 @@ async def test_a_full_server_rejects_and_takes_again_when_it_has_room(
         primary.config_set("maxmemory", "1mb")
         try:
             async with open_publisher(settings) as publisher:
-                (outcome,) = await publisher.send([message(topic, "x")], deadline=soon(3))
+                (outcome,) = await publisher.send([message(topic, "x")], deadline=soon())
                 assert isinstance(outcome, Rejection)
                 assert outcome.reason is RejectionReason.STORAGE_FULL
                 primary.config_set("maxmemory", "0")

@@ -341,10 +341,10 @@ async def test_a_worker_that_may_not_read_a_topic_says_so_and_does_not_spin(
 
 
 async def ask_for(seconds: float, ask: Callable[[], Awaitable[object]]) -> list[BrokerUnavailable]:
-    """Ask again and again for so long, and return the errors."""
+    """Ask again and again for so long, and at least until the first error. Return the errors."""
     told: list[BrokerUnavailable] = []
     ends = time.monotonic() + seconds
-    while time.monotonic() < ends:
+    while time.monotonic() < ends or not told:
         try:
             await ask()
         except BrokerUnavailable as error:

@@ -52,7 +52,8 @@ def url(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
                 yield f"{cluster.url}/{host}?lanes=2&management_url={cluster.management_url}"
             case name:
                 broker = ON[name](request.getfixturevalue(name))
-                yield f"{broker.url}?{broker.shares}=2{broker.query}"
+                # With a short timeout, a stalled worker would lose its partitions and handle messages twice
+                yield f"{broker.url}?{broker.shares}=2&member_timeout_seconds=30"
 
 
 def billed(folder: Path) -> list[int]:
@@ -62,6 +63,12 @@ def billed(folder: Path) -> list[int]:
 
 async def press(tab: Page, name: str) -> None:
     await tab.get_by_role("button", name=name, exact=True).click()
+
+
+async def wait_for_scan(tab: Page) -> None:
+    """Wait until the page has all dead letters. After a slow scan, it shows a partial result and refreshes itself."""
+    await expect(tab.locator("main")).not_to_contain_text("Still scanning")
+    await tab.wait_for_load_state()
 
 
 @pytest.mark.timeout(900)
@@ -133,6 +140,7 @@ async def test_whatever_a_message_holds_shows_as_text_on_every_page_and_in_the_l
     await shop.bury([shop.letter(1, NASTY, message=message, handler=NASTY)])
 
     async def shows(text: str, times: int) -> None:
+        await wait_for_scan(tab)
         shown = await tab.locator("main").inner_text()
         assert shown.count(text) >= times, shown
         assert not {"\u202e", "\u200f"} & set(await tab.content())
@@ -264,6 +272,12 @@ async def test_the_page_is_read_and_used_on_a_phone_without_a_script_and_with_th
     phone = {"viewport": {"width": 360, "height": 700}, "color_scheme": "dark"}
 
     async def go_to(name: str) -> None:
+        await wait_for_scan(tab)
+        with anyio.fail_after(60):  # without a script, the overview does not refresh itself
+            while "has not responded yet" in await tab.locator("main").inner_text():
+                await anyio.sleep(0.2)
+                await tab.reload()
+
         for _ in range(30):
             await tab.keyboard.press("Tab")
             if await tab.locator(":focus").count() and name in await tab.locator(":focus").inner_text():
