@@ -334,6 +334,7 @@ async def test_a_message_that_the_former_lease_handler_has_completed_is_skipped(
     assert (len(former.provider.keys), len(current.provider.keys)) == (1, 0)
 
 
+@pytest.mark.usefixtures("_unhurried_history")
 async def test_reconciliation_finds_and_repairs_a_result_that_the_database_has_lost(tmp_path: Path) -> None:
     """The lease store survives the restore, and must not hide the loss."""
     settings = local_settings(

@@ -102,6 +102,7 @@ async def test_an_outbox_replay_uploads_again(tmp_path, bodies):
         await until(stored.exists)
 
 
+@pytest.mark.usefixtures("_unhurried_history")
 async def test_a_repair_uploads_again(tmp_path, bodies):
     billing = Billing(tmp_path, {"url": bodies}, outbox={"keep": "1h"})
     async with billing.app:

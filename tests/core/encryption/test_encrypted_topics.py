@@ -245,6 +245,7 @@ async def test_tenants_long_ids_and_delays() -> None:
         assert (service.handled, stage.dead_letters) == ([1, 2, 3, 4], [])
 
 
+@pytest.mark.usefixtures("_unhurried_history")
 async def test_a_repair_needs_no_key(tmp_path: Path) -> None:
     configured = on_files(tmp_path, outbox=OutboxSettings(keep=timedelta(days=1)))
 

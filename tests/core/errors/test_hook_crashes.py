@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import logging
 import os
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import anyio
 import pytest
 
 from reliamq import Backoff, DeadLetter
+from reliamq_embedded.rows import LEASED
 from tests.core.errors.intercepted import intercepted_app
 from tests.support.effort import slow
 from tests.support.forked import exit_code_of
@@ -18,10 +21,18 @@ from tests.support.local_app import Order, settings
 KILLED = 17
 
 
+def expire_leases(folder: Path) -> None:
+    """Expire the leases of a dead worker. A short lease could also expire while its worker is alive."""
+    with closing(sqlite3.connect(folder / "broker.db")) as broker, broker:
+        broker.execute("UPDATE delivery SET due_at = 1 WHERE state = ?", (LEASED,))
+
+
 def run_worker(folder: Path, dies_at: str, succeeds: bool) -> None:
     """Run until the only message is acknowledged, and write each step to a file."""
     logging.basicConfig(filename=folder / "log")
     is_first_run = not (folder / "steps").exists()
+    if not is_first_run:
+        expire_leases(folder)
 
     def at_step(step: str) -> None:
         with (folder / "steps").open("a") as steps:
@@ -29,7 +40,7 @@ def run_worker(folder: Path, dies_at: str, succeeds: bool) -> None:
         if step in (dies_at, "after acknowledging"):
             os._exit(KILLED if step == dies_at else 0)
 
-    app = intercepted_app(settings(f"embedded:///{folder}/broker.db", folder), at_step)
+    app = intercepted_app(settings(f"embedded:///{folder}/broker.db", folder, lease=60), at_step)
     orders = app.topic("orders", Order)
     app.on_dead_letter(lambda record: at_step("in the hook"))
 

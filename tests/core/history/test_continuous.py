@@ -201,6 +201,8 @@ async def test_one_process_checks_at_a_time_and_a_missing_message_causes_no_resc
     active: list[Reconciler] = []
     overlaps: list[int] = []
     sizes: list[int] = []
+    may_finish = asyncio.Event()
+    may_finish.set()
 
     async def observed_check(reconciler: Reconciler, *arguments: Any) -> None:
         active.append(reconciler)
@@ -209,6 +211,7 @@ async def test_one_process_checks_at_a_time_and_a_missing_message_causes_no_resc
             await asyncio.sleep(EVERY.total_seconds())
             await check(reconciler, *arguments)
             sizes.append(sum(totals.sent for totals in reconciler.result().groups))
+            await may_finish.wait()
         finally:
             active.remove(reconciler)
 
@@ -219,7 +222,16 @@ async def test_one_process_checks_at_a_time_and_a_missing_message_causes_no_resc
         await first.lose(0)
         async with running(first.app.run_worker, second.app.run_relay):
             await first.wait_for(lambda status: status.missing)
+
+            # Hold a round until the sent rows are committed, because a late commit does cause a rescan
+            may_finish.clear()
+            await until(lambda: active)
             await first.add(*range(1, 21))
+            with anyio.fail_after(60):
+                while await sql(url, "SELECT count(*) FROM reliamq_outbox_sent") != [21]:
+                    await anyio.sleep(0.05)
+            may_finish.set()
+
             await until(lambda: len(first.handled) == 20 and sizes[-5:] == [1] * 5 and max(sizes) > 1)
 
     assert set(overlaps) == {1}
@@ -237,15 +249,15 @@ async def test_messages_are_not_verified_while_their_service_is_unreadable(
         async with running(shop.app.run_relay, billing.app.run_worker):
             await shop.add(1)
             await until(lambda: billing.handled)
-            handled_at = datetime.now(UTC)
             unreadable = await shop.wait_for(lambda status: status.unknown)
 
             await sql(billing_url, "ALTER TABLE reliamq_history_group RENAME COLUMN broken TO evidence")
             verified = await shop.wait_until_verified()
 
+    (sent_at,) = await sql(url, "SELECT sent_at FROM reliamq_outbox_sent")  # it may be later than the handler call
     assert (unreadable.missing, verified.missing, verified.unknown) == (0, 0, 0)
     assert unreadable.verified_until is not None
-    assert unreadable.verified_until < handled_at
+    assert unreadable.verified_until <= datetime.fromtimestamp(sent_at, UTC)
     assert "reconciliation is incomplete: the database of service 'billing' cannot be read" in caplog.text
 
 

@@ -17,6 +17,7 @@ from sqlalchemy import make_url, select
 from sqlalchemy.ext.asyncio import AsyncSession
 
 from reliamq import CloudEvents, FencingToken, Reliamq, Settings, Tenant, outbox
+from reliamq.brokers.single import SingleBroker
 from reliamq.database import open_engine
 from reliamq.history.recording import upkeep
 from reliamq.history.tables import WHOLE_GROUP, history_tables
@@ -209,6 +210,11 @@ async def test_a_new_tenant_gets_the_rows_from_a_running_worker(
 ) -> None:
     monkeypatch.setattr(upkeep, "TICK_SECONDS", 0.02)
     monkeypatch.setattr("reliamq.tenancy.directory.REFRESH_INTERVAL_SECONDS", 0.05)
+
+    # The recorded time is late by the latency of a query, so the declaration must be older than any such delay
+    declared_at = time.monotonic() - 120
+    monkeypatch.setattr(SingleBroker, "declared_at", lambda *_: declared_at)
+
     acme, bolt = (f"sqlite:///{tmp_path}/{name}.db" for name in ("acme", "bolt"))
     tenants = [Tenant("acme", database=acme)]
     app = create_app(url, placed="lease", tenants=lambda: list(tenants))

@@ -124,6 +124,7 @@ def test_prometheus_counts_what_happened_loads_the_alerts_and_fills_every_panel(
 
 @pytest.mark.timeout(900)
 @pytest.mark.server
+@pytest.mark.usefixtures("_unhurried_history")
 def test_a_message_that_the_broker_has_lost_fires_an_alert(service: Service) -> None:
     service.environment |= {"RELIAMQ_OUTBOX__KEEP": "1h", "RELIAMQ_RECONCILE__EVERY": "1s"}
     app = Reliamq(Settings(**service.settings, outbox=OutboxSettings(keep=timedelta(hours=1))))
