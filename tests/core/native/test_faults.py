@@ -232,3 +232,20 @@ async def test_a_connection_lost_before_the_commit_is_not_blamed_on_the_handler(
         assert await inbox.apply("a")
 
     assert effects(postgresql_url) == ["a"]
+
+
+async def test_a_refused_connection_raises_the_error_of_the_driver(kind: str, url: str) -> None:
+    expected = asyncpg.InvalidCatalogNameError if kind == "asyncpg.Connection" else psycopg.OperationalError
+
+    async with NativePool.open(f"{url}_missing", kind, 1) as pool:
+        with pytest.raises(expected, match="does not exist"):
+            await pool.acquire()
+
+
+async def test_a_list_of_unavailable_hosts_raises_the_error_of_the_driver(kind: str) -> None:
+    expected = OSError if kind == "asyncpg.Connection" else psycopg.OperationalError
+    hosts = "&".join(f"host=127.0.0.1:{port}" for port in free_ports(2, PORTS))
+
+    async with NativePool.open(f"postgresql://postgres@/postgres?{hosts}", kind, 1) as pool:
+        with pytest.raises(expected, match=r"127\.0\.0\.1"):
+            await pool.acquire()

@@ -166,7 +166,14 @@ class NativePool:
 
     async def _open_link(self) -> Link:
         engine = self._engine
-        pooled = engine.raw_connection() if isinstance(engine, Engine) else await engine.raw_connection()
+        try:
+            pooled = engine.raw_connection() if isinstance(engine, Engine) else await engine.raw_connection()
+        except engine.dialect.loaded_dbapi.Error as error:
+            if engine.dialect.driver != "asyncpg":
+                raise
+            # SQLAlchemy wraps asyncpg's errors in internal classes, which callers would not catch
+            raise error.__cause__ or ConnectionError(str(error)) from None
+
         link = self._link_to(pooled.driver_connection)
         pooled.detach()
         return link
