@@ -10,7 +10,7 @@ from tests.system.chaos.faults.definition import DATABASE
 from tests.system.chaos.history import read_history, read_lines
 
 WAIT_SECONDS = 90
-"""For the surviving messages to be handled, and for a reconciliation to finish afterwards."""
+"""For the next surviving message to be handled, or for a reconciliation to finish."""
 
 STREAMS_BY_GROUP = {
     "orders": {
@@ -114,12 +114,17 @@ class ReconciliationJudge:
             expected = {message: effect for message, effect in expected.items() if message[0] != LEASE_GROUP}
 
         failures = ["reconciliation did not finish after the data loss"]
-        while failures and time.monotonic() < started_at + WAIT_SECONDS:
+        fewest_lost = len(expected)
+        progressed_at = started_at
+        while failures and time.monotonic() < progressed_at + WAIT_SECONDS:
             time.sleep(1)
-            history = read_history(self._deployment)
+            lost = without_effect(expected, read_history(self._deployment))
+            if len(lost) < fewest_lost:  # a message in the backlog has no effect yet, but is not lost
+                fewest_lost = len(lost)
+                progressed_at = time.monotonic()
+
             reports = read_reports(self._deployment, started_at)
             if reports:
-                lost = without_effect(expected, history)
                 listed = frozenset(message for message in reports[-1].missing if message in expected)
                 failures = differences(Report(started_at, listed, is_complete=reports[-1].is_complete), lost)
                 self._result.reconciled_missing = len(listed)
