@@ -28,7 +28,8 @@ class Cancelled(BaseModel):
     number: int
 
 
-def settings(broker: str, folder: Path, *, lease: float = 1.0, prefetch: int = 100) -> Settings:
+def settings(broker: str, folder: Path, *, lease: float = 30.0, prefetch: int = 100) -> Settings:
+    """Return settings for a test. A short lease can expire on a busy machine, so pass one only where it is tested."""
     return Settings(
         broker=broker,
         database=f"sqlite:///{folder}/database.db",

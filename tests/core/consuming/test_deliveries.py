@@ -70,9 +70,10 @@ async def test_messages_of_one_key_are_handled_in_order_also_when_one_is_retried
 
 
 async def test_no_lease_is_called_lost_whose_message_is_being_settled(
-    app: Reliamq, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+    broker: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The broker knows already that it is finished, and its answer is on the way for longer than until a renewal."""
+    """The broker has settled the message, and its reply arrives only after the next renewal."""
+    app = Reliamq(settings(broker, tmp_path, lease=3))
     orders = app.topic("orders", Order)
     settle, settled = EmbeddedSubscription.settle, list[Settlement]()
 
@@ -266,15 +267,16 @@ async def test_a_handler_that_takes_too_long_is_stopped_and_tried_again(app: Rel
         await eventually(lambda: len(starts) == 2)
 
 
-async def test_a_handler_slower_than_its_lease_keeps_its_message(app: Reliamq) -> None:
+async def test_a_handler_slower_than_its_lease_keeps_its_message(broker: str, tmp_path: Path) -> None:
     """C7"""
+    app = Reliamq(settings(broker, tmp_path, lease=3))
     orders = app.topic("orders", Order)
     starts, ended = list[int](), anyio.Event()
 
     @app.handler(orders, group="g", effects="repeatable")
     async def handle(order: Order) -> None:
         starts.append(order.number)
-        await anyio.sleep(1.6)  # the lease is 1 s
+        await anyio.sleep(4.5)
         ended.set()
 
     async with working(app):

@@ -426,7 +426,7 @@ async def test_a_store_that_does_not_answer_is_no_attempt(
     """C7"""
     monkeypatch.setattr(time_limit, "OVERHEAD_SECONDS", 0.2)
     monkeypatch.setattr(pipeline, "OUTAGE_PAUSE", timedelta(seconds=0.1))
-    app = Reliamq(settings(broker, tmp_path), lease_store=StoreThatHangs())
+    app = Reliamq(settings(broker, tmp_path, lease=1), lease_store=StoreThatHangs())
     orders = app.topic("orders", Order)
     attempts: list[int] = []
 
@@ -458,7 +458,7 @@ async def test_an_effect_that_is_done_is_not_produced_again_because_its_mark_was
     broker: str, tmp_path: Path
 ) -> None:
     """I3"""
-    app = Reliamq(settings(broker, tmp_path), lease_store=ForgetfulStore())
+    app = Reliamq(settings(broker, tmp_path, lease=1), lease_store=ForgetfulStore())
     orders = app.topic("orders", Order)
     effects: list[int] = []
 
@@ -531,8 +531,9 @@ async def test_a_worker_thread_that_overruns_is_not_counted_twice(app: Reliamq) 
     assert starts == 2
 
 
-async def test_an_effect_that_outlasts_its_timeout_in_a_thread_is_not_repeated(app: Reliamq) -> None:
+async def test_an_effect_that_outlasts_its_timeout_in_a_thread_is_not_repeated(broker: str, tmp_path: Path) -> None:
     """I3 C7"""
+    app = Reliamq(settings(broker, tmp_path, lease=1))
     orders = app.topic("orders", Order)
     starts: list[int] = []
     effects: list[int] = []
@@ -611,8 +612,9 @@ async def test_a_dead_letter_that_cannot_be_stored_keeps_no_share_of_the_group(
         assert [one.attempts for one in await dead_letters_of(app)] == [1]
 
 
-async def test_a_thread_that_hangs_under_a_lease_ends_as_a_dead_letter(app: Reliamq) -> None:
+async def test_a_thread_that_hangs_under_a_lease_ends_as_a_dead_letter(broker: str, tmp_path: Path) -> None:
     """C4 C7: its key goes on."""
+    app = Reliamq(settings(broker, tmp_path, lease=1))
     orders = app.topic("orders", Order, key=lambda order: order.account)
     release, done = threading.Event(), list[int]()
 
