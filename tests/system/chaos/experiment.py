@@ -21,7 +21,7 @@ REACTION_SECONDS = 8
 
 class Experiment:
     def __init__(self, laboratory, fault, seed):
-        self.result = Result(fault.name, seed, native_connections=True)
+        self.result = Result(fault.name, seed)
         self.began_at = time.monotonic()
 
         self._laboratory = laboratory

@@ -10,7 +10,6 @@ class Result:
     """What one fault did to one broker.
 
     Attributes:
-        native_connections: Whether the workload used the native drivers as well as sessions.
         produced: Messages times the groups that receive them.
         lost: Effects that are missing after the recovery, without a report or although no guarantee allows it.
         reported_lost: Directly published messages, and orders, that a server lost and reliamq reported.
@@ -32,7 +31,6 @@ class Result:
     seed: int
     details: str = ""
     seconds: float = 0
-    native_connections: bool = False
     produced: int = 0
     lost: int = 0
     reported_lost: int = 0

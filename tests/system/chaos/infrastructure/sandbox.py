@@ -5,6 +5,7 @@ No packet, firewall rule or mount leaves the sandbox. When its first process end
 
 import os
 import shutil
+import socket
 import subprocess
 import tempfile
 from pathlib import Path
@@ -65,5 +66,6 @@ def prepare():
     execute("mount", "-t", "tmpfs", "shm", "/dev/shm")  # noqa: S108
 
     hosts = SCRATCH / "hosts"
-    hosts.write_text("127.0.0.1 localhost\n")
+    # RabbitMQ resolves the machine's name in each handshake, and would wait for a name server that it cannot reach.
+    hosts.write_text(f"127.0.0.1 localhost {socket.gethostname()}\n")
     execute("mount", "--bind", hosts, "/etc/hosts")

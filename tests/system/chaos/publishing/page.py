@@ -50,7 +50,6 @@ def _totals(results):
     unready = [result.unready_seconds for result in results if result.unready_seconds is not None]
     rows = {
         "Cells run": f"{len(results)} of {applicable}",
-        "Cells run with native connections as well as sessions": total("native_connections"),
         "Cells failed": sum(bool(result.failures) for result in results),
         "Effects expected": total("produced"),
         "Lost silently, or not recovered": total("lost"),
@@ -59,7 +58,7 @@ def _totals(results):
         "Out of order, after a replay": out_of_order(replayed=True),
         "Lost by a server and reported: direct publishes and orders": total("reported_lost"),
         "Effects of the lease handler repeated": total("repeated"),
-        "Cells run with reconciliation": sum(result.reconciliations > 0 for result in results),
+        "Reconciliations run": total("reconciliations"),
         "False alarms of reconciliation": total("false_alarms"),
         "Missing effects that reconciliation listed before a replay": total("reconciled_missing"),
         "Cells where `/readyz` was wrong": sum(not result.readiness_true for result in results),
@@ -104,18 +103,12 @@ def _describe(broker, results):
     minutes = sum(result.seconds for result in results.values()) / 60
     paragraph = f"**{cluster.title}** (`{broker}`, {minutes:.0f} min for the cells that ran). {cluster.description}"
 
-    notes = _without_native_connections(results)
-    notes += _reasons("Not applicable", cluster.not_applicable) + _reasons("May lose messages", cluster.may_lose)
+    notes = _reasons("Not applicable", cluster.not_applicable) + _reasons("May lose messages", cluster.may_lose)
     notes += [f"Failed: `{result.fault}`. {_first_failure(result)}" for result in results.values() if result.failures]
     notes += [
         f"`{result.fault}`, seed {result.seed}: {result.details}." for result in results.values() if result.details
     ]
     return "\n".join([_wrap(paragraph), "", *(_wrap(f"- {note}", "  ") for note in notes)]).rstrip()
-
-
-def _without_native_connections(results):
-    count = sum(not result.native_connections for result in results.values())
-    return [f"{count} of the {len(results)} results are from a workload with sessions only."] if count else []
 
 
 def _first_failure(result):
