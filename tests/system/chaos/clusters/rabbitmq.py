@@ -48,6 +48,7 @@ class Rabbitmq(Cluster):
         super().__init__(network, hosts)
 
         self._victim = None
+        self._is_rebuilding = False
         self._debian = RabbitmqCluster.debian()
         link_installation(INSTALLATION, self._debian)
 
@@ -84,15 +85,20 @@ class Rabbitmq(Cluster):
         }
         return host.start(*in_debian(self._debian), INSTALLATION / "sbin" / "rabbitmq-server", environment=environment)
 
+    def wipe(self):
+        super().wipe()
+        self._is_rebuilding = True
+
     def start(self):
         super().start()
+        self._is_rebuilding = False
 
         # A new node does not fsync its feature flags or its Mnesia schema, without which it cannot start again.
         for host in self.hosts:
             execute("sync", "--file-system", host.disk.path)
 
     def is_healthy(self):
-        return all(map(self._sees_whole_cluster, self.hosts))
+        return all(self._sees_whole_cluster(host) and _may_stop(host) for host in self.hosts)
 
     def leader(self):
         queues = wait_for(lambda: _management_page(self.hosts[0], "queues?columns=name,node"), "the list of queues")
@@ -120,7 +126,17 @@ class Rabbitmq(Cluster):
         if self._victim and any(map(_reports_partition, self.hosts)):
             self.stop_server(self._victim)
             self._victim = None
-        return super()._supervise()
+
+        is_healthy = super()._supervise()
+        if not is_healthy and self._is_rebuilding and all(map(self._sees_whole_cluster, self.hosts)):
+            self._grow_queues()
+        return is_healthy
+
+    def _grow_queues(self):
+        """Follow the runbook: a queue that was declared while the cluster was forming has too few members."""
+        selection = json.dumps({"vhost_pattern": ".*", "queue_pattern": r"^reliamq\.", "strategy": "all"})
+        for host in self.hosts:
+            _management_page(host, f"queues/quorum/replicas/on/{_node_name(host)}/grow", post=selection)
 
     def _sees_whole_cluster(self, host):
         if not _management_page(host, f"health/checks/port-listener/{AMQP_PORT}"):
@@ -128,7 +144,11 @@ class Rabbitmq(Cluster):
 
         nodes = _management_page(host, "nodes?columns=name,running,partitions") or []
         connected = [node for node in nodes if node["running"] and not node.get("partitions")]
-        return len(connected) == len(self.hosts) and _management_page(host, "health/checks/node-is-quorum-critical")
+        return len(connected) == len(self.hosts)
+
+
+def _may_stop(host):
+    return _management_page(host, "health/checks/node-is-quorum-critical")
 
 
 def _node_name(host):
@@ -140,11 +160,12 @@ def _reports_partition(host):
     return any(node.get("partitions") for node in nodes)
 
 
-def _management_page(host, path):
+def _management_page(host, path, *, post=None):
     connection = HTTPConnection(host.address, MANAGEMENT_PORT, timeout=10)
     authorization = f"Basic {b64encode(CREDENTIALS.encode()).decode()}"
+    headers = {"Authorization": authorization, "Content-Type": "application/json"}
     try:
-        connection.request("GET", f"/api/{path}", headers={"Authorization": authorization})
+        connection.request("POST" if post else "GET", f"/api/{path}", post, headers)
         response = connection.getresponse()
         return json.load(response) if response.status == 200 else None
     except (OSError, HTTPException):
