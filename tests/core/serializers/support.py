@@ -97,7 +97,7 @@ class StoppableRegistry(MemoryRegistry):
 
 def new_app(folder: Path, registry: MemoryRegistry | None, broker: str | None = None) -> Reliamq:
     """Return an application with a database, a broker in memory, and this registry or none."""
-    configured = settings(broker or f"memory://{uuid.uuid4()}", folder, lease=60)
+    configured = settings(broker or f"memory://{uuid.uuid4()}", folder)
     if registry is None:
         return Reliamq(configured)
 

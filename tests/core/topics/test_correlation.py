@@ -36,7 +36,7 @@ from reliamq import (
 )
 from reliamq.settings import Settings
 from reliamq.telemetry import JsonFormatter, MessageFilter
-from tests.support.local_app import Cancelled, Order, eventually, working
+from tests.support.local_app import Cancelled, Order, eventually, settings, working
 from tests.support.tenants import sql
 
 pytestmark = pytest.mark.anyio
@@ -46,7 +46,7 @@ ORDER = Order(number=1)
 
 @pytest.fixture
 def app(tmp_path: Path) -> Reliamq:
-    return Reliamq(Settings(broker=f"memory://{uuid.uuid4()}", database=f"sqlite:///{tmp_path}/database.db"))
+    return Reliamq(settings(f"memory://{uuid.uuid4()}", tmp_path))
 
 
 def ids_of(message: Message) -> tuple[str | None, str | None]:
