@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from aiokafka.errors import LeaderNotAvailableError
+from aiokafka.errors import LeaderNotAvailableError, OffsetOutOfRangeError
 
 from reliamq_kafka.wire.admin import Admin, Log
 from reliamq_kafka.wire.anchors import Anchor, first_anchor
@@ -121,7 +121,14 @@ def _may_be_newer(found: Anchor | None, anchor: Anchor) -> bool:
 
 
 async def _anchor_at(admin: Admin, log: Log, offset: int) -> Anchor | None:
-    data = await admin.read_batches(log, offset, 1)
+    try:
+        data = await admin.read_batches(log, offset, 1)
+    except OffsetOutOfRangeError:
+        (current,) = await admin.logs_on(log.leader, log.topic, [log.partition])
+        if offset < current.first:  # the batch was trimmed after `log` was read
+            return None
+        raise
+
     if not data:
         raise LeaderNotAvailableError(f"the leader does not serve offset {offset} of {log.topic} yet")
 

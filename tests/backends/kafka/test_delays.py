@@ -321,6 +321,32 @@ async def test_a_mover_that_ends_between_storing_and_committing_repeats_and_lose
     assert [one.value for one in found] == [b"0", b"1", b"2", b"3", b"4"] * 2
 
 
+async def test_a_trim_by_another_process_while_the_offsets_are_read_is_not_an_outage(
+    settings, topic, name, monkeypatch
+):
+    async def keep_records(*_):
+        return {}
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Admin, "delete_before", keep_records)
+        async with open_delay_queue(settings, name) as delays:
+            await postpone(delays, postponement(topic, "retry", 1))
+            with anyio.fail_after(40):
+                while not (await level(settings, name)).removable:
+                    await anyio.sleep(0.2)
+
+    read_batches = Admin.read_batches
+
+    async def trim_then_read(admin, log, *arguments):
+        await admin.delete_before(log.topic, {log.partition: log.end})
+        return await read_batches(admin, log, *arguments)
+
+    monkeypatch.setattr(Admin, "read_batches", trim_then_read)
+
+    assert (await level(settings, name)).empty
+    assert not (await level(settings, name)).removable
+
+
 async def test_two_movers_share_the_work(settings: KafkaSettings, topic: str, name: str) -> None:
     async with AsyncExitStack() as stack:
         first, second = [await stack.enter_async_context(open_delay_queue(settings, name)) for _ in range(2)]
