@@ -86,7 +86,8 @@ async def test_an_operator_finds_why_500_died_and_replays_them_and_another_drops
     with served(tmp_path) as page:
         async with tab_of(browser) as tab:
             await log_in(tab, page.url, page.login)
-            await tab.get_by_role("link", name="504").click(timeout=120_000)  # Kafka's count takes several polls
+            count = tab.locator("[data-label='Dead letters']").get_by_role("link", name="504")
+            await count.click(timeout=120_000)  # Kafka's count takes several polls
             await expect(tab.get_by_role("row", name=re.compile("KeyError.*shop.bill.*500"))).to_be_visible()
             await tab.get_by_role("link", name="KeyError").click()
             await tab.locator("tbody a").first.click()
