@@ -27,8 +27,9 @@ from reliamq.backends import open_backend
 from reliamq.settings import Settings
 from tests import ROOT
 from tests.core.brokers.bridge import with_topics
+from tests.core.dead_letters.conftest import own_cluster
 from tests.support.broker_app import Order, eventually, publish, wait_until, working
-from tests.support.brokers import on_kafka, on_rabbitmq, on_redis
+from tests.support.brokers import on_rabbitmq, on_redis
 from tests.support.docs import reliamq, running, titled
 from tests.support.servers.kafka import KafkaCluster
 from tests.support.servers.rabbitmq import RabbitmqCluster
@@ -107,13 +108,16 @@ async def test_a_bridge_that_is_killed_gives_each_message_one_effect_in_order(
 @pytest.mark.anyio
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.xdist_group("kafka")
+@pytest.mark.xdist_group("rabbitmq")
 async def test_a_bridge_from_rabbitmq_to_kafka_that_is_killed_gives_each_message_one_effect_in_order(
-    tmp_path: Path, kafka: KafkaCluster, rabbitmq_servers: RabbitmqCluster
+    tmp_path: Path, rabbitmq: RabbitmqCluster
 ) -> None:
-    legacy = f"{rabbitmq_servers.url}?lanes=2{on_rabbitmq(rabbitmq_servers).query}"
-    events = f"{kafka.url}?partitions=2{on_kafka(kafka).query}"
-    await check_bridge(tmp_path, {"legacy": legacy, "events": events}, messages=400, kills=5)
+    legacy = f"{rabbitmq.url}?lanes=2{on_rabbitmq(rabbitmq).query}"
+    with ExitStack() as stack:
+        # A test can reserve only one shared cluster. On the other, concurrent tests would delete its topics.
+        kafka_url = await anyio.to_thread.run_sync(own_cluster, KafkaCluster, tmp_path / "kafka", stack)
+        events = f"{kafka_url}?partitions=2"
+        await check_bridge(tmp_path, {"legacy": legacy, "events": events}, messages=400, kills=5)
 
 
 def test_the_readme_of_the_example_runs_as_it_is_written(tmp_path: Path) -> None:
