@@ -39,6 +39,11 @@ NO_GENERATION = -2
 """The generation of a consumer outside its group. Not -1, with which Kafka accepts any commit for an empty group."""
 MAX_COMMIT_PARTITIONS = 100
 """The maximum number of partitions in a commit, because Kafka refuses one over a megabyte (`message.max.bytes`)."""
+RECHECK_SECONDS = 1.0
+"""The delay before unexpected offsets are read again.
+
+A coordinator of Kafka 4 answers as of its high watermark, which can be behind the last commit just after a failover.
+"""
 
 
 class MembershipLost(Exception):
@@ -115,17 +120,25 @@ class OffsetCommitter:
             while (connection := self._unverified_connection()) is not None:
                 windows = dict(self._windows)
                 expected = {number: set(self._expected[number]) for number in windows}
-                operation = f"reading the offsets of group {self._group}"
-                async with bounded(self._settings, operation, self._settings.request_timeout_seconds):
-                    stored = await self._admin.commits(self._group, self._topic, list(windows)) if windows else {}
+                changed = await self._find_changed(expected)
+                if changed:
+                    await asyncio.sleep(RECHECK_SECONDS)
+                    changed = await self._find_changed(expected)
                 if windows != self._windows:
                     continue
 
-                if changed := sorted(number for number in windows if stored.get(number) not in expected[number]):
+                if changed:
                     text = "group %s: the committed offsets of partitions %s changed while disconnected; resuming there"
                     logger.warning(text, self._group, changed)
                     self._reopen(changed)
                 self._verified_connection = connection
+
+    async def _find_changed(self, expected: Mapping[int, Collection[tuple[int, str] | None]]) -> list[int]:
+        """Return the partitions whose stored commit is none of the expected ones."""
+        operation = f"reading the offsets of group {self._group}"
+        async with bounded(self._settings, operation, self._settings.request_timeout_seconds):
+            stored = await self._admin.commits(self._group, self._topic, list(expected)) if expected else {}
+        return sorted(number for number, commits in expected.items() if stored.get(number) not in commits)
 
     def _unverified_connection(self) -> object | None:
         connection = None if self.consumer is None else coordinator_connection(self.consumer)

@@ -112,6 +112,32 @@ async def test_a_partition_without_a_leader_holds_up_no_other_and_is_there_when_
         assert await subscription.settle([Ack(one) for one in late]) == []
 
 
+async def test_a_stale_first_answer_of_a_new_coordinator_is_not_taken_for_a_restore(
+    kafka, settings, topic, monkeypatch, caplog
+):
+    read_commits = Admin.commits
+    group = group_id(topic, "g")
+    async with open_admin(settings) as admin:
+        stale_answers = [await admin.commits(group, topic, range(PARTITIONS))]
+
+    async def stale_at_first(admin, name, *arguments):
+        if name == group and stale_answers:
+            return stale_answers.pop()
+        return await read_commits(admin, name, *arguments)
+
+    await publish(settings, topic, 10)
+    async with KafkaBackend(kafka.url).subscription(topic, "g", lease=LEASE) as subscription:
+        *others, last = await receive(subscription, 10)
+        await subscription.settle([Ack(delivery) for delivery in others])
+
+        monkeypatch.setattr(Admin, "commits", stale_at_first)
+        private.coordinator_connection(subscription._membership.commits.consumer).close()
+        await subscription.settle([Ack(last)])
+
+    assert not stale_answers
+    assert "changed while disconnected" not in caplog.text
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 async def test_failovers_of_leaders_and_coordinators_repeat_no_message_and_report_no_loss(
