@@ -15,8 +15,6 @@ from tests.support.servers.own_redis import OwnPair
 from tests.support.servers.postgresql import PostgresqlBroker, run_postgresql
 
 NAMES = ("embedded", "kafka", "rabbitmq", "redis", "nats", "postgresql")
-LONG_TIMEOUT = "request_timeout_seconds=60"
-"""On a loaded machine, one slow reply would otherwise end a long scan or replay."""
 
 
 def own_cluster(kind: type[Cluster], folder: Path, stack: ExitStack) -> str:
@@ -37,7 +35,7 @@ def own_broker(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
             case "kafka":
                 yield own_cluster(KafkaCluster, tmp_path / "kafka", stack)
             case "nats":
-                yield f"{own_cluster(NatsCluster, tmp_path / 'nats', stack)}?{LONG_TIMEOUT}"
+                yield own_cluster(NatsCluster, tmp_path / "nats", stack)
             case "rabbitmq":
                 cluster = request.getfixturevalue("rabbitmq")
                 host = stack.enter_context(cluster.virtual_host())
@@ -45,7 +43,7 @@ def own_broker(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[str]:
             case "redis":
                 pair = OwnPair(tmp_path, "redis")
                 stack.callback(pair.stop)
-                yield f"{pair.url}?{LONG_TIMEOUT}"
+                yield f"{pair.url}?request_timeout_seconds=60"  # one slow reply would end a long scan
             case "postgresql":
                 yield PostgresqlBroker(
                     stack.enter_context(run_postgresql(port=free_ports(1, PORTS)[0], fsync="on"))
