@@ -7,7 +7,7 @@ import json
 import logging
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -15,6 +15,7 @@ import anyio
 import nats
 import pytest
 from nats.js.api import StreamSource
+from nats.js.errors import ServiceUnavailableError
 
 from reliamq.backends import open_backend
 from reliamq.parts.pause import until_reached
@@ -114,11 +115,15 @@ class SplittableCluster:
             link.refuse()
 
     async def lead_from_first(self, stream: str) -> None:
+        request = b'{"placement": {"preferred": "nats-0"}}'
         async with await nats.connect(self.url(0)) as client:
             with anyio.fail_after(60):
-                while (await client.jetstream(timeout=30).stream_info(stream)).cluster.leader != "nats-0":
-                    request = b'{"placement": {"preferred": "nats-0"}}'
-                    await client.request(f"$JS.API.STREAM.LEADER.STEPDOWN.{stream}", request, 30)
+                while True:
+                    # During an election, a request gets either no reply or an error
+                    with suppress(TimeoutError, ServiceUnavailableError):
+                        if (await client.jetstream(timeout=3).stream_info(stream)).cluster.leader == "nats-0":
+                            return
+                        await client.request(f"$JS.API.STREAM.LEADER.STEPDOWN.{stream}", request, 3)
                     await anyio.sleep(1)
 
 
