@@ -2,6 +2,7 @@
 
 import gc
 import os
+import signal
 import timeit
 from collections.abc import Iterator
 from statistics import median
@@ -29,11 +30,22 @@ SLOW_SECONDS = 0.06
 
 
 def pytest_configure() -> None:
+    _isolate_cloud_clients()
+    _accept_interrupts()
+
+
+def _isolate_cloud_clients() -> None:
     """Keep cloud clients away from the developer's accounts and endpoints, and from metadata services."""
     for name in [name for name in os.environ if name.startswith(("AWS_", "AZURE_", "GOOGLE_"))]:
         del os.environ[name]
     os.environ.update(AWS_CONFIG_FILE=os.devnull, AWS_SHARED_CREDENTIALS_FILE=os.devnull)
     os.environ["AWS_EC2_METADATA_DISABLED"] = "true"
+
+
+def _accept_interrupts() -> None:
+    """Let tests interrupt their programs. A shell ignores SIGINT in background jobs, and children inherit that."""
+    if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -71,6 +83,16 @@ def pytest_collection_finish() -> None:
     """Set all modules and tests apart: the garbage collector would go through them for half a second at a time."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _temporary_root_for_nested_pytest(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """Give the pytest processes that tests start their own root for temporary folders.
+
+    Before it exits, pytest deletes the folders of earlier runs in its root. Those of this suite are large, so a test
+    that waits for a nested pytest could time out.
+    """
+    os.environ["PYTEST_DEBUG_TEMPROOT"] = str(tmp_path_factory.mktemp("nested"))
 
 
 @pytest.fixture(scope="session")

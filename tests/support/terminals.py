@@ -53,11 +53,6 @@ def match_lines(expected: Sequence[str], actual: Sequence[str]) -> int | None:
     return position
 
 
-def _accept_interrupts() -> None:
-    """A shell starts background jobs with SIGINT ignored, and their children inherit that."""
-    signal.signal(signal.SIGINT, signal.SIG_DFL)
-
-
 class Terminal:
     """Runs one command at a time, and remembers `cd` and the activation of a virtual environment."""
 
@@ -90,7 +85,6 @@ class Terminal:
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
-                preexec_fn=_accept_interrupts,
             )
 
     def run(self, step: Step, *, repeat_while: Callable[[], bool] = lambda: False) -> None:
