@@ -20,7 +20,7 @@ def matrix(*quick: str) -> pytest.MarkDecorator:
 
     def one(django: str, database: str) -> ParameterSet:
         marks = [] if f"{django}-{database}" in quick else [pytest.mark.slow]
-        return pytest.param(f"{django}-{database}", marks=[*marks, pytest.mark.timeout(600)])
+        return pytest.param(f"{django}-{database}", marks=marks)
 
     every = [one(django, database) for django in ("installed", "newest") for database in DRIVERS]
     return pytest.mark.parametrize("project", every, indirect=True)

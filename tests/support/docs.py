@@ -18,6 +18,7 @@ from tempfile import mkdtemp
 
 from tests import ROOT
 from tests.support.forked_cli import RunningCommand, run_forked
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 DOCS = ROOT / "docs"
 BLOCK = re.compile(
@@ -75,7 +76,7 @@ def python(folder: Path, *arguments: str, **variables: str) -> str:
         cwd=folder,
         capture_output=True,
         text=True,
-        timeout=100,
+        timeout=PROGRAM_TIMEOUT_SECONDS,
         env=os.environ | variables,
     )
     assert done.returncode == 0, done.stdout + done.stderr

@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
+
 TYPING = Path(__file__).parent / "typing"
 
 
@@ -17,7 +19,7 @@ def test_pyright_finds_the_same_mistakes_with_topics_as_mypy(tmp_path: Path) -> 
     (tmp_path / "pyrightconfig.json").write_text(json.dumps({"reportUnnecessaryTypeIgnoreComment": "error"}))
     command = [sys.executable, "-m", "pyright", "--outputjson", "--pythonpath", sys.executable]
 
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=110)
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=PROGRAM_TIMEOUT_SECONDS)
 
     report = json.loads(done.stdout)
     found = [(one["file"], one["range"]["start"]["line"] + 1, one["message"]) for one in report["generalDiagnostics"]]

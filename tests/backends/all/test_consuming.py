@@ -19,7 +19,7 @@ from reliamq.database import open_engine
 from tests.integrations.cli import RELIAMQ
 from tests.support.broker_app import Broker, Order, Service, eventually, make_app, publish, wait_until, working
 
-pytestmark = [pytest.mark.anyio, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.anyio
 
 # --- one worker ---------------------------------------------------------------------------------------------------
 

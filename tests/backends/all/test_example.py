@@ -20,8 +20,6 @@ from tests.integrations.cli import RELIAMQ
 from tests.support.broker_app import Broker, wait_until
 from tests.support.docs import payments, titled
 
-pytestmark = pytest.mark.timeout(120)
-
 SHOP = Path(__file__).with_name("shop")
 ORDERS = 60
 

@@ -16,7 +16,7 @@ from tests import ROOT
 from tests.backends.all.large_service import Scan, create_app, peak_memory
 from tests.support.brokers import ON
 
-pytestmark = [pytest.mark.anyio, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.anyio
 
 BODY_BYTES = 20_000_000
 BACKLOG = 50

@@ -10,7 +10,7 @@ import pytest
 from tests.backends.all.reconciling import GROUPS, Shop, delete_messages, missing_in, poll, wipe
 from tests.core.checkpoints.conftest import BROKERS
 
-pytestmark = [pytest.mark.anyio, pytest.mark.timeout(600), pytest.mark.usefixtures("_unhurried_history")]
+pytestmark = [pytest.mark.anyio, pytest.mark.usefixtures("_unhurried_history")]
 
 
 @dataclass

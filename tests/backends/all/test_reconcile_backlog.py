@@ -17,7 +17,7 @@ from reliamq.spi import Ack, Foreign, GroupStatus, Retry
 from reliamq.testing.harness import Stage, for_group
 from tests.support.brokers import ON
 
-pytestmark = [pytest.mark.anyio, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.anyio
 
 HOUR = timedelta(hours=1)
 

@@ -58,7 +58,6 @@ async def test_thousands_of_messages_without_a_handler_hold_up_no_others(
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(400)
 async def test_more_unknown_messages_than_a_window_holds_give_way_and_reach_the_new_version(
     broker: Broker, tmp_path: Path, topic: str
 ) -> None:

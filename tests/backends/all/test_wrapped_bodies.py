@@ -12,7 +12,7 @@ from reliamq.settings import ObjectStoreSettings
 from tests.backends.all.test_foreign_topics import letters
 from tests.support.broker_app import eventually, make_app, working
 
-pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 
 SECRET = b"diagnosis-" + b"measles"  # in two parts, because stack frames quote the source
 BODIES = {"empty": b"", "inline": b"\xff" + SECRET, "stored": b"\xff" + SECRET * 1000}

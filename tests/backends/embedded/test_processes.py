@@ -21,6 +21,7 @@ from reliamq.spi import Ack
 from reliamq_embedded.backend import EmbeddedBackend
 from reliamq_embedded.writelock import WriteLock
 from tests.support.effort import slow
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 from .conftest import LEASE, declare, message, publish, receive, texts
 
@@ -47,7 +48,7 @@ class Process(subprocess.Popen[bytes]):
 
     def finished(self) -> list[list[object]]:
         """All that it says; it must end well."""
-        output, errors = self.communicate(timeout=100)
+        output, errors = self.communicate(timeout=PROGRAM_TIMEOUT_SECONDS)
         assert self.returncode == 0, errors.decode()
         assert errors == b""
         return [json.loads(line) for line in output.splitlines()]

@@ -21,7 +21,7 @@ from tests.support.broker_app import Broker, Order, Service, eventually, make_ap
 from tests.support.brokers import on_kafka
 from tests.support.servers.kafka import KafkaCluster
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka"), pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
 
 
 @pytest.fixture

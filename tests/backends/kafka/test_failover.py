@@ -18,7 +18,7 @@ from tests.backends.kafka.test_network import send_until_confirmed
 from tests.support.servers.kafka import KafkaCluster
 from tests.support.servers.proxy import Proxy
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka"), pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
 
 NEVER_TIMING_OUT = {"request_timeout_seconds": 300}
 WAIT_SECONDS = 60

@@ -35,7 +35,7 @@ from tests.support.broker_app import Broker, Order, eventually, make_app, publis
 from tests.support.brokers import on_kafka
 from tests.support.servers.kafka import KafkaCluster
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka"), pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
 
 
 @pytest.fixture

@@ -424,7 +424,6 @@ async def java(kafka: KafkaCluster, command: str, topic: str, count: int) -> lis
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 async def test_a_program_in_java_notices_nothing_while_killed_workers_book_its_invoices_once_and_in_order(
     broker: Broker, kafka: KafkaCluster, tmp_path: Path, topic: str
 ) -> None:

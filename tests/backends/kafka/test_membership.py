@@ -139,7 +139,6 @@ async def test_a_stale_first_answer_of_a_new_coordinator_is_not_taken_for_a_rest
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 async def test_failovers_of_leaders_and_coordinators_repeat_no_message_and_report_no_loss(
     whole: KafkaCluster, settings: KafkaSettings, topic: str, caplog: pytest.LogCaptureFixture
 ) -> None:

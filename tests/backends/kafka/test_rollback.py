@@ -38,7 +38,7 @@ from reliamq_kafka.wire.records import record_of
 from tests.backends.kafka.conftest import message
 from tests.support.servers.restorable_kafka import RestorableKafka, run_restorable_kafka
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("restorable-kafka"), pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("restorable-kafka")]
 
 LEASE = timedelta(seconds=120)
 TIMEOUT_SECONDS = 90

@@ -28,7 +28,7 @@ from tests.support.broker_app import Order, eventually, working
 from tests.support.servers.kafka import PASSWORD, ROTATING, SESSION_SECONDS, USER, KafkaCluster
 from tests.support.servers.proxy import Proxy
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka"), pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("kafka")]
 ACCOUNTS = 5
 TIMEOUT_SECONDS = 120
 

@@ -284,7 +284,6 @@ async def test_a_group_whose_offsets_kafka_forgot_stays_known_and_begins_where_i
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(400)
 async def test_a_group_that_is_away_for_longer_than_kafka_keeps_positions_has_its_own(tmp_path: Path) -> None:
     """I1: a payout that runs once a month would be made again, because its processed ids are gone by then."""
     KafkaCluster.prepare(tmp_path)

@@ -18,7 +18,7 @@ from reliamq_kafka.wire.admin import open_admin
 from tests.support.broker_app import Order, eventually, working
 from tests.support.servers.restorable_kafka import RestorableKafka, run_restorable_kafka
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("wiped-kafka"), pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("wiped-kafka")]
 
 TIMEOUT = timedelta(seconds=90)
 

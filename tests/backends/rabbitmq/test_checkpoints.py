@@ -16,7 +16,7 @@ from reliamq_rabbitmq.wire.journal import open_journal
 from tests.backends.rabbitmq.test_rights import WORKS
 from tests.support.servers.rabbitmq import PASSWORD, RabbitmqCluster
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq"), pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
 
 
 async def test_concurrent_workers_never_read_less_than_was_confirmed_and_old_records_are_removed(

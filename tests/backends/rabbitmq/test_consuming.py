@@ -39,7 +39,7 @@ from tests.backends.rabbitmq.conftest import amqp_url, declare, delete_queue, dr
 from tests.support.broker_app import Broker, Order, eventually, make_app, publish, working
 from tests.support.servers.rabbitmq import RabbitmqCluster
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq"), pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
 
 FOREVER = timedelta(minutes=10)
 

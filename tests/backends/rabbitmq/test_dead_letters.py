@@ -20,7 +20,7 @@ from reliamq_rabbitmq.wire.journal import Journal
 from tests.backends.rabbitmq.conftest import declare, delete_queue, drain, message
 from tests.support.servers.rabbitmq import RabbitmqCluster
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq"), pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
 
 
 def record_of(topic: str, text: str, reason: str = "no", traceback: str = "") -> DeadLetterRecord:

@@ -28,7 +28,7 @@ from reliamq_rabbitmq.wire.transport import UNREADABLE, LenientTransport
 from tests.backends.rabbitmq.conftest import amqp_url, declare, delete_exchange, drain, message
 from tests.support.servers.rabbitmq import RabbitmqCluster
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq"), pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
 
 CONTENT_TYPE, HEADERS, CORRELATION_ID, TIMESTAMP = 1 << 15, 1 << 13, 1 << 10, 1 << 6
 KEY = b"0.0.0.0.0.0"

@@ -57,7 +57,7 @@ from tests.support.external_topics import Invoice, Record
 from tests.support.servers.installing import node_modules, program
 from tests.support.servers.rabbitmq import PASSWORD, RabbitmqCluster
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq"), pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
 
 PLAIN = Foreign(lambda raw: raw, plain=True)
 LEASE = timedelta(seconds=30)
@@ -516,7 +516,6 @@ async def test_the_plain_client_of_the_manual_and_an_application_with_its_rights
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 async def test_a_program_in_node_notices_nothing_while_killed_workers_handle_its_messages_once_and_in_order(
     rabbitmq: RabbitmqCluster, name: str, tmp_path: Path
 ) -> None:

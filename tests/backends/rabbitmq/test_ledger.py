@@ -28,7 +28,7 @@ from reliamq_rabbitmq.wire.journal import open_journal
 from tests.backends.rabbitmq.conftest import amqp_url, declare, message
 from tests.support.servers.rabbitmq import RabbitmqCluster
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq"), pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
 
 FOREVER = timedelta(minutes=10)
 
@@ -129,7 +129,6 @@ async def test_what_a_former_member_wrote_and_comes_late_replaces_nothing(
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 async def test_a_lane_that_is_had_for_long_does_not_keep_its_whole_ledger_on_the_disk(
     rabbitmq: RabbitmqCluster, settings: RabbitmqSettings
 ) -> None:

@@ -38,7 +38,7 @@ from tests.support.effort import slow
 from tests.support.servers.proxy import Proxy
 from tests.support.servers.rabbitmq import RabbitmqCluster
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq"), pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from reliamq_rabbitmq.settings import RabbitmqSettings
 from tests.backends.rabbitmq.conftest import declare, message
 from tests.support.broker_app import eventually
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq"), pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
 
 MIB = 1024 * 1024
 LEASE = timedelta(minutes=10)

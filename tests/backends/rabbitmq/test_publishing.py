@@ -39,7 +39,7 @@ from reliamq_rabbitmq.wire.frames import Outgoing
 from tests.backends.rabbitmq.conftest import bodies, declare, delete_exchange, drain, message
 from tests.support.servers.rabbitmq import PASSWORD, RabbitmqCluster
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq"), pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
 
 SOON = timedelta(seconds=20)
 

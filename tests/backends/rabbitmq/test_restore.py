@@ -21,7 +21,7 @@ from tests.backends.rabbitmq.conftest import drain, message
 from tests.support.broker_app import eventually
 from tests.support.servers.restorable_rabbitmq import RestorableRabbitmq, run_restorable_rabbitmq
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq-restore"), pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq-restore")]
 
 
 @pytest.fixture(scope="module")

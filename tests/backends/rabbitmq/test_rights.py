@@ -24,7 +24,7 @@ from tests.support.broker_app import eventually, working
 from tests.support.forked_cli import run_forked
 from tests.support.servers.rabbitmq import PASSWORD, RabbitmqCluster
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq"), pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
 
 Rights = Mapping[str, str]
 NOTHING = dict.fromkeys(("configure", "write", "read"), "^$")

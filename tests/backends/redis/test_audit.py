@@ -42,7 +42,7 @@ from tests.support.servers.own_redis import PORTS, OwnPair, OwnServer
 from tests.support.servers.process import wait_until
 from tests.support.servers.redis import RedisServers
 
-pytestmark = [pytest.mark.anyio, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.anyio
 
 LOSES, RISKS, NOTE, UNSEEN = Severity.LOSES, Severity.RISKS, Severity.NOTE, Severity.UNSEEN
 REPLICATED, FSYNCED, DEVELOPMENT = Durability.REPLICATED, Durability.FSYNCED, Durability.DEVELOPMENT

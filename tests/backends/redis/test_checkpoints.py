@@ -16,7 +16,7 @@ from tests.backends.redis.steps import declare
 from tests.backends.redis.test_rights import RIGHTS, user
 from tests.support.servers.redis import RedisServers
 
-pytestmark = [pytest.mark.anyio, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.anyio
 
 
 async def test_a_checkpoint_is_neither_confirmed_nor_returned_without_the_replica(

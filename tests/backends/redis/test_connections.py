@@ -16,7 +16,7 @@ from reliamq_redis.wire.errors import CLIENT_ERRORS
 from reliamq_redis.wire.servers import Servers, open_servers
 from tests.support.servers.redis import RedisServers
 
-pytestmark = [pytest.mark.anyio, pytest.mark.timeout(60)]
+pytestmark = pytest.mark.anyio
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from tests.backends.redis.steps import bodies, declare, drain, message, record_o
 from tests.support.servers.proxy import Proxy
 from tests.support.servers.redis import RedisServers
 
-pytestmark = [pytest.mark.anyio, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.anyio
 
 MOST_HEADERS = 3_490  # as the documentation says
 

@@ -19,7 +19,7 @@ from tests.support.servers.own_redis import PORTS, OwnServer
 from tests.support.servers.process import ServerProcess, wait_until
 from tests.support.servers.redis import ValkeyServers
 
-pytestmark = [pytest.mark.server, pytest.mark.anyio, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.server, pytest.mark.anyio]
 
 TOPIC = "orders"
 OPTIONS = {"replicas": 0, "lanes": 1, "member_timeout_seconds": 3}

@@ -43,7 +43,7 @@ from tests.support.servers.process import ServerProcess
 from tests.support.servers.proxy import Proxy
 from tests.support.servers.redis import RedisServers
 
-pytestmark = [pytest.mark.anyio, pytest.mark.timeout(180)]
+pytestmark = pytest.mark.anyio
 LONG, SHORT, NONE = timedelta(seconds=30), timedelta(seconds=1), timedelta(0)
 KEEP = timedelta(hours=1)
 FAILING_OVER = [pytest.param(url, marks=pytest.mark.slow) for url in ("sentinel_url", "cluster_url")]

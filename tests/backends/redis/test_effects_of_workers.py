@@ -28,7 +28,7 @@ from tests import ROOT
 from tests.support.broker_app import eventually, working
 from tests.support.servers.redis import RedisServers
 
-pytestmark = [pytest.mark.anyio, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.anyio
 TARGET = "tests.backends.redis.leased_service:app"
 
 

@@ -13,7 +13,7 @@ from reliamq_redis.settings import read_settings
 from tests.backends.redis.steps import LEASE, declare
 from tests.support.servers.restorable_redis import run_restorable_redis
 
-pytestmark = [pytest.mark.server, pytest.mark.anyio, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.server, pytest.mark.anyio]
 
 STREAMS = 16
 

@@ -22,7 +22,7 @@ from reliamq_redis.settings import RedisSettings
 from tests.backends.redis.steps import LEASE, bodies, declare, drain, message, soon
 from tests.support.servers.redis import RedisServers
 
-pytestmark = [pytest.mark.anyio, pytest.mark.timeout(60)]
+pytestmark = pytest.mark.anyio
 
 
 @pytest.fixture

@@ -24,7 +24,7 @@ from tests.support.servers.process import ServerProcess
 from tests.support.servers.proxy import Proxy
 from tests.support.servers.redis import RedisServers
 
-pytestmark = [pytest.mark.anyio, pytest.mark.timeout(120)]
+pytestmark = pytest.mark.anyio
 
 
 @pytest.fixture

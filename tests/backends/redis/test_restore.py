@@ -34,7 +34,7 @@ from tests.backends.redis.steps import LEASE, declare, message, soon
 from tests.support.broker_app import eventually
 from tests.support.servers.restorable_redis import RestorableRedis, run_restorable_redis
 
-pytestmark = [pytest.mark.server, pytest.mark.anyio, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.server, pytest.mark.anyio]
 
 
 @pytest.fixture

@@ -44,7 +44,7 @@ from tests.support.servers.process import ServerProcess
 from tests.support.servers.redis import PASSWORD, USER, RedisServers
 
 # Slow: a failover takes seconds that a busy machine stretches
-pytestmark = [pytest.mark.anyio, pytest.mark.slow, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.anyio, pytest.mark.slow]
 CALLERS = 20
 QUIET_SECONDS = 1.0
 

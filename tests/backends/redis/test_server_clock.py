@@ -24,7 +24,7 @@ from tests.support.broker_app import wait_until
 from tests.support.servers.installing import program
 from tests.support.servers.own_redis import OwnServer
 
-pytestmark = [pytest.mark.server, pytest.mark.anyio, pytest.mark.timeout(120)]
+pytestmark = [pytest.mark.server, pytest.mark.anyio]
 
 CLOCK_SOURCE = ROOT / "tests" / "system" / "chaos" / "infrastructure" / "clock.c"
 STEP_SECONDS = 3600

@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
+
 PROGRAM = """
 import asyncio, logging.config
 from contextlib import asynccontextmanager
@@ -30,6 +32,8 @@ asyncio.run(main())
 
 
 def test_opening_enables_only_the_loggers_of_reliamq_and_keeps_their_levels() -> None:
-    done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=True, timeout=100)
+    done = subprocess.run(
+        [sys.executable, "-c", PROGRAM], capture_output=True, text=True, check=True, timeout=PROGRAM_TIMEOUT_SECONDS
+    )
 
     assert [line for line in done.stdout.splitlines() if line.startswith("from")] == ["from reliamq.consuming"]

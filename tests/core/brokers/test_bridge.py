@@ -107,7 +107,6 @@ async def test_a_bridge_that_is_killed_gives_each_message_one_effect_in_order(
 
 @pytest.mark.anyio
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 @pytest.mark.xdist_group("rabbitmq")
 async def test_a_bridge_from_rabbitmq_to_kafka_that_is_killed_gives_each_message_one_effect_in_order(
     tmp_path: Path, rabbitmq: RabbitmqCluster

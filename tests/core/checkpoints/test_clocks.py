@@ -11,7 +11,7 @@ from tests.core.checkpoints.ledger import Ledger, loss_reports, since_of, wait_f
 from tests.support.servers.clock import postgresql_with_clock
 from tests.support.servers.restorable import RestorableFile
 
-pytestmark = [pytest.mark.anyio, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.anyio
 
 
 def step_workers_clock(monkeypatch, seconds):

@@ -21,7 +21,7 @@ from tests.support.servers.postgresql import PORTS, run_postgresql, run_standby
 from tests.support.servers.restorable import RestorableFile, RestorableServer, run_restorable_postgresql
 from tests.support.tenants import sql
 
-pytestmark = [pytest.mark.anyio, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.anyio
 
 
 @pytest.fixture(autouse=True)

@@ -16,7 +16,7 @@ from tests.support.local_app import eventually
 from tests.support.outbox import running
 from tests.support.servers.restorable import run_restorable_nats
 
-pytestmark = [pytest.mark.server, pytest.mark.anyio, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.server, pytest.mark.anyio]
 
 
 @pytest.fixture

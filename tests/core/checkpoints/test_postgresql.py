@@ -15,7 +15,7 @@ from tests.core.checkpoints.ledger import Ledger, wait_for_loss_report
 from tests.support.servers.pgbouncer import run_pgbouncer
 from tests.support.servers.restorable import QUICK, run_restorable_postgresql
 
-pytestmark = [pytest.mark.server, pytest.mark.anyio, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.server, pytest.mark.anyio]
 
 
 @pytest.fixture

@@ -10,7 +10,7 @@ from reliamq.spi import Durability
 from reliamq.testing.harness import Stage
 from tests.core.checkpoints.ledger import RECOVERY_SECONDS, Ledger, loss_reports, wait_for_loss_report
 
-pytestmark = [pytest.mark.anyio, pytest.mark.timeout(400)]
+pytestmark = pytest.mark.anyio
 SURVIVING = range(3)
 LOST = range(100, 120)
 LATER = range(200, 230)

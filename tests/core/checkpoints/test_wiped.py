@@ -11,7 +11,7 @@ from tests.core.checkpoints.ledger import RECOVERY_SECONDS, Ledger, wait_for_los
 from tests.core.checkpoints.test_nats import jetstream_of
 from tests.support.servers.restorable import QUICK
 
-pytestmark = [pytest.mark.anyio, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.anyio
 
 
 @pytest.fixture(params=["embedded", "nats", "postgresql"])

@@ -19,6 +19,7 @@ from reliamq.operations.failures import ParkedMessages
 from reliamq.spi import Undecodable
 from reliamq.testing import run
 from tests.core.claim_check.support import LARGE, THRESHOLD, Billing, Invoice, invoice, objects_in, until
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.anyio
 
@@ -289,5 +290,7 @@ asyncio.run(main())
 sys.modules["obstore"] = None
 import reliamq.claim_check
 """
-    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, timeout=100)
+    done = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, text=True, timeout=PROGRAM_TIMEOUT_SECONDS
+    )
     assert done.stderr.rstrip().endswith("pip install 'reliamq[claim-check]'"), done.stderr

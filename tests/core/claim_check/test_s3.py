@@ -14,7 +14,7 @@ from reliamq.spi import NotPermitted, Severity
 from tests.core.claim_check.support import LARGE, Billing, invoice, until
 from tests.support.servers.seaweedfs import ACCESS_KEY, BUCKET, REGION, SECRET_KEY
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("seaweedfs"), pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("seaweedfs")]
 
 ACCOUNTS = ("ada", "bob", "eve")
 

@@ -17,6 +17,7 @@ from sqlalchemy.orm import Session
 from reliamq import Batch, Delivery, Reliamq
 from reliamq.testing import run
 from tests.support.local_app import QUICK, Order, eventually, working
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.anyio
 current_user: ContextVar[str] = ContextVar("current_user", default="unset")
@@ -177,6 +178,6 @@ async def test_each_scheduled_run_starts_from_the_context_of_the_worker() -> Non
 def test_the_language_and_time_zone_of_django_are_reset_for_each_message(tmp_path: Path) -> None:
     command = [sys.executable, "-c", DJANGO_PROGRAM]
 
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=100)
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=PROGRAM_TIMEOUT_SECONDS)
 
     assert done.stdout.splitlines() == ["en-us America/Chicago"] * 6, done.stderr

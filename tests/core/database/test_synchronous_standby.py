@@ -27,7 +27,7 @@ from tests.support.outbox import Order, Recorder, add, orders, relaying, running
 from tests.support.servers.mariadb import MariadbServer, run_mariadb
 from tests.support.tenants import until
 
-pytestmark = [pytest.mark.anyio, pytest.mark.timeout(300), pytest.mark.xdist_group("own databases")]
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("own databases")]
 BOOK = text("INSERT INTO bookings VALUES (:name)")
 IDENTITY = ProcessedId("orders", "billing", "Order", "order-1")
 MINUTE = timedelta(minutes=1)

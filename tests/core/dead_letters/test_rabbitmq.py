@@ -12,7 +12,7 @@ from reliamq import Reliamq
 from tests.core.dead_letters.many import bury, letter, make_app, scanned
 from tests.support.servers.rabbitmq import RabbitmqCluster
 
-pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq"), pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("rabbitmq")]
 
 
 @pytest.fixture

@@ -17,6 +17,7 @@ from tests.core.errors.intercepted import intercepted_app
 from tests.support.effort import slow
 from tests.support.forked import exit_code_of
 from tests.support.local_app import Order, settings
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 KILLED = 17
 
@@ -73,8 +74,8 @@ def steps_in(folder: Path) -> list[str]:
 
 @pytest.mark.parametrize("step", ["after storing", *slow("before storing", "in the hook", "before acknowledging")])
 def test_a_message_that_fails_again_after_a_crash_reaches_the_hook_before_its_acknowledgement(tmp_path, step):
-    assert exit_code_of(run_worker, tmp_path, step, False, timeout=100) == KILLED
-    assert exit_code_of(run_worker, tmp_path, "", False, timeout=100) == 0
+    assert exit_code_of(run_worker, tmp_path, step, False, timeout=PROGRAM_TIMEOUT_SECONDS) == KILLED
+    assert exit_code_of(run_worker, tmp_path, "", False, timeout=PROGRAM_TIMEOUT_SECONDS) == 0
 
     assert steps_in(tmp_path)[-4:] == ["after storing", "in the hook", "before acknowledging", "after acknowledging"]
     assert count_dead_letters(tmp_path) == 1
@@ -90,8 +91,8 @@ def test_a_message_that_fails_again_after_a_crash_reaches_the_hook_before_its_ac
     ],
 )
 def test_a_message_that_succeeds_after_a_crash_causes_no_further_call(tmp_path, step, calls, dead_letters):
-    assert exit_code_of(run_worker, tmp_path, step, False, timeout=100) == KILLED
-    assert exit_code_of(run_worker, tmp_path, "", True, timeout=100) == 0
+    assert exit_code_of(run_worker, tmp_path, step, False, timeout=PROGRAM_TIMEOUT_SECONDS) == KILLED
+    assert exit_code_of(run_worker, tmp_path, "", True, timeout=PROGRAM_TIMEOUT_SECONDS) == 0
 
     assert "handled" in steps_in(tmp_path)
     assert (steps_in(tmp_path).count("in the hook"), count_dead_letters(tmp_path)) == (calls, dead_letters)
@@ -99,7 +100,9 @@ def test_a_message_that_succeeds_after_a_crash_causes_no_further_call(tmp_path, 
 
 @pytest.mark.slow
 def test_a_hook_that_always_kills_the_process_is_skipped_in_the_end(tmp_path):
-    runs = (exit_code_of(run_worker, tmp_path, "in the hook", False, timeout=100) for _ in range(10))
+    runs = (
+        exit_code_of(run_worker, tmp_path, "in the hook", False, timeout=PROGRAM_TIMEOUT_SECONDS) for _ in range(10)
+    )
 
     assert 0 in runs
     assert count_dead_letters(tmp_path) == 1

@@ -17,6 +17,7 @@ from tests.core.errors.intercepted import intercepted_app
 from tests.support.effort import slow
 from tests.support.forked import exit_code_of
 from tests.support.local_app import QUICK, Order, settings
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 SECRET = "-".join(["4111", "1111"])  # not a literal, because Sentry sends the source lines
 DEAD_LETTERS = ["failing", "refused", "crashing", "undecodable", "in-batch", "private", "private-undecodable"]
@@ -108,7 +109,7 @@ def run_with_sentry(folder: Path, setup: str) -> None:
 @pytest.fixture(scope="module", params=["plain", *slow("logs and full stacks")])
 def events(request, tmp_path_factory):
     folder = tmp_path_factory.mktemp("sentry")
-    assert exit_code_of(run_with_sentry, folder, request.param, timeout=100) == 0
+    assert exit_code_of(run_with_sentry, folder, request.param, timeout=PROGRAM_TIMEOUT_SECONDS) == 0
     return [json.loads(file.read_text()) for file in folder.glob("event-*.json")]
 
 

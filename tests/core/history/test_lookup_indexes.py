@@ -30,6 +30,7 @@ from reliamq.sagas.tables import saga_tables
 from reliamq.settings import DEFAULT_TABLES
 from tests.support.docs import reliamq as run_cli
 from tests.support.outbox import Order, database as database
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 from tests.system.upgrade.released import RELEASES, environment
 
 pytestmark = pytest.mark.anyio
@@ -205,7 +206,9 @@ async def test_a_released_process_works_on_the_new_tables_and_passes_the_ids_on(
         outbox.add(session, orders, Order(account="ada", number=1), correlation_id="c", headers={"causationid": "m"})
 
     command = [sys.executable, "-W", "error::sqlalchemy.exc.SAWarning", "-c", RELEASED_PROGRAM, database]
-    done = subprocess.run(command, env=environment(release), capture_output=True, text=True, timeout=100)  # noqa: ASYNC221
+    done = subprocess.run(  # noqa: ASYNC221
+        command, env=environment(release), capture_output=True, text=True, timeout=PROGRAM_TIMEOUT_SECONDS
+    )
 
     assert done.stdout.splitlines() == ["{'correlationid': 'c', 'causationid': 'm'}", "{}"], done.stderr
     assert [message.state for message in (await app.history("c")).messages] == ["sent"]

@@ -14,7 +14,7 @@ from tests.support.effort import slow
 from tests.support.servers.nats import NatsCluster
 from tests.support.servers.postgresql import PostgresqlBroker
 
-pytestmark = [pytest.mark.timeout(600), pytest.mark.parametrize("seed", [1, *slow(*range(2, 11))])]
+pytestmark = [pytest.mark.parametrize("seed", [1, *slow(*range(2, 11))])]
 
 
 def check(url: str, seed: int, *more: str) -> dict[str, int]:

@@ -120,7 +120,6 @@ def stopped(cluster: Cluster) -> Iterator[None]:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_without_its_broker_a_process_lives_and_is_not_ready_until_it_is_back(
     broker: Broker, topic: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:

@@ -14,6 +14,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from tests.core.monitoring.conftest import Service
 from tests.core.monitoring.service import Job
 from tests.support.broker_app import Broker, wait_until
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 ID, OUTCOME = "messaging.message.id", "reliamq.outcome"
 
@@ -21,7 +22,9 @@ ID, OUTCOME = "messaging.message.id", "reliamq.outcome"
 def exported(service: Service, **variables: str) -> dict[str, Any]:
     command = [sys.executable, "-m", "tests.core.monitoring.traced"]
     environment = service.environment | variables
-    done = subprocess.run(command, cwd=service.folder, env=environment, capture_output=True, text=True, timeout=110)
+    done = subprocess.run(
+        command, cwd=service.folder, env=environment, capture_output=True, text=True, timeout=PROGRAM_TIMEOUT_SECONDS
+    )
     assert done.returncode == 0, done.stderr
     assert "Failed to detach" not in done.stderr
     return json.loads(done.stdout)

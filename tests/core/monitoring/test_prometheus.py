@@ -172,7 +172,6 @@ def alive(run: Running) -> list[psutil.Process]:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_no_counter_goes_backwards_and_no_traffic_is_invented_while_processes_are_killed(service: Service) -> None:
     service.publish()
     service.environment["RELIAMQ_RELAY__LEASE"] = "2s"
@@ -207,7 +206,6 @@ def test_no_counter_goes_backwards_and_no_traffic_is_invented_while_processes_ar
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_the_alert_for_old_messages_fires_while_a_handler_hangs_and_clears(service: Service) -> None:
     (service.folder / "stuck").touch()
     service.publish(Job(number=1, does="hang"), age=timedelta(seconds=285))

@@ -10,6 +10,8 @@ from typing import Any
 
 import pytest
 
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
+
 PROGRAM = """
 import anyio, json, sys
 from opentelemetry import propagate, trace
@@ -75,7 +77,11 @@ ALL_SPANS = {
 
 def run_with(sampler: str, folder: Path) -> dict[str, Any]:
     done = subprocess.run(
-        [sys.executable, "-c", PROGRAM, sampler], cwd=folder, capture_output=True, text=True, timeout=100
+        [sys.executable, "-c", PROGRAM, sampler],
+        cwd=folder,
+        capture_output=True,
+        text=True,
+        timeout=PROGRAM_TIMEOUT_SECONDS,
     )
     assert done.returncode == 0, done.stderr
     return json.loads(done.stdout)

@@ -106,7 +106,6 @@ async def test_a_backend_that_was_written_before_there_was_a_status_goes_on_with
     assert (status.groups, status.undeclared, status.outbox) == (None, [], None)
 
 
-@pytest.mark.timeout(300)
 def test_the_status_names_a_hanging_message_a_dead_letter_and_the_worker(
     broker: Broker, topic: str, tmp_path: Path
 ) -> None:

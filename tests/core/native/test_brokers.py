@@ -15,7 +15,7 @@ from reliamq.settings import Settings
 
 from .conftest import CLASSES, Order, add, column, effects, handler_for, write
 
-pytestmark = [pytest.mark.anyio, pytest.mark.timeout(600)]
+pytestmark = pytest.mark.anyio
 
 OPTIONS = {
     "kafka": "?partitions=1",

@@ -23,6 +23,7 @@ from tests.support.brokers import on_nats, on_rabbitmq
 from tests.support.servers.nats import NatsCluster
 from tests.support.servers.nowhere import NOWHERE
 from tests.support.servers.rabbitmq import RabbitmqCluster
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 NATS_LIMIT = 1_015_808
 PLAIN = Plain(id=InBody("id"))
@@ -160,6 +161,8 @@ for size in (100, NATS_LIMIT):
 def test_the_trace_context_is_left_out_if_the_broker_has_no_room_for_it() -> None:
     root = ROOT
 
-    done = subprocess.run([sys.executable, "-c", TRACED], cwd=root, capture_output=True, text=True, timeout=100)
+    done = subprocess.run(
+        [sys.executable, "-c", TRACED], cwd=root, capture_output=True, text=True, timeout=PROGRAM_TIMEOUT_SECONDS
+    )
 
     assert done.stdout.split() == ["[True]", "[False]"], done.stderr

@@ -34,7 +34,7 @@ from tests.support.servers.proxy import Proxy
 
 from .test_crashes import arrived, relay_process
 
-pytestmark = [pytest.mark.anyio, pytest.mark.timeout(300), pytest.mark.xdist_group("own databases")]
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("own databases")]
 PORTS = range(16_000, 17_000)
 ROWS = 30
 

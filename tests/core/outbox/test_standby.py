@@ -16,7 +16,7 @@ from tests.support.outbox import Recorder, add, firsts, relaying, until
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.postgresql import PostgresqlServer, run_postgresql, run_standby
 
-pytestmark = [pytest.mark.anyio, pytest.mark.timeout(300), pytest.mark.xdist_group("own databases")]
+pytestmark = [pytest.mark.anyio, pytest.mark.xdist_group("own databases")]
 PORTS = range(16_000, 17_000)
 
 

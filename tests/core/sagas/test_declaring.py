@@ -15,6 +15,7 @@ from reliamq import ConfigurationError, Reliamq, Saga, SagaContext, Settings, To
 from reliamq.asyncapi import document_of
 from reliamq.testing import run
 from tests.core.sagas.notebook import Add, Begin, Notebook, Noted, Notes, Reminder
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 
 def begin(message: Begin, saga: SagaContext) -> Notes:
@@ -199,4 +200,4 @@ def test_asyncapi_has_the_sagas_group_but_not_its_internal_topic() -> None:
 def test_importing_sagas_does_not_load_sqlalchemy() -> None:
     program = "import sys; from reliamq import Reliamq, Saga; Reliamq(); assert 'sqlalchemy' not in sys.modules"
 
-    subprocess.run([sys.executable, "-c", program], check=True, timeout=100)
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=PROGRAM_TIMEOUT_SECONDS)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from tests.integrations.django_project.project import Project
 from tests.support.django_fixtures import matrix, project as project
 
@@ -53,7 +51,6 @@ def run(project: Project, program: str) -> str:
     return project.manage("shell", "-c", "import program")
 
 
-@pytest.mark.timeout(300)
 @matrix()
 def test_an_older_installation_is_migrated_and_then_adds_cancels_and_runs_schedules(project: Project) -> None:
     project.manage("migrate", "reliamq", "0001")

@@ -91,7 +91,6 @@ class Night:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 @every_driver
 async def test_over_a_night_each_message_is_sent_once_at_its_time_unless_it_was_cancelled(clock: DatabaseClock) -> None:
     """O3 O8 O9"""
@@ -177,7 +176,6 @@ async def fill(engine: AsyncEngine, numbers: range, at: datetime) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("others_are_due", [False, True], ids=["tomorrow", "all at once"])
 async def test_moving_is_no_more_work_with_100_000_rows_than_with_10_000(
     engine: AsyncEngine, others_are_due: bool

@@ -196,7 +196,6 @@ def runs_in(log: Path) -> list[list[float]]:
 
 @only_postgresql
 @pytest.mark.slow
-@pytest.mark.timeout(240)
 async def test_two_processes_whose_clocks_are_a_minute_apart_run_each_time_once(database: str, tmp_path: Path) -> None:
     """O8 O10"""
     (log := tmp_path / "runs").touch()

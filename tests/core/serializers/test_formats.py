@@ -20,6 +20,7 @@ from reliamq.serializers import Avro, JsonSchema, Protobuf, Raw, subjects_of
 from reliamq.spi import ConfigurationError, InvalidMessage, MissingExtra, Undecodable
 from reliamq.testing import run
 from tests.core.serializers.support import ORDER, Cancelled, Order, loaded, new_app, protobuf_classes, record
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 Placed = protobuf_classes()["shop.Placed"]
 Paid = protobuf_classes()["shop.Paid"]
@@ -235,4 +236,6 @@ def test_a_missing_extra_is_named(module: str, extra: str, create: Any, monkeypa
 def test_importing_the_package_loads_no_optional_library() -> None:
     code = "import sys, reliamq.serializers; print({'fastavro', 'google.protobuf', 'httpx'} & set(sys.modules))"
 
-    assert subprocess.check_output([sys.executable, "-c", code], text=True, timeout=100).strip() == "set()"
+    output = subprocess.check_output([sys.executable, "-c", code], text=True, timeout=PROGRAM_TIMEOUT_SECONDS)
+
+    assert output.strip() == "set()"

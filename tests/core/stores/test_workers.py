@@ -84,7 +84,6 @@ def service(request: pytest.FixtureRequest, tmp_path: Path) -> Deployment:
     return Deployment(f"{broker.url}?{broker.shares}=4{broker.query}", tmp_path)
 
 
-@pytest.mark.timeout(300)
 def test_a_pause_under_load_lets_handlers_finish_starts_nothing_and_costs_no_attempt(service: Deployment) -> None:
     """C16"""
     slowly, hold = service.folder / "slowly", service.folder / "hold"

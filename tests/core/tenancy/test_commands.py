@@ -91,7 +91,6 @@ def test_the_commands_reach_the_tenant_that_is_named_and_show_all(tmp_path: Path
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(120)
 async def test_the_program_of_the_page_books_for_each_tenant(postgresql_url: str, tmp_path: Path) -> None:
     bolt = f"sqlite:///{tmp_path}/bolt.db"
     (tmp_path / "tenants.py").write_text(titled("guides/multi-tenancy.md", "tenants.py"))
@@ -109,7 +108,6 @@ async def test_the_program_of_the_page_books_for_each_tenant(postgresql_url: str
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 async def test_every_order_of_every_tenant_is_booked_once_and_in_order_through_kills_of_the_relay(
     postgresql_url: str, tmp_path: Path
 ) -> None:

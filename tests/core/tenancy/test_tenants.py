@@ -106,7 +106,6 @@ async def in_file(folder: Path, name: str) -> Tenant:
     return Tenant(name, database=url)
 
 
-@pytest.mark.timeout(120)
 @pytest.mark.parametrize(
     ("driver", "count"),
     [("psycopg", 2), *(pytest.param(driver, 20, marks=pytest.mark.slow) for driver in ("psycopg", "asyncpg"))],

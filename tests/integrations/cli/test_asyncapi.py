@@ -112,7 +112,6 @@ def test_the_order_of_declarations_changes_nothing() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
 def test_the_parser_of_the_specification_finds_no_error(tmp_path: Path) -> None:
     """It does find one in a document that is wrong."""
     script = """

@@ -20,6 +20,7 @@ from tests.integrations.cli import RELIAMQ
 from tests.integrations.cli.conftest import Run
 from tests.support.forked_cli import RunningCommand
 from tests.support.servers.nowhere import NOWHERE
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 RESTARTING = "could not reach the broker, the database or the schema registry; restarting"
 
@@ -55,7 +56,6 @@ def handled(folder: Path) -> list[int]:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)
 def test_a_message_that_kills_its_process_ends_as_a_dead_letter_and_its_neighbours_are_handled(
     run: Run, folder: Path
 ) -> None:
@@ -374,7 +374,8 @@ def test_a_signal_that_comes_while_a_worker_is_being_started_reaches_it(tmp_path
         "subprocess.Popen.__init__ = signalled\n"
         "sys.exit(Supervisor([sys.executable, '-c', 'import time; time.sleep(600)'], 1).run())\n"
     )
-    assert subprocess.run([sys.executable, "-c", supervise], cwd=tmp_path, timeout=100).returncode == 0
+    done = subprocess.run([sys.executable, "-c", supervise], cwd=tmp_path, timeout=PROGRAM_TIMEOUT_SECONDS)
+    assert done.returncode == 0
 
 
 def test_a_worker_that_cannot_be_started_for_lack_of_memory_ends_no_other(tmp_path: Path) -> None:
@@ -390,7 +391,9 @@ def test_a_worker_that_cannot_be_started_for_lack_of_memory_ends_no_other(tmp_pa
         "subprocess.Popen.__init__ = fails_once\n"
         "sys.exit(Supervisor([sys.executable, '-c', 'import time; time.sleep(600)'], 1).run())\n"
     )
-    done = subprocess.run([sys.executable, "-c", supervise], cwd=tmp_path, timeout=100, capture_output=True, text=True)
+    done = subprocess.run(
+        [sys.executable, "-c", supervise], cwd=tmp_path, timeout=PROGRAM_TIMEOUT_SECONDS, capture_output=True, text=True
+    )
     assert done.returncode == 0
     assert "a worker cannot be started: no memory; retrying in" in done.stderr
 

@@ -13,6 +13,7 @@ import pytest
 
 from reliamq.testing.faults import FAULTS
 from tests.support.forked import exit_code_of
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 PLUGINS = ("-p", "anyio", "-p", "xdist", "-p", "pytest_timeout", "-p", "no:cacheprovider")
 
@@ -107,7 +108,7 @@ def run(fault: str, folder: Path, *options: str, only_wanted: bool) -> tuple[dic
     (folder / "test_suite.py").write_text(textwrap.dedent(SUITE.format(fault=fault)))
     (folder / "conftest.py").write_text(textwrap.dedent(CONFTEST.format(fault=fault, only_wanted=only_wanted)))
     (folder / "pytest.ini").write_text("[pytest]\n")
-    exit_code_of(_run_pytest, folder, ["-q", *PLUGINS, "--timeout", "60", *options], timeout=110)
+    exit_code_of(_run_pytest, folder, ["-q", *PLUGINS, "--timeout", "60", *options], timeout=PROGRAM_TIMEOUT_SECONDS)
     result: dict[str, Any] = json.loads((folder / "result.json").read_text())
     return result, (folder / "said").read_text()[-3000:]
 

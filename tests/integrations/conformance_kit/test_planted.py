@@ -17,6 +17,7 @@ import pytest
 
 from reliamq.testing.proxy import Proxy
 from tests import ROOT
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 SETTLED = "test_what_a_process_settled_before_it_was_killed_stays_settled[{}]"
 STARTS = "test_the_starts_and_deliveries_of_a_killed_process_are_known_to_each_later_member[{}]"
@@ -105,7 +106,7 @@ def failures_of(cases: list[tuple[str, str]], folder: Path) -> list[str]:
         env=os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": path},
         capture_output=True,
         text=True,
-        timeout=110,
+        timeout=PROGRAM_TIMEOUT_SECONDS,
     )
     results = ElementTree.parse(folder / "result.xml").iter("testcase")  # noqa: S314  # pytest has just written it
     said = {one.get("name"): "".join(one.itertext()) for one in results}

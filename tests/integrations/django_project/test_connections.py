@@ -13,7 +13,7 @@ from tests.integrations.django_project.test_kills import assert_once, place_orde
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.postgresql import run_postgresql
 
-pytestmark = [pytest.mark.timeout(300), pytest.mark.xdist_group("own databases")]
+pytestmark = pytest.mark.xdist_group("own databases")
 
 ROTATING_BACKEND = """
 from pathlib import Path

@@ -12,7 +12,6 @@ from tests.integrations.django_project.test_startup import ADD
 from tests.support.dev_command import READY, WAITING, replace_in, running_dev, wait_until
 
 
-@pytest.mark.timeout(300)
 def test_manage_py_reloads_and_survives_a_syntax_error(project: Project) -> None:
     handlers = project.folder / "shop" / "handlers.py"
     setup = "print('set up in', os.getpid(), flush=True)"

@@ -22,6 +22,7 @@ from tests.integrations.django_project.environments import newest_python
 from tests.integrations.django_project.project import EXAMPLE, LEFT_BY_A_RUN, eventually, running
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.installing import program
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 STEP = re.compile(r"^\$ (.*)\n((?:[^$`].*\n)*)", re.M)
 LASTING = ("runserver", "reliamq relay", "reliamq run")
@@ -32,7 +33,6 @@ def listens(port: int) -> bool:
         return client.connect_ex(("127.0.0.1", port)) == 0
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("django", ["newest", pytest.param("installed", marks=pytest.mark.slow)])
 @pytest.mark.server
 def test_the_readme_of_the_example_runs_as_it_is_written(django: str, tmp_path: Path) -> None:
@@ -45,7 +45,9 @@ def test_the_readme_of_the_example_runs_as_it_is_written(django: str, tmp_path: 
     environment = {**os.environ, "no_proxy": "127.0.0.1"}
 
     def prints(command: list[str], expected: str) -> bool:
-        done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=100)
+        done = subprocess.run(
+            command, cwd=folder, env=environment, capture_output=True, text=True, timeout=PROGRAM_TIMEOUT_SECONDS
+        )
         assert done.returncode == 0, done.stderr
         return not expected or fnmatch(done.stdout.strip(), expected.strip().replace("… ", "*"))
 

@@ -13,7 +13,7 @@ from tests.integrations.django_project.test_kills import place_orders, unfinishe
 
 __all__ = ["pair"]
 
-pytestmark = [pytest.mark.timeout(300), pytest.mark.xdist_group("own databases")]
+pytestmark = pytest.mark.xdist_group("own databases")
 
 
 def project_on(pair: Pair, folder: Path, **options: object) -> Project:

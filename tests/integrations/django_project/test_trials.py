@@ -29,13 +29,11 @@ def test_guard_connections_admin_checks_and_tasks_work_in_a_project(project: Pro
     assert "skipped" not in said
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("project", ["installed-postgresql"], indirect=True)
 def test_the_outbox_works_with_concurrent_transactions_on_postgresql(project: Project) -> None:
     project.manage("test", "--noinput", "trials.tests.test_outbox")
 
 
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("project", ["installed-postgresql"], indirect=True)
 def test_a_duplicate_is_acknowledged_only_after_a_write_on_postgresql(project: Project) -> None:
     said = project.manage("test", "--noinput", "trials.tests.test_guard", "-k", "update_missed", "-k", "effect_once")

@@ -15,8 +15,9 @@ import pytest
 
 from tests.integrations.cli import RELIAMQ
 from tests.support.effort import slow
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
-pytestmark = [pytest.mark.timeout(300), pytest.mark.xdist_group("prove")]  # six processes each: one after another
+pytestmark = pytest.mark.xdist_group("prove")  # six processes each: one after another
 
 PROVE = [*RELIAMQ, "prove"]
 
@@ -192,7 +193,7 @@ def test_a_process_that_ends_by_itself_and_what_it_did_not_place_are_no_pass(tmp
         [*PROVE, "--json", "--messages", "60", "--deadline", "10", "--report", str(tmp_path / "page.html")],
         capture_output=True,
         text=True,
-        timeout=100,
+        timeout=PROGRAM_TIMEOUT_SECONDS,
         env={**os.environ, "PYTHONPATH": str(tmp_path)},
     )
 

@@ -18,8 +18,6 @@ from tests.integrations.proving.test_prove import BROKEN, PROVE, prove
 from tests.support.servers.cluster import Cluster
 from tests.support.servers.rabbitmq import RabbitmqCluster
 
-pytestmark = pytest.mark.timeout(600)
-
 NONE_WRONG = dict.fromkeys(("lost", "doubled", "reordered", "phantom", "false_confirms", "unbalanced", "crashes"), 0)
 OPTIONS: dict[str, str] = {
     "kafka": "?session_timeout_seconds=6&partitions=6",

@@ -11,7 +11,7 @@ import pytest
 from tests.integrations.proving.test_prove import BROKEN, PROVE, prove
 from tests.support.effort import slow
 
-pytestmark = [pytest.mark.timeout(300), pytest.mark.xdist_group("prove")]
+pytestmark = pytest.mark.xdist_group("prove")
 
 WITHOUT_SESSIONS = """
 import reliamq.proving.roles as roles

@@ -251,7 +251,7 @@ async def test_a_record_without_a_schema_is_dead_lettered_with_its_bytes_and_blo
     assert sorted(letter.message.body for letter in dead) == sorted(unreadable)
 
 
-@pytest.mark.parametrize("seconds", [3, pytest.param(60, marks=[pytest.mark.slow, pytest.mark.timeout(400)])])
+@pytest.mark.parametrize("seconds", [3, pytest.param(60, marks=pytest.mark.slow)])
 async def test_an_outage_under_load_makes_no_dead_letter_counts_no_attempt_and_keeps_the_order(
     kafka: KafkaCluster,
     apicurio: Apicurio,

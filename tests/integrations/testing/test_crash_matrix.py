@@ -16,6 +16,7 @@ from reliamq.testing import Cut, Stage, UnsafeToRepeat, crash_matrix
 from tests.integrations.testing import handlers as h
 from tests.integrations.testing.handlers import Order, World
 from tests.support.docs import titled, untitled
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.anyio
 CHARGED, BOOKED = {"charges": 1}, {"entries": 1}
@@ -149,7 +150,7 @@ def test_the_manuals_story_fails_as_its_page_says(tmp_path: Path) -> None:
         (tmp_path / name).write_text(titled("guides/testing.md", name))
     command = [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "test_wallet_crashes.py"]
 
-    said = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=100).stdout
+    said = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=PROGRAM_TIMEOUT_SECONDS).stdout
 
     assert [line for line in untitled("guides/testing.md", "text", "handler").splitlines() if line not in said] == [], (
         said

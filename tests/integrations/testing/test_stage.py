@@ -21,6 +21,7 @@ from tests import ROOT
 from tests.core.topics.test_codecs import Scramble
 from tests.integrations.testing.shop import Booked, Mailer, Order, Shop, metadata
 from tests.support.brokers import ON
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.anyio
 EVERYWHERE = ["memory", *(pytest.param(name, marks=pytest.mark.xdist_group(name)) for name in ON)]
@@ -407,6 +408,6 @@ def test_the_fixture_works_under_pytest_asyncio(tmp_path: Path) -> None:
     options += ["-o", "asyncio_default_fixture_loop_scope=function"]
     command = [sys.executable, "-m", "pytest", *options, str(tmp_path / "test_it.py")]
 
-    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=100)
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=PROGRAM_TIMEOUT_SECONDS)
 
     assert "2 passed" in done.stdout, done.stdout + done.stderr

@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
+
 PROGRAM = """
 import asyncio, sys
 import django
@@ -54,7 +56,7 @@ asyncio.run(main())
 def test_only_the_outbox_of_a_test_database_is_sent(name: str, expected: str, tmp_path: Path) -> None:
     command = [sys.executable, "-c", PROGRAM, name]
 
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=100)
+    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=PROGRAM_TIMEOUT_SECONDS)
 
     assert expected in done.stdout + done.stderr
     assert ("booked 1" in done.stdout) == (done.returncode == 0) == (name == "test_shop.db")

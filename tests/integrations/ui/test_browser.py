@@ -201,7 +201,6 @@ async def test_ids_keys_errors_and_correlation_ids_show_as_text_in_the_history(
             await shows(f"1{markup}")
 
 
-@pytest.mark.timeout(300)
 async def test_one_search_for_an_orders_key_shows_its_chain_across_both_services(
     browser: Browser, tmp_path: Path
 ) -> None:

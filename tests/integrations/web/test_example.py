@@ -21,6 +21,7 @@ from tests.support.brokers import ON
 from tests.support.docs import python, titled
 from tests.support.servers.cluster import free_ports
 from tests.support.servers.installing import program
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 EXAMPLE = ROOT / "examples" / "fastapi"
 
@@ -43,7 +44,9 @@ def test_the_readme_of_the_example_runs_as_it_is_written(
         environment["RELIAMQ_DATABASE"] = request.getfixturevalue("postgresql_url")
 
     def prints(command: list[str], expected: str) -> bool:
-        done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, timeout=100)
+        done = subprocess.run(
+            command, cwd=folder, env=environment, capture_output=True, text=True, timeout=PROGRAM_TIMEOUT_SECONDS
+        )
         assert done.returncode == 0, done.stdout + done.stderr
         return expected.strip("… \n") in done.stdout
 

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.databases import KINDS, database_url
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 PROGRAM = """
 from gevent import monkey
@@ -57,7 +58,9 @@ def test_concurrent_greenlets_use_transactions_and_publish(
 ) -> None:
     urls = [f"embedded:///{tmp_path}/broker.db", database_url(request, driver, tmp_path)]
 
-    done = subprocess.run([sys.executable, "-c", PROGRAM, *urls], capture_output=True, text=True, timeout=100)
+    done = subprocess.run(
+        [sys.executable, "-c", PROGRAM, *urls], capture_output=True, text=True, timeout=PROGRAM_TIMEOUT_SECONDS
+    )
 
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout.splitlines() == ["refused in the event loop", "11 10"]

@@ -100,7 +100,6 @@ def test_a_crash_at_this_step_loses_nothing_and_doubles_nothing(role: str, step:
 
 
 @pytest.mark.xdist_group("kafka")
-@pytest.mark.timeout(600)
 @pytest.mark.slow
 @pytest.mark.parametrize("steps", [pytest.param(AT_THE_BROKER, id="steps"), pytest.param(BURIALS, id="burials")])
 def test_on_kafka_a_crash_at_any_step_loses_nothing_and_doubles_nothing(

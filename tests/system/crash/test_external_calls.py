@@ -20,7 +20,6 @@ pytestmark = pytest.mark.anyio
 SLOW_MARIADB = pytest.param(*MARIADB.values, marks=[*MARIADB.marks, pytest.mark.slow], id=MARIADB.id)
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("driver", ["sqlite", pytest.param("psycopg", marks=pytest.mark.slow), SLOW_MARIADB])
 async def test_a_worker_killed_at_any_step_stores_and_publishes_once_with_one_key(
     driver: str, tmp_path: Path, request: pytest.FixtureRequest

@@ -22,6 +22,7 @@ from tests.support.servers import nats, own_redis, postgresql
 from tests.support.servers.cluster import answers, free_ports
 from tests.support.servers.installing import program
 from tests.support.servers.short_lived import as_user, serve, user_for
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 PAGE = "brokers/local.md"
 CONFIGURATIONS = {
@@ -71,7 +72,13 @@ def run_postgresql_as_documented(ports: dict[int, int]) -> Iterator[None]:
         programs = postgresql.postgresql_18(folder)
 
         def run(command: str, *arguments: str) -> None:
-            subprocess.run([programs / command, *arguments], cwd=folder, check=True, timeout=100, **as_user(user))
+            subprocess.run(
+                [programs / command, *arguments],
+                cwd=folder,
+                check=True,
+                timeout=PROGRAM_TIMEOUT_SECONDS,
+                **as_user(user),
+            )
 
         run("initdb", *arguments_of("initdb", ports), "--no-sync")
         run("pg_ctl", *arguments_of("pg_ctl", ports))

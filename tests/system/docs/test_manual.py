@@ -17,6 +17,7 @@ from tests.support.docs import (
     DOCS,
     commands,
 )
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 LONGEST_PROSE = 100
 LINK_TARGET = re.compile(r"\]\(\S+?\)")
@@ -46,7 +47,9 @@ def test_every_program_of_the_manual_passes_mypy_strict(tmp_path: Path) -> None:
 
     # With the settings and the cache of "make types", which has read all else
     arguments = ("-m", "mypy", "--config-file", str(ROOT / "pyproject.toml"), str(tmp_path))
-    done = subprocess.run([sys.executable, *arguments], cwd=ROOT, capture_output=True, text=True, timeout=110)
+    done = subprocess.run(
+        [sys.executable, *arguments], cwd=ROOT, capture_output=True, text=True, timeout=PROGRAM_TIMEOUT_SECONDS
+    )
 
     assert done.returncode == 0, done.stdout
 

@@ -22,7 +22,6 @@ README_BLOCKS = [found["text"] for found in BLOCK.finditer(README)]
 FILES = ("orders.py", "reliamq.toml", "place.py")
 
 
-@pytest.mark.timeout(600)
 def test_the_quickstart_writes_one_row(tmp_path: Path) -> None:
     folder = tmp_path / "quickstart"
     folder.mkdir()

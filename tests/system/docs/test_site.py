@@ -17,7 +17,7 @@ from tests import ROOT
 from tests.integrations.ui.conftest import browser as browser
 from tests.support.docs import DOCS
 
-pytestmark = [pytest.mark.anyio, pytest.mark.server, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.anyio, pytest.mark.server]
 
 FIRST_RESULTS = {
     "at-least-once": "concepts/delivery-guarantees",

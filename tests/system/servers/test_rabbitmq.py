@@ -119,7 +119,6 @@ def old_cluster(tmp_path: Path) -> Iterator[OldRabbitmqCluster]:
         yield OldRabbitmqCluster.of(tmp_path / "cluster")
 
 
-@pytest.mark.timeout(600)
 async def test_a_queues_member_that_its_node_gave_up_is_brought_back(
     old_cluster: OldRabbitmqCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
