@@ -85,7 +85,7 @@ def python(folder: Path, *arguments: str, **variables: str) -> str:
 
 def reliamq(folder: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
     """``reliamq`` in a folder, until it ends."""
-    return run_forked(arguments, folder=folder, files=Path(mkdtemp(dir=folder)), timeout=300)
+    return run_forked(arguments, folder=folder, files=Path(mkdtemp(dir=folder)), timeout=PROGRAM_TIMEOUT_SECONDS)
 
 
 @contextmanager

@@ -12,7 +12,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-TIMEOUT_SECONDS = 300
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
+
 INSTALL_TIMEOUT_SECONDS = 1500
 INTERRUPT = "^C"
 STEP = re.compile(r"^(?:\$ (?P<command>(?:.*\\\n)*.*)|(?P<interrupt>\^C))$", re.M)
@@ -94,14 +95,14 @@ class Terminal:
             step: The command and its output.
             repeat_while: Whether to run it again if the output differs, because another process may still change it.
         """
-        deadline = time.monotonic() + TIMEOUT_SECONDS
+        deadline = time.monotonic() + PROGRAM_TIMEOUT_SECONDS
         while True:
             self._process = None
             self.start(step.command)
             if self._process is None:
                 return
 
-            code = self._process.wait(INSTALL_TIMEOUT_SECONDS if "install" in step.command else TIMEOUT_SECONDS)
+            code = self._process.wait(INSTALL_TIMEOUT_SECONDS if "install" in step.command else PROGRAM_TIMEOUT_SECONDS)
             if (match_lines(step.output, self._lines()) is not None) if step.output else code == 0:
                 return
             assert repeat_while(), self._describe(step.output)
@@ -110,7 +111,7 @@ class Terminal:
 
     def expect(self, output: Sequence[str]) -> None:
         """Wait until the running command prints these lines, after those that were expected before."""
-        deadline = time.monotonic() + TIMEOUT_SECONDS
+        deadline = time.monotonic() + PROGRAM_TIMEOUT_SECONDS
         while (count := match_lines(output, self._lines()[self._lines_seen :])) is None:
             assert self._is_running(), self._describe(output)
             assert time.monotonic() < deadline, self._describe(output)
@@ -122,7 +123,7 @@ class Terminal:
         assert self._process is not None
         assert self._is_running(), self._describe([INTERRUPT])
         os.killpg(self._process.pid, signal.SIGINT)
-        assert self._process.wait(TIMEOUT_SECONDS) == 0, self._describe([INTERRUPT])
+        assert self._process.wait(PROGRAM_TIMEOUT_SECONDS) == 0, self._describe([INTERRUPT])
 
     def has_failed(self) -> bool:
         return self._process is not None and bool(self._process.poll())

@@ -21,6 +21,7 @@ import anyio
 from reliamq import outbox
 from reliamq.cli.runner import EXIT_TEMPFAIL
 from tests.support.forked import ASKING, PRELOADED, exit_code_of
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 SERVICES = ("shop", "payments")
 
@@ -100,7 +101,9 @@ class Deployment:
         return (self._folder / "processes.log").read_text()[-5000:]
 
     def _run(self, function: Callable[..., None], argument: object) -> None:
-        code = exit_code_of(_enter, self._folder, self._environment, function, argument, timeout=300)
+        code = exit_code_of(
+            _enter, self._folder, self._environment, function, argument, timeout=PROGRAM_TIMEOUT_SECONDS
+        )
         assert code == 0, self.log()
 
     def _start(self, role: Role) -> None:

@@ -18,6 +18,7 @@ from pathlib import Path
 from filelock import FileLock
 
 from tests import ROOT
+from tests.support.timeouts import PROGRAM_TIMEOUT_SECONDS
 
 __all__ = ["FIRST_RELEASE", "LATEST_RELEASE", "RELEASES", "TODAY", "environment", "run_module"]
 
@@ -88,6 +89,8 @@ def _install(folder: Path) -> None:
 def run_module(version: str, module: str, *, input: str = "") -> str:
     """What a module of the tests prints in a process of that version."""
     command = [sys.executable, "-m", module]
-    done = subprocess.run(command, env=environment(version), input=input, capture_output=True, text=True, timeout=300)
+    done = subprocess.run(
+        command, env=environment(version), input=input, capture_output=True, text=True, timeout=PROGRAM_TIMEOUT_SECONDS
+    )
     assert done.returncode == 0, done.stderr
     return done.stdout
